@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import takewhile
@@ -26,12 +26,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import (
-    ANONYMOUS,
-    NODE_CREDENTIALS,
-    Credentials,
-    SeederTrust,
-)
+from eagle_node.registry.credentials import ANONYMOUS, NODE_CREDENTIALS, Credentials, SeederTrust
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
@@ -99,9 +94,10 @@ class RegistryViaSeeder(Struct, frozen=True):
                 return await self.gateway.check_blob(blob, sent)
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
-        seeders = [] if blob.url_path else self._seeders(blob.repository)
-        trusted = list(filter(self.trust.may_authorize, seeders))
+        trusted = filter(self.trust.may_authorize, self._seeders(blob.repository))
         direct = partial(self.registry_client.check_blob, blob, credentials)
+        if blob.url_path:
+            return await direct()
         return await self._request(trusted, blob.registry, credentials, ask, direct)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
@@ -111,25 +107,24 @@ class RegistryViaSeeder(Struct, frozen=True):
             found = await self.seeder_client.manifest(seeder, replace(query, credentials=sent))
             return replace(found, authorizes=self.trust.may_authorize(seeder))
 
-        seeders = self._seeders(query.repository) if self.tags or query.is_digest else []
+        seeders = self._seeders(query.repository) if self.tags or query.is_digest else ()
         direct = partial(self.registry_client.manifest, query)
         return await self._request(seeders, query.registry, query.credentials, ask, direct)
 
-    def _seeders(self, repository: Repository) -> Sequence[Address]:
-        is_changed = self._changed_until.get(repository, 0.0) > self.clock()
-        return [] if is_changed else self.order(str(repository))[:MAX_SEEDERS]
+    def _seeders(self, repository: Repository) -> Iterator[Address]:
+        """They are ranked only if the request may go to one of them."""
+        if self._changed_until.get(repository, 0.0) <= self.clock():
+            yield from self.order(str(repository))[:MAX_SEEDERS]
 
     async def _request(
         self,
-        seeders: Sequence[Address],
+        seeders: Iterable[Address],
         registry: str,
         credentials: Credentials,
         ask: Callable[[Address, Credentials], Awaitable[T]],
         direct: Callable[[], Awaitable[T]],
     ) -> T:
         health, trust = self.registry_client.health, self.trust
-        if not seeders:
-            return await direct()
         forwarded = await trust.forwardable(registry, credentials)
         is_identity_token = forwarded == NODE_CREDENTIALS
         if is_identity_token or (forwarded != ANONYMOUS and not trust.is_encrypted):
@@ -193,6 +188,7 @@ class FilesViaSeeder(Struct, frozen=True):
     """Resolves a file on the seeder that owns its name, or else on this node.
 
     A client's credentials are forwarded only with a cluster key. The node's login never is.
+    Only a trusted seeder's denial is final, and any rate limit.
     """
 
     own: FileResolverApi
@@ -214,9 +210,10 @@ class FilesViaSeeder(Struct, frozen=True):
                         if isinstance(reply, FileDigest):
                             return
                 raise Unavailable(f"file {file}: the stream ended without a digest")
-            except Denied:
-                raise
             except EagleError as error:
+                is_trusted = self.trust.may_authorize(seeder)
+                if _is_rate_limit(error) or (isinstance(error, Denied) and is_trusted):
+                    raise
                 log.warning("%s; trying the next source for file %s", error, file)
         async with aclosing(self.own.resolve(file, credentials)) as replies:
             async for reply in replies:
