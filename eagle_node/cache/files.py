@@ -121,7 +121,7 @@ class BlobDirectory(Struct, frozen=True):
 
     def sync(self) -> None:
         """Flush the files and the directory to disk, so that they survive a power loss."""
-        for entry in (*self.path.iterdir(), self.path):
+        for entry in (*self.path.glob("[!.]*"), self.path):  # without temporary files
             descriptor = os.open(entry, os.O_RDONLY)
             try:
                 os.fsync(descriptor)

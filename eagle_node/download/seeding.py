@@ -10,6 +10,7 @@ from typing import Protocol
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
+from eagle_node.common.files import write_atomically
 from eagle_node.common.layout import Segment, layout_of
 from eagle_node.common.values import Digest, InfoHash
 from eagle_node.torrent.metainfo import (
@@ -18,6 +19,7 @@ from eagle_node.torrent.metainfo import (
     add_piece_layer,
     make_torrent,
     make_whole_torrent,
+    pack_torrents,
     unpack_torrents,
 )
 from eagle_node.torrent.session import TorrentSession
@@ -139,14 +141,17 @@ class Seeding:
         return size
 
     def _load(self, digest: Digest, size: int) -> list[SegmentTorrent]:
-        """The stored torrents of a blob, else new ones; blocks."""
+        """The stored torrents of a blob, else new ones, which are then stored; blocks."""
         if size <= INLINE_LIMIT:
             return []
+        stored, root = self._cache.directory(digest).torrents, self._session.root_certificate
         with suppress(OSError):
-            stored, root = self._cache.directory(digest).torrents, self._session.root_certificate
             if found := unpack_torrents(stored.read_bytes(), digest, size, root_certificate=root):
                 return found
-        return [self._hash(digest, segment) for segment in layout_of(size).segments]
+        found = [self._hash(digest, segment) for segment in layout_of(size).segments]
+        with suppress(OSError):
+            write_atomically(stored, pack_torrents(found))
+        return found
 
     def _hash(self, digest: Digest, segment: Segment) -> SegmentTorrent:
         directory, root = self._cache.directory(digest), self._session.root_certificate
