@@ -364,10 +364,10 @@ class BlobCache:
 
     def _close_partial(self, digest: Digest, kept: SuspendedBlob | None = None) -> None:
         self._partial_blobs.pop(digest, None)
-        if self._is_over_limit:
-            self._trim()
         if kept is not None and (kept.segments or kept.ranges):
             self._suspended[digest] = kept
+        if self._is_over_limit:
+            self._trim()
 
     async def _flush(self, digest: Digest) -> None:
         try:
