@@ -485,7 +485,15 @@ class BlobCache:
         return max(self._excess(needed), self._disk_reserve + outstanding + needed - self._free())
 
     def _evictable(self, needed: int) -> list[Digest]:
-        return blobs_to_evict(self._blobs, needed, lambda d: d in self._readers or d in self._pins)
+        """The oldest unprotected blobs that have ``needed`` bytes. They may not be enough."""
+        chosen = []
+        for digest, size in self._blobs.items():
+            if needed <= 0:
+                break
+            if digest not in self._readers and digest not in self._pins:
+                chosen.append(digest)
+                needed -= size
+        return chosen
 
     def _evict_suspended(self, needed: int) -> None:
         while self._suspended and needed > 0:
@@ -523,18 +531,6 @@ class BlobCache:
             return os.statvfs(self._root)
 
 
-def blobs_to_evict(
-    blobs: Mapping[Digest, int], needed: int, is_protected: Callable[[Digest], bool]
-) -> list[Digest]:
-    """The first unprotected ``blobs`` that have ``needed`` bytes. They may not be enough."""
-    chosen = []
-    for digest, size in blobs.items():
-        if needed <= 0:
-            break
-        if not is_protected(digest):
-            chosen.append(digest)
-            needed -= size
-    return chosen
 
 
 def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:

@@ -322,13 +322,10 @@ class CacheIndex(TableStore):
     """What outlives the directory of a blob: its pin and its origins."""
 
     MIGRATIONS = (
-        *[()] * 3,
-        (
-            *(f"DROP TABLE IF EXISTS {old}" for old in ("committed", "arriving", "segment")),
-            "CREATE TABLE IF NOT EXISTS pinned (digest TEXT PRIMARY KEY) WITHOUT ROWID",
-            "CREATE TABLE IF NOT EXISTS came_from (digest TEXT NOT NULL, origin TEXT NOT NULL,"
-            " PRIMARY KEY (digest, origin))",
-        ),
+        (),  # version 1 had only the tables that version 4 drops
+        ("CREATE TABLE pinned (digest TEXT PRIMARY KEY) WITHOUT ROWID",),
+        ("CREATE TABLE came_from (digest TEXT, origin TEXT, PRIMARY KEY (digest, origin))",),
+        [f"DROP TABLE IF EXISTS {old}" for old in ("committed", "arriving", "segment")],
     )
 
     async def origins(self) -> list[tuple[Digest, Origin]]:

@@ -76,6 +76,7 @@ class ManifestStore(TableStore):
     """
 
     MIGRATIONS = ((), (), (), _SCHEMA)
+    """Version 4 drops the tables of all earlier ones: manifests are fetched again."""
 
     def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
         super().__init__(path)
