@@ -12,7 +12,7 @@ import os
 import tempfile
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -529,8 +529,6 @@ class BlobCache:
     def _disk(self) -> os.statvfs_result:
         with _disk_errors(NoSpace, f"cannot use cache directory {self._root}"):
             return os.statvfs(self._root)
-
-
 
 
 def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:

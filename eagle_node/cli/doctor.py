@@ -114,7 +114,7 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
                 f"if it has another URL: --registry {endpoint.name}=URL"
             )
             return [error(subject, f"{where} does not answer: {text}", remedy)]
-    if not has_pem_files(endpoint):
+    if not has_pem_files(endpoint.config):
         return []  # `check_secrets` reports this
     remedy = "correct client-cert-file and client-key-file: the key must match the certificate"
     return [error(subject, str(failure), remedy)]
@@ -138,8 +138,8 @@ def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
         return f"set this host's clock: {SET_CLOCK}"
     if "expired" in reason:
         return "have its owner renew it; until then cached images are served"
-    if endpoint.ca_file is not None:
-        return f"{endpoint.ca_file} does not contain the CA that signed it: add that CA"
+    if (ca_file := endpoint.config.ca_file) is not None:
+        return f"{ca_file} does not contain the CA that signed it: add that CA"
     return f"if its CA is a private one: ca-file in the [[registry]] table of {endpoint.name}"
 
 

@@ -23,7 +23,6 @@ from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
-from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.runtimes.containerd_store import StoreUnreadable, configured_root, list_store
 from eagle_node.security.cluster_key import load_key_file
 
@@ -348,7 +347,7 @@ def _check_private_file(subject: str, path: Path) -> Finding:
     return ok(subject, f"{path} exists and is not open to every user")
 
 
-def has_pem_files(registry: RegistryEndpoint) -> bool:
+def has_pem_files(registry: RegistryConfig) -> bool:
     """Whether a registry's certificate and key files are readable PEM files."""
     certificates, key = (registry.ca_file, registry.client_cert_file), registry.client_key_file
     has_key = key is None or _PEM_KEY in _read(key)

@@ -381,13 +381,7 @@ async def _raise_for_status(reply: Reply, subject: str, not_found: str) -> NoRet
     with suppress(Unavailable):
         body = await reply.read(MAX_ERROR_BODY)
     error = error_for_status(
-        reply.status,
-        reply.headers,
-        body,
-        source=reply.name,
-        subject=subject,
-        challenge=reply.challenge,
-        not_found=not_found,
+        reply.status, reply.headers, body, reply.name, subject, not_found, reply.challenge
     )
     # A redirect means that the registry allowed the request. So this is not a denial.
     raise Unavailable(str(error)) if reply.was_redirected else error

@@ -64,13 +64,7 @@ def authorization_of(credentials: Credentials) -> str:
 
 def identity_of(credentials: Credentials) -> str:
     """A string that is unique for these credentials. It contains the client's secret."""
-    match credentials:
-        case Anonymous():
-            return "anonymous"
-        case NodeCredentials():
-            return "this node"
-        case ClientCredentials(authorization):
-            return f"client {authorization}"
+    return f"{type(credentials).__name__} {authorization_of(credentials)}"
 
 
 HELPER_TTL_S = 60.0

@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
-from pathlib import Path
 from urllib.parse import quote, unquote
 
+from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -53,19 +53,20 @@ _TUNNEL_S = 20.0
 """Time for a proxy to connect to a host. Clients wait 30 s (Go's default)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistryEndpoint:
-    """A registry's name in references, its base URL, and the rest of its `RegistryConfig`."""
+_UNCONFIGURED = RegistryConfig(name="", url="")
+
+
+class RegistryEndpoint(Struct, frozen=True):
+    """A registry's normalized name, its base URL, and its settings."""
 
     name: str
     base: URL
-    ca_file: Path | None = None
-    client_cert_file: Path | None = None
-    client_key_file: Path | None = None
-    proxy: str = field(default="", repr=False)
-    plain_http_storage: bool = False
-    is_configured: bool = False
-    """Whether it comes from ``--registry``."""
+    config: RegistryConfig = _UNCONFIGURED
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether it comes from ``--registry``."""
+        return self.config is not _UNCONFIGURED
 
     def url(self, path: str, query: str = "") -> URL:
         """The URL of a path and a query string that are encoded already."""
@@ -129,7 +130,7 @@ class Endpoints:
         Localhost and restricted addresses (`common.dial`) are reached directly, because they mean
         another machine at the proxy.
         """
-        own, host = (endpoint or self.at(url)).proxy, url.host or ""
+        own, host = (endpoint or self.at(url)).config.proxy, url.host or ""
         proxy = self._proxy(own or self._by_scheme.get(url.scheme, ""))
         if proxy is None:
             return None
@@ -140,7 +141,7 @@ class Endpoints:
 
     def proxies(self) -> tuple[str, ...]:
         """The URLs of all proxies, without credentials."""
-        texts = (*self._by_scheme.values(), *(each.proxy for each in self.configured.values()))
+        texts = (*self._by_scheme.values(), *(e.config.proxy for e in self.configured.values()))
         return tuple(dict.fromkeys(str(found) for text in texts if (found := self._proxy(text))))
 
     def _aliases(self, registry: str) -> tuple[str, ...]:
@@ -181,16 +182,7 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
             f"registry {config.name!r}: {config.url!r} is not a base URL; "
             "write https://host[:port][/path] or http://host[:port][/path]"
         )
-    return RegistryEndpoint(
-        name=name,
-        base=base,
-        ca_file=config.ca_file,
-        client_cert_file=config.client_cert_file,
-        client_key_file=config.client_key_file,
-        proxy=config.proxy,
-        plain_http_storage=config.plain_http_storage,
-        is_configured=True,
-    )
+    return RegistryEndpoint(name, base, config)
 
 
 def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]:

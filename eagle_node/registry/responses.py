@@ -158,11 +158,10 @@ def error_for_status(
     status: int,
     headers: Mapping[str, str],
     body: bytes,
-    *,
     source: str,
     subject: str,
-    challenge: str | None = None,
     not_found: str = "NAME_UNKNOWN",
+    challenge: str | None = None,
 ) -> EagleError:
     """The error for a response of ``source`` about ``subject``.
 

@@ -43,6 +43,7 @@ from eagle_node.common.net import Address, error_text, first_line, parse_url
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
+from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
 
@@ -226,7 +227,7 @@ class Transport:
             if not may_follow or response.status not in _REDIRECTS or location is None:
                 return Reply(self, request, response, seen[0])
             response.release()
-            target = next_url(seen, location, may_leave_tls=request.endpoint.plain_http_storage)
+            target = next_url(seen, location, request.endpoint.config.plain_http_storage)
             if not same_origin(request.url, target):
                 request = request.authorized(None)
             request = replace(request, url=target, named_by=response.sender)
@@ -326,14 +327,14 @@ class Transport:
 
     async def _tls_context(self, request: RegistryRequest) -> ssl.SSLContext:
         """The `tls_context`, cached until one of its files changes. Open connections stay."""
-        endpoint, own = request.endpoint, request.is_at_registry
-        client_files = (endpoint.client_cert_file, endpoint.client_key_file) if own else ()
-        files = (endpoint.ca_file, *client_files)
+        endpoint, config, own = request.endpoint, request.endpoint.config, request.is_at_registry
+        client_files = (config.client_cert_file, config.client_key_file) if own else ()
+        files = (config.ca_file, *client_files)
         versions = tuple(map(file_version, files))
         known = self._tls.get(files)
         if known is None or known[0] != versions:
             try:
-                known = versions, await asyncio.to_thread(tls_context, endpoint, own=own)
+                known = versions, await asyncio.to_thread(tls_context, config, own=own)
             except OSError as error:
                 names = ", ".join(str(file) for file in files if file is not None)
                 raise Unavailable(
@@ -344,21 +345,21 @@ class Transport:
         return known[1]
 
 
-def tls_context(endpoint: RegistryEndpoint, *, own: bool) -> ssl.SSLContext:
-    """The TLS context for a request of ``endpoint``. Raises `OSError` for bad files.
+def tls_context(registry: RegistryConfig, *, own: bool) -> ssl.SSLContext:
+    """The TLS context for a request of ``registry``. Raises `OSError` for bad files.
 
     The registry's ``own`` host is verified with ``ca_file`` and gets the client certificate. A
     redirect target gets no client certificate, and the system's CAs are trusted too, because
     registries with private CAs redirect to public storage.
     """
-    context = ssl.create_default_context(cafile=endpoint.ca_file if own else None)
+    context = ssl.create_default_context(cafile=registry.ca_file if own else None)
     # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
     # private authorities without an Authority Key Identifier. Container runtimes accept them.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if own and endpoint.client_cert_file is not None:
-        context.load_cert_chain(endpoint.client_cert_file, endpoint.client_key_file)
-    if not own and endpoint.ca_file is not None:
-        context.load_verify_locations(cafile=endpoint.ca_file)
+    if own and registry.client_cert_file is not None:
+        context.load_cert_chain(registry.client_cert_file, registry.client_key_file)
+    if not own and registry.ca_file is not None:
+        context.load_verify_locations(cafile=registry.ca_file)
     return context
 
 
@@ -394,7 +395,7 @@ def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
     return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
 
 
-def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False) -> URL:
+def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) -> URL:
     """Resolve ``location`` against the last of ``seen``. Raises `Unavailable` if it is refused.
 
     ``may_leave_tls`` allows a redirect to plain HTTP. The query is preserved exactly, because

@@ -94,10 +94,9 @@ class RegistryViaSeeder(Struct, frozen=True):
                 return await self.gateway.check_blob(blob, sent)
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
-        trusted = filter(self.trust.may_authorize, self._seeders(blob.repository))
+        seeders = () if blob.url_path else self._seeders(blob.repository)
+        trusted = filter(self.trust.may_authorize, seeders)
         direct = partial(self.registry_client.check_blob, blob, credentials)
-        if blob.url_path:
-            return await direct()
         return await self._request(trusted, blob.registry, credentials, ask, direct)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:

@@ -23,13 +23,7 @@ from eagle_node.common.net import (
     parse_url,
 )
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tracing import (
-    TRACE_HEADERS,
-    note,
-    request_id,
-    serving,
-    valid_request_id,
-)
+from eagle_node.common.tracing import TRACE_HEADERS, note, request_id, serving, valid_request_id
 from eagle_node.common.values import parse_digest
 from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import Credentials, forwarded_credentials
@@ -260,7 +254,6 @@ def add_services(
     tracer: Tracer | None = None,
 ) -> None:
     """Let ``server`` answer all methods of ``metainfo.proto``."""
-
     handlers = _Handlers(seeder, registries, files)
     for name, handle in {
         "GetMetaInfo": handlers.get_metainfo,

@@ -10,6 +10,7 @@ from contextlib import aclosing, closing, contextmanager
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 from yarl import URL
 
@@ -21,7 +22,7 @@ from eagle_node.common.net import raw_url
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, background, monotonic
 from eagle_node.common.values import Digest
-from eagle_node.download.download import Download
+from eagle_node.download.download import Download, Downloads
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
@@ -78,34 +79,25 @@ class Replies(Generic[T]):
             return self.heartbeat()
 
 
-class SeederService:
+class SeederService(Struct, frozen=True, kw_only=True):
     """Handles the gRPC calls about blobs.
 
     A call without credentials is anonymous, and never uses this node's login. A calling node
     forwards its own login if it has one.
     """
 
-    def __init__(
-        self,
-        *,
-        manager: DownloadManager,
-        prefetcher: Prefetcher,
-        scheduler: OriginScheduler,
-        own_node: OwnNode,
-        upload: RateLimit,
-        remember_size: Callable[[Digest, int], None],
-        registry_at: Callable[[URL], str],
-        report: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._manager = manager
-        self._downloads = manager.downloads
-        self._prefetcher = prefetcher
-        self._scheduler = scheduler
-        self._own_node = own_node
-        self._upload = upload
-        self._remember_size = remember_size
-        self._registry_at = registry_at
-        self._report = report
+    manager: DownloadManager
+    prefetcher: Prefetcher
+    scheduler: OriginScheduler
+    own_node: OwnNode
+    upload: RateLimit
+    remember_size: Callable[[Digest, int], None]
+    registry_at: Callable[[URL], str]
+    report: Callable[[], Awaitable[None]]
+
+    @property
+    def _downloads(self) -> Downloads:
+        return self.manager.downloads
 
     async def get_metainfo(self, url: str) -> bytes:
         """The torrent of a whole blob, given its URL at the registry, once it is whole here."""
@@ -115,7 +107,7 @@ class SeederService:
             await download.wait_finished()
         with self._origin_check(blob, ANONYMOUS) as origin_check:
             await _wait_matched(origin_check)
-        trackers = self._own_node.announce_urls()
+        trackers = self.own_node.announce_urls()
         return await self._downloads.seeding.whole_torrent(blob.digest, trackers)
 
     def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
@@ -134,8 +126,8 @@ class SeederService:
         The bytes are unverified, because an incomplete segment has no hashes. So the peer serves
         them to its clients, but does not seed them.
         """
-        reader = await self._manager.open(blob, credentials, whole=False)
-        self._prefetcher.requested(blob.digest)
+        reader = await self.manager.open(blob, credentials, whole=False)
+        self.prefetcher.requested(blob.digest)
         with closing(reader):
             if not 0 <= byte_range.start < byte_range.stop <= reader.size:
                 raise BadName(f"{blob} has no bytes {byte_range.start} to {byte_range.stop}")
@@ -148,7 +140,7 @@ class SeederService:
         """The roots of the segments that are here, for a peer that fetches ranges of them."""
         if not self._downloads.has(blob.digest):
             raise Unavailable(f"{blob.digest} is not cached")
-        await self._manager.authorize(blob, credentials)
+        await self.manager.authorize(blob, credentials)
         self._require_origin(blob)
         if (download := self._downloads.get(blob.digest)) is not None:
             if download.origin != blob.origin(blob.registry):  # its bytes are not verified yet
@@ -157,11 +149,11 @@ class SeederService:
         else:
             torrents = await self._downloads.seeding.torrents_of(blob.digest)
         roots = {torrent.segment.index: torrent.root for torrent in torrents}
-        return RootsReply(roots=roots, node_id=self._own_node.node_id)
+        return RootsReply(roots=roots, node_id=self.own_node.node_id)
 
     def _require_origin(self, blob: BlobRef) -> None:
         """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""
-        if not self._manager.has_same_origin(blob):
+        if not self.manager.has_same_origin(blob):
             raise UnverifiedOrigin(f"{blob} is cached, but from another origin")
 
     @contextmanager
@@ -169,7 +161,7 @@ class SeederService:
         self, blob: BlobRef, credentials: Credentials
     ) -> Iterator[OriginCheck | None]:
         """Join the blob's origin check during the block. None: the origin is already known."""
-        origin_check = self._manager.origin_check(blob, credentials)
+        origin_check = self.manager.origin_check(blob, credentials)
         if origin_check is None:
             yield None
             return
@@ -184,14 +176,14 @@ class SeederService:
     ) -> None:
         """Queue blobs for prefetching, unless they are cached."""
         for blob in blobs:
-            self._remember_size(blob.digest, blob.size)
-            self._prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
+            self.remember_size(blob.digest, blob.size)
+            self.prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
 
     async def _join(
         self, blob: BlobRef, credentials: Credentials, *, whole: bool
     ) -> tuple[Download | None, float]:
-        joined = await self._manager.join(blob, credentials, whole=whole)
-        self._prefetcher.requested(blob.digest)
+        joined = await self.manager.join(blob, credentials, whole=whole)
+        self.prefetcher.requested(blob.digest)
         return joined
 
     async def _fetch(self, request: FetchRequest, replies: Replies[FetchReply]) -> None:
@@ -229,7 +221,7 @@ class SeederService:
                 return
             torrents = await self._downloads.seeding.torrents_of(blob.digest)
             await _wait_matched(check, 1)
-            await self._report()
+            await self.report()
             layout = self._layout(reader.size, authorized_at)
             replies.send(replace(layout, is_http_only=not cache.has_own_copy(blob.digest)))
             for torrent in _in_order(torrents, request):
@@ -248,7 +240,7 @@ class SeederService:
         A seeder that downloads from peers also forwards the segments that they announce, because
         the caller may be its parent.
         """
-        partial_blob, queued = await download.wait_opened(), self._scheduler.queued
+        partial_blob, queued = await download.wait_opened(), self.scheduler.queued
         replies.heartbeat = lambda: HeartbeatEvent(
             received=partial_blob.received, queued=download in queued
         )
@@ -258,8 +250,8 @@ class SeederService:
             await download.wait_finished()
             return await self._send_cached(request, authorized_at, replies)
         wanted = request.urgent_segments if request.only_urgent else ()
-        with requesting(partial_blob, wanted), self._scheduler.has_downloaders():
-            await self._report()
+        with requesting(partial_blob, wanted), self.scheduler.has_downloaders():
+            await self.report()
             replies.send(self._layout(partial_blob.layout.size, authorized_at))
             sent: set[int] = set()
             while True:
@@ -272,23 +264,23 @@ class SeederService:
                 await download.published.wait()
 
     async def _count_upload(self, count: int) -> None:
-        await self._upload.take(count)
+        await self.upload.take(count)
         self._downloads.metrics.peer_upload_bytes.inc(count)
 
     def _layout(self, size: int, authorized_at: float) -> LayoutEvent:
         return LayoutEvent(
             size=size,
             version=LAYOUT_VERSION,
-            bittorrent_port=self._own_node.ports["torrent"],
+            bittorrent_port=self.own_node.ports["torrent"],
             http_port=self._downloads.seeding.http_port,
-            node_id=self._own_node.node_id,
+            node_id=self.own_node.node_id,
             age_ms=_age_ms(authorized_at),
         )
 
     def _blob_at(self, url: str) -> BlobRef:
         try:
             parsed = raw_url(url)
-            registry = self._registry_at(parsed.origin())
+            registry = self.registry_at(parsed.origin())
         except ValueError as error:
             raise BadName(f"{url[:200]!r} is not a blob's URL: {error}") from error
         route = parse_route("GET", parsed.raw_path, {"ns": registry}, default_registry=registry)

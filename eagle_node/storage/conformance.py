@@ -105,7 +105,8 @@ class StorageConformance:
 
     async def test_a_list_of_several_pages_has_each_blob_once(self, storage: Storage) -> None:
         names = [f"many/{number:04}" for number in range(150)]
-        await asyncio.gather(*(_upload(storage, b"x", name) for name in names))
+        for name in names:
+            await _upload(storage, b"x", name)
         assert await _names(storage, "many") == names
 
     async def test_invalid_names_are_refused(self, storage: Storage) -> None:

@@ -17,19 +17,14 @@ import os
 import re
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import (
-    AbstractAsyncContextManager,
-    asynccontextmanager,
-    contextmanager,
-    nullcontext,
-    suppress,
-)
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import obstore
+from msgspec import Struct
 from obstore.exceptions import BaseError
 from obstore.store import LocalStore, MemoryStore, ObjectStore, from_url
 
@@ -138,27 +133,25 @@ _WINDOW = 64 << 20
 """Bytes that one download request asks for."""
 _CHUNK = 256 << 10
 """Bytes that a download yields at a time, at least."""
-_STALL_S = 15.0
-"""Timeout for small requests, and for each chunk of a download."""
-_ABORT_S = 3.0
-"""Time for a cancelled upload to delete its parts."""
 _REQUEST_S = 300.0
 """Seconds that a part or a window may take."""
 _STAGED = re.compile(r"#[0-9]+\Z")
 """The suffix of obstore's temporary upload files."""
 
 
-class ObstoreStorage:
+class ObstoreStorage(Struct, frozen=True):
     """A `Storage` over any obstore store."""
 
-    def __init__(self, store: ObjectStore, *, stall_s: float = _STALL_S) -> None:
-        self._store = store
-        self._stall_s = stall_s
+    store: ObjectStore
+    stall_s: float = 15.0
+    """Timeout for small requests, and for each chunk of a download."""
+    abort_s: float = 3.0
+    """Time for a cancelled upload to delete its parts."""
 
     async def stat(self, name: str) -> ObjectInfo:
         with translated(check_name(name)):
-            async with asyncio.timeout(self._stall_s):
-                meta = await obstore.head_async(self._store, name)
+            async with asyncio.timeout(self.stall_s):
+                meta = await obstore.head_async(self.store, name)
         return ObjectInfo(name=name, size=meta["size"])
 
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
@@ -168,7 +161,7 @@ class ObstoreStorage:
                 content = b"".join([chunk async for chunk in source])
                 with translated(name):
                     async with asyncio.timeout(_REQUEST_S):
-                        await obstore.put_async(self._store, name, content, use_multipart=False)
+                        await obstore.put_async(self.store, name, content, use_multipart=False)
             else:
                 await self._put_parts(name, source, size)
         except BlobNotFound as error:
@@ -190,13 +183,13 @@ class ObstoreStorage:
 
     async def delete(self, name: str) -> None:
         with suppress(BlobNotFound), translated(check_name(name)):
-            async with asyncio.timeout(self._stall_s):
-                await obstore.delete_async(self._store, name)
+            async with asyncio.timeout(self.stall_s):
+                await obstore.delete_async(self.store, name)
 
     async def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
         below = check_name(prefix) if prefix else None
         with translated(f"{prefix}/"):
-            batches = aiter(obstore.list(self._store, below))
+            batches = aiter(obstore.list(self.store, below))
             while (batch := await self._next(batches)) is not None:
                 for meta in batch:
                     yield ObjectInfo(name=meta["path"], size=meta["size"])
@@ -204,14 +197,14 @@ class ObstoreStorage:
     async def _put_parts(self, name: str, source: UploadSource, size: int) -> None:
         part_size = max(_PART_SIZE, -(-size // _MAX_PARTS))
         putting = obstore.put_async(
-            self._store, name, source, chunk_size=part_size, max_concurrency=_MAX_PARALLEL_PARTS
+            self.store, name, source, chunk_size=part_size, max_concurrency=_MAX_PARALLEL_PARTS
         )
         upload = asyncio.ensure_future(putting)
         try:
             await asyncio.wait({upload})
         except asyncio.CancelledError:
             source.stop()
-            await asyncio.wait({upload}, timeout=_ABORT_S)
+            await asyncio.wait({upload}, timeout=self.abort_s)
             raise
         finally:
             upload.cancel()
@@ -222,8 +215,8 @@ class ObstoreStorage:
 
     async def _window(self, name: str, start: int, stop: int) -> AsyncIterator[bytes]:
         with translated(name):
-            async with asyncio.timeout(self._stall_s):
-                found = await obstore.get_async(self._store, name, options={"range": (start, stop)})
+            async with asyncio.timeout(self.stall_s):
+                found = await obstore.get_async(self.store, name, options={"range": (start, stop)})
             left = stop - start
             chunks = aiter(found.stream(min_chunk_size=_CHUNK))
             while (chunk := await self._next(chunks)) is not None:
@@ -234,11 +227,12 @@ class ObstoreStorage:
 
     async def _next(self, items: AsyncIterator[T]) -> T | None:
         """The next item, or None at the end. Raises TimeoutError after a stall."""
-        async with asyncio.timeout(self._stall_s):
+        async with asyncio.timeout(self.stall_s):
             return await anext(items, None)
 
 
-def open_file(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
+@asynccontextmanager
+async def open_file(url: str) -> AsyncIterator[ObstoreStorage]:
     """Open ``file:///DIRECTORY``, creating it if necessary. Raises `StartError`.
 
     Temporary files of killed uploads are removed.
@@ -252,14 +246,9 @@ def open_file(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     except (BaseError, OSError) as error:
         reason = first_line(error)
         raise StartError(f"cannot use blob store {directory} (--blob-store): {reason}") from error
-    return _cleaned(ObstoreStorage(store), directory)
-
-
-@asynccontextmanager
-async def _cleaned(storage: ObstoreStorage, directory: Path) -> AsyncIterator[ObstoreStorage]:
     async with TaskSet() as tasks:
         tasks.spawn(_remove_staged(directory), name="storage-clean-up")
-        yield storage
+        yield ObstoreStorage(store)
 
 
 async def _remove_staged(directory: Path) -> None:
@@ -294,7 +283,8 @@ _OPTIONS = {"endpoint", "allow_http", "skip_signature"}
 _S3_OPTIONS = _OPTIONS | {"region", "virtual_hosted_style_request"}
 
 
-def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
+@asynccontextmanager
+async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     """``s3://BUCKET/PREFIX``, ``gs://BUCKET/PREFIX`` or ``az://ACCOUNT/CONTAINER/PREFIX``.
 
     Credentials come from the environment (``AWS_*``, ``GOOGLE_*``, ``AZURE_*``) or the machine's
@@ -326,7 +316,7 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
         store = from_url(f"{parts.scheme}://{location}", client_options=client, **settings)
     except (BaseError, ValueError) as error:
         raise UsageError(f"--blob-store cannot be opened: {first_line(error)}") from error
-    return nullcontext(ObstoreStorage(store))
+    yield ObstoreStorage(store)
 
 
 def _options(url: SplitResult) -> dict[str, Any]:
