@@ -341,6 +341,7 @@ async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
             await local.downloads.seeding.seed_cache()
             assert local.downloads.seeding.seeded() == {DIGEST: before}
             assert local.downloads.seeding.offered(DIGEST)[0].hashed_here == (damage is not None)
+            assert await asyncio.to_thread(path.read_bytes) == pack_torrents(before)
             assert len(local.session) == COUNT
 
 

@@ -34,11 +34,12 @@ BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(CONTENT))
 def client_for(
     *registries: RegistryConfig,
     config: Config | None = None,
-    timeout_s: float = 5.0,
+    timeout_s: float = 3600,
     **options: Any,
 ) -> RegistryClient:
-    """A client of ``registries``, or of those in ``config``."""
-    options = {"metrics": Metrics(), "download": RateLimit(0), "targets": DialPolicy(), **options}
+    """A client of ``registries``, or of those in ``config``. A slow machine causes no ping."""
+    defaults = {"metrics": Metrics(), "download": RateLimit(0), "targets": DialPolicy()}
+    options = {**defaults, "ping_after_s": 3600, **options}
     config = replace(config or Config(registry=registries), registry_timeout=timeout_s)
     return RegistryClient(config, **options)
 

@@ -13,6 +13,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.metrics import total
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.download.download import Download
@@ -21,11 +22,12 @@ from eagle_node.registry.credentials import client_credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, copy_file
 from tests.integration.download.builders import Parts
-from tests.integration.registry.builders import at, client_for
+from tests.integration.registry.builders import CONTENT as DATA
+from tests.integration.registry.builders import at, client_for, well_behaved
 from tests.support.origin import NAME, Handler, Origin, scripted_origin
+from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content, read_back
 
-DATA = content(300_000)
 FILE = FileRef(NAME, "/a.bin?token=secret")
 FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
 Resolve = Callable[..., Coroutine[None, None, FileDigest]]
@@ -40,7 +42,7 @@ async def resolving(local: Parts, serve: Handler | bytes) -> AsyncIterator[tuple
 
     async with (
         scripted_origin(handle) as origin,
-        client_for(at(origin)) as client,
+        client_for(at(origin), metrics=local.metrics) as client,
         FileStore(None) as store,
     ):
         resolver = FileResolver(
@@ -88,27 +90,34 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(loc
 
 
 async def test_a_dropped_download_resumes_at_the_exact_byte(local: Parts) -> None:
-    broken = False
-
     async def serve(request: web.Request) -> web.StreamResponse:
-        nonlocal broken
-        first = int(request.headers.get("Range", "bytes=0-")[6:-1])
-        headers = {"ETag": '"1"', "Content-Length": str(len(DATA) - first)}
-        if first:
-            headers["Content-Range"] = f"bytes {first}-{len(DATA) - 1}/{len(DATA)}"
-        answer = web.StreamResponse(status=206 if first else 200, headers=headers)
+        if request.method == "HEAD" or "Range" in request.headers:
+            return await well_behaved(request)
+        answer = web.StreamResponse(headers={"Content-Length": str(len(DATA))})
         await answer.prepare(request)
-        if request.method == "GET":
-            end = len(DATA) if broken else 100_000
-            await answer.write(DATA[first:end])
-            if not broken and request.transport is not None:
-                broken = True
-                request.transport.close()
+        await answer.write(DATA[:70_000])
+        await until(lambda: total(local.metrics.registry_bytes) == 70_000)
+        answer.force_close()
         return answer
 
     async with resolving(local, serve) as (resolve, origin):
         assert await resolve(FILE) == FOUND
-        assert gets(origin) == [None, "bytes=100000-"]
+        assert gets(origin) == [None, "bytes=70000-"]
+
+
+@pytest.mark.parametrize("has_validator", [True, False])
+async def test_a_download_is_not_shared_with_a_token_for_other_content(
+    local: Parts, has_validator: bool
+) -> None:
+    async def serve(request: web.Request) -> web.Response:
+        token = request.query["token"]
+        if request.method == "GET":
+            await until(lambda: len(gets(origin)) == 2)
+        return web.Response(text=token, headers={"ETag": token} if has_validator else {})
+
+    async with resolving(local, serve) as (resolve, origin):
+        found = await asyncio.gather(*(resolve(FileRef(NAME, f"/a?token={n}")) for n in "12"))
+    assert [each.digest for each in found] == [digest_of(b"1"), digest_of(b"2")]
 
 
 async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(local: Parts) -> None:

@@ -32,6 +32,7 @@ from tests.support.site import site
 from tests.support.upload import upload_blob
 from tests.support.waiting import until_value
 from tests.unit.cache.builders import MIB, content
+from tests.unit.rpc.examples import patient_client
 
 SIZE = 20 * MIB + 9
 DATA = content(SIZE)
@@ -74,7 +75,7 @@ class Seeder:
 
 @pytest.fixture
 async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
-    async with site(tmp_path) as here, SeederClient() as client:
+    async with site(tmp_path) as here, patient_client() as client:
         await upload_blob(here.registry, REPOSITORY, DATA)
         yield Seeder(here.registry, await here.node("seeder"), client)
 

@@ -46,7 +46,8 @@ from tests.integration.download.builders import (
     blob_of,
     own_node,
 )
-from tests.unit.cache.builders import MIB, content, ingest
+from tests.support.waiting import until
+from tests.unit.cache.builders import MIB, ORIGIN, content, ingest
 
 SIZE = 4 * MIB + 9
 DATA = content(SIZE)
@@ -160,6 +161,14 @@ async def test_a_copy_from_another_registry_is_sent_only_as_far_as_it_has_matche
         await anext(each async for each in replies if isinstance(each, SegmentEvent | InlineEvent))
 
 
+async def test_no_roots_come_from_another_registrys_download(seeder: Seeder) -> None:
+    """Its bytes may be wrong, even if the client's registry has sent the blob earlier."""
+    await seeder.local.cache.add_origin(DIGEST, ORIGIN)
+    await seeder.local.open(DATA, Script(DATA, before="write"), origins=[Origin("other.test")])
+    with pytest.raises(UnverifiedOrigin, match="from another registry"):
+        await seeder.service.roots(BLOB, RIGHT)
+
+
 async def test_heartbeats_say_that_a_blob_is_queued(seeder: Seeder) -> None:
     """So the peer does not take the silence for a stall."""
     seeder.origin.use(Script(DATA, before="write"))
@@ -208,7 +217,8 @@ async def test_heartbeats_continue_while_the_upload_limit_delays_a_reply(seeder:
     await ingest(seeder.local.cache, data)
     seeder.upload.rate = 1
     replies = seeder.fetch(blob=blob_of(data))
-    assert await anext(replies) == HeartbeatEvent(received=len(data))
+    while await anext(replies) != HeartbeatEvent(received=len(data)):
+        pass
     seeder.upload.rate = 0
     assert [type(reply) for reply in await rest(replies)] == [InlineEvent]
 
@@ -271,6 +281,7 @@ async def test_a_peer_is_authorized_again_if_the_download_is_denied_to_another_c
     await refusing.called.wait()
     replies = seeder.fetch()
     assert isinstance(await anext(replies), HeartbeatEvent)
+    await seeder.registry.was_checked.wait()
     if is_cached:
         await ingest(seeder.local.cache, DATA)
         seeder.registry.may_answer.clear()
@@ -279,7 +290,7 @@ async def test_a_peer_is_authorized_again_if_the_download_is_denied_to_another_c
         await denied
     if is_cached:
         assert isinstance(await anext(replies), HeartbeatEvent)
-        assert seeder.registry.checked == [RIGHT, RIGHT]
+        await until(lambda: seeder.registry.checked == [RIGHT, RIGHT])
         seeder.registry.may_answer.set()
     assert sorted(numbers(await rest(replies))) == ALL
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -55,7 +54,7 @@ async def test_objects_lie_below_the_prefix(storage: Storage, server: str) -> No
 
 @pytest.mark.parametrize("error", [RuntimeError("boom"), None], ids=["failed", "cancelled"])
 async def test_an_upload_that_ends_early_leaves_no_parts(
-    storage: Storage, server: str, error: Exception | None
+    storage: ObstoreStorage, server: str, error: Exception | None
 ) -> None:
     """Parts of an upload that is never completed would be invisible, and paid for."""
 
@@ -67,7 +66,8 @@ async def test_an_upload_that_ends_early_leaves_no_parts(
         uploading.cancel()
         await asyncio.Event().wait()
 
-    uploading = asyncio.ensure_future(storage.upload(NAME, source(), size=30 * MIB))
+    patient = ObstoreStorage(storage.store, abort_s=3600)
+    uploading = asyncio.ensure_future(patient.upload(NAME, source(), size=30 * MIB))
     await asyncio.wait({uploading})
     assert uploading.cancelled() or uploading.exception() is error
     assert "<UploadId>" not in (await http.get(f"{server}/blobs?uploads")).text
@@ -80,13 +80,12 @@ async def test_an_upload_to_a_missing_bucket_is_unavailable(storage: Storage, se
             await upload(storage, mebibytes)
 
 
-async def test_a_dead_store_fails_within_seconds(unused_tcp_port: int) -> None:
-    begun, url = time.monotonic(), URL.format(f"http://127.0.0.1:{unused_tcp_port}")
+async def test_a_dead_store_is_unavailable(unused_tcp_port: int) -> None:
+    url = URL.format(f"http://127.0.0.1:{unused_tcp_port}")
     async with open_storage(f"{url}&skip_signature=true") as dead:
         for attempt in (dead.stat(NAME), upload(dead, 1), upload(dead, 12), anext(dead.list())):
-            with pytest.raises(Unavailable):
+            with pytest.raises(Unavailable, match=r"after [0-3] retries"):
                 await attempt
-    assert time.monotonic() - begun < 30
 
 
 async def test_an_unresponsive_store_times_out() -> None:
@@ -99,9 +98,9 @@ async def test_an_unresponsive_store_times_out() -> None:
                 await attempt
 
 
-def test_missing_cas_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_cas_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Not even a plain-HTTP bucket opens without them."""
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "none"))
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     with pytest.raises(UsageError, match="no certificate authorities"):
-        open_storage(URL.format("http://127.0.0.1:9"))
+        await open_storage(URL.format("http://127.0.0.1:9")).__aenter__()

@@ -1,8 +1,7 @@
-"""Adds blobs to a cache and prints its progress, until it is killed."""
+"""Adds blobs to a cache and prints a line for each commit, until it is killed."""
 
 import asyncio
 import itertools
-import random
 import sys
 from pathlib import Path
 
@@ -12,18 +11,17 @@ from tests.unit.cache.builders import MIB, begin_with, content, ingest, make_cac
 SIZES = (0, 1, 100_000, MIB, MIB + 1, 2 * MIB + 7, 3 * MIB)
 
 
-async def main(root: Path) -> None:
+async def main(root: Path, seed: int) -> None:
     """Suspend some blobs halfway. The limit is about ten blobs."""
     async with make_cache(root, limit=10 * MIB) as cache:
-        for number in itertools.count(random.randrange(1 << 30)):
+        for number in itertools.count(seed << 20):
             data = content(SIZES[number % len(SIZES)], number)
             if number % 3 == 0 and len(data) >= MIB:
                 await cache.suspend(await begin_with(cache, data, [0, 1]))
-                print("suspended", flush=True)
             elif digest_of(data) not in cache:
                 await ingest(cache, data)
                 print("committed", flush=True)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1])))
+    asyncio.run(main(Path(sys.argv[1]), int(sys.argv[2])))

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import os
 import shutil
+import sqlite3
 import tempfile
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
@@ -13,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from eagle_node.cache.cache import BlobCache, blobs_to_evict
+from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import BlobReader
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
@@ -26,6 +27,7 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from tests.support.process import run
+from tests.support.waiting import until
 from tests.unit.cache.builders import (
     MIB,
     add_segments,
@@ -60,17 +62,12 @@ async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None
         assert list(cache.blobs()) == [third, first, fourth]
 
 
-@given(st.lists(st.tuples(st.integers(0, 100), st.booleans())), st.integers(-10, 2000))
-def test_eviction_takes_the_oldest_unprotected_blobs_and_no_more_than_needed(
-    drawn: list[tuple[int, bool]], needed: int
-) -> None:
-    blobs = {Digest(str(used)): size for used, (size, _) in enumerate(drawn)}
-    free = [digest for digest in blobs if not drawn[int(digest)][1]]
-    chosen = blobs_to_evict(blobs, needed, lambda digest: digest not in free)
-    sizes = [blobs[digest] for digest in chosen]
-    assert chosen == free[: len(chosen)]
-    assert sum(sizes) >= needed or chosen == free
-    assert not chosen or sum(sizes[:-1]) < needed
+async def test_eviction_skips_protected_blobs_and_takes_no_more_than_needed(root: Path) -> None:
+    async with make_cache(root, limit=5 * MIB) as cache:
+        pinned, _, _, *newer = await fill(cache, 1, 2, 3, 4, 5)
+        await cache.pin(pinned, pinned=True)
+        added = await ingest(cache, content(MIB + 1))
+        assert list(cache.blobs()) == [pinned, *newer, added]
 
 
 async def test_a_blob_that_is_being_read_is_not_evicted(cache: BlobCache) -> None:
@@ -175,14 +172,15 @@ async def test_a_lower_limit_evicts_blobs_in_use_when_they_are_closed(cache: Blo
     await fill(cache, 2)
 
 
-async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_commit(
-    cache: BlobCache,
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_its_end(
+    cache: BlobCache, root: Path, is_committed: bool
 ) -> None:
     partial_blob = await begin_with(cache, DATA)
     cache.resize(MIB)
     await partial_blob.verify()
-    await cache.commit(partial_blob, b"le")
-    assert not cache.blobs()
+    await (cache.commit(partial_blob, b"le") if is_committed else cache.suspend(partial_blob))
+    assert (len(cache), bytes_on_disk(root)) == (0, 0)
 
 
 async def test_a_limit_below_the_pinned_size_is_refused_except_at_the_start(root: Path) -> None:
@@ -274,16 +272,18 @@ async def test_commit_and_drop_callbacks_run_while_the_files_exist(cache: BlobCa
     assert (called, file.exists()) == ([("commit", True), ("drop", True)], False)
 
 
-async def test_no_callback_runs_for_a_blob_that_is_evicted_during_its_commit(root: Path) -> None:
+async def test_no_callback_runs_for_a_blob_that_is_evicted_during_its_commit(
+    cache: BlobCache, root: Path
+) -> None:
+    """The commit waits for the index, which is locked."""
     committed: list[Digest] = []
-    async with make_cache(root) as cache:
-        cache.on_commit.append(committed.append)
+    cache.on_commit.append(committed.append)
+    with closing(sqlite3.connect(root / "index.sqlite")) as index:
+        index.execute("BEGIN IMMEDIATE")
         committing = asyncio.create_task(ingest(cache, DATA))
-        while not await cache.drop(DIGEST):
-            await asyncio.wait([committing], timeout=0)
-        await committing
-    async with make_cache(root) as cache:
-        assert (committed, len(cache)) == ([], 0)
+        await until(lambda: cache.drop(DIGEST))
+    await committing
+    assert (committed, bytes_on_disk(root)) == ([], 0)
 
 
 async def test_a_disk_error_at_commit_is_no_space_and_keeps_the_segments(cache: BlobCache) -> None:

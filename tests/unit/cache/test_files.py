@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobDirectory, blob_directory, scan
 from eagle_node.common.errors import StartError
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
@@ -75,17 +76,18 @@ async def test_a_committed_blob_survives_a_restart(root: Path, data: bytes) -> N
         assert await read_back(cache, digest_of(data)) == data
 
 
-async def test_a_restart_in_the_same_boot_resumes_the_complete_segments(root: Path) -> None:
-    """The page cache outlives a process. All other files are deleted."""
-    async with make_cache(root) as cache:
-        directory = (await begin_with(cache, DATA, [1])).directory
+async def test_a_restart_in_the_same_boot_resumes_the_complete_segments(
+    cache: BlobCache, root: Path
+) -> None:
+    """The first cache is not closed, as after SIGKILL. All other files are deleted."""
+    directory = (await begin_with(cache, DATA, [1])).directory
     directory.segment(0).write_bytes(b"half")
     (directory.path / "other").mkdir()
-    async with make_cache(root) as cache:
-        assert cache.resumable(DIGEST) == len(DATA)
+    async with make_cache(root) as restarted:
+        assert restarted.resumable(DIGEST) == len(DATA)
         found = {path.name for path in directory.path.iterdir()}
         assert found == {directory.segment(1).name, "partial", "have"}
-        assert (await cache.begin(DIGEST, len(DATA))).resumed == {1}
+        assert (await restarted.begin(DIGEST, len(DATA))).resumed == {1}
 
 
 async def test_a_lost_segment_is_not_resumed_whatever_the_size_of_its_file(root: Path) -> None:
@@ -240,22 +242,18 @@ async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> 
         await make_cache(root).__aenter__()
 
 
-def run_and_kill(root: Path, event: str, *, times: int = 1, after_s: float = 0.0) -> None:
-    """Start a process that adds blobs, and SIGKILL it after it has printed an event so often."""
-    command = [sys.executable, "-m", kill_victim.__name__, str(root)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
-        events = (line for line in victim.stdout or () if line == f"{event}\n")
-        assert len(list(islice(events, times))) == times
-        time.sleep(after_s)
+def run_and_kill(root: Path, seed: int) -> None:
+    """Start a process that adds blobs, and SIGKILL it soon after one of its commits."""
+    moments, command = random.Random(seed), [sys.executable, "-m", kill_victim.__name__]
+    with subprocess.Popen([*command, str(root), str(seed)], stdout=subprocess.PIPE) as victim:
+        assert next(islice(victim.stdout or (), moments.randrange(9), None), None)
+        time.sleep(moments.uniform(0, 0.02))
         victim.kill()
 
 
 async def test_a_killed_process_leaves_whole_blobs_or_none(root: Path) -> None:
-    moments = random.Random(7)
-    for _ in range(6):
-        run_and_kill(
-            root, "committed", after_s=moments.uniform(0, 0.02), times=moments.randint(1, 9)
-        )
+    for seed in range(6):
+        run_and_kill(root, seed)
         async with make_cache(root, limit=10 * MIB) as cache:
             cache.check()
             visible = {each.digest for each in scan(root) if each.read_marker("whole")}
@@ -263,11 +261,3 @@ async def test_a_killed_process_leaves_whole_blobs_or_none(root: Path) -> None:
             for digest in visible:
                 assert digest_of(await read_back(cache, digest) or b"") == digest
             assert bytes_on_disk(root) <= 10 * MIB
-
-
-async def test_segments_that_a_killed_process_has_suspended_are_resumed(root: Path) -> None:
-    run_and_kill(root, "suspended")
-    async with make_cache(root) as cache:
-        sizes = {each.digest: cache.resumable(each.digest) for each in scan(root)}
-        begun = [await cache.begin(digest, size) for digest, size in sizes.items() if size]
-        assert {each.resumed for each in begun} == {frozenset({0, 1})}

@@ -177,11 +177,12 @@ async def test_an_external_blob_is_readable_and_uses_no_space(
 @pytest.mark.parametrize(
     "change", [Path.unlink, lambda path: path.write_bytes(DATA), lambda path: path.chmod(0o600)]
 )
-def test_a_changed_file_is_removed_from_the_cache_and_reported(
+async def test_a_changed_file_is_removed_from_the_cache_and_reported(
     cache: BlobCache, external: Path, change: Callable[[Path], object]
 ) -> None:
     removed: list[Digest] = []
     cache.on_external_removed.append(removed.append)
+    await asyncio.sleep(0.02)  # file times advance in ticks of up to 10 ms
     change(external)
     assert (cache.open(DIGEST), DIGEST in cache, removed) == (None, False, [DIGEST])
 

@@ -281,13 +281,45 @@ async def test_stored_permissions_are_used_only_during_an_outage(env: Setup) -> 
             assert error is not DOWN or await env.check(BOB) == "down"
 
 
-async def test_a_permission_from_before_a_denial_is_not_cached(env: Setup) -> None:
+@pytest.mark.parametrize(("blob", "status"), [(SIBLING, 403), (BLOB, 404)])
+async def test_a_permission_from_before_a_denial_is_not_cached(
+    env: Setup, blob: BlobRef, status: int
+) -> None:
     """A seeder may report it late."""
     async with env.store() as store:
-        cache = AuthorizationCache(env, CONFIG, store, clock=env.clock)
-        cache.revoke(SIBLING, TOKEN, denied(403))
-        cache.put_allowed(BLOB, TOKEN, age_s=1)
-        assert await cache.get_stale(BLOB, TOKEN) is None
+        env.restart(store)
+        env.fail(denied(status))
+        await env.check(TOKEN, blob)
+        env.cache.put_allowed(BLOB, TOKEN, age_s=1)
+        assert await env.cache.get_stale(BLOB, TOKEN) is None
+
+
+async def test_a_permission_is_written_once_a_minute_and_after_a_denial(env: Setup) -> None:
+    async with env.store() as store:
+        env.restart(store)
+        for pause_s, age_s in ((0, 0), (59, 59), (1, 0)):
+            env.now += pause_s
+            env.cache.put_allowed(BLOB, TOKEN)
+            assert await store.get(BLOB, TOKEN) == stored(None, age_s)
+        env.now += 1
+        env.cache.revoke(SIBLING, TOKEN, denied(403))
+        env.cache.put_allowed(BLOB, TOKEN)
+        assert await store.get(BLOB, TOKEN) == stored(None)
+
+
+async def test_a_denial_counts_even_if_it_cannot_be_written(env: Setup) -> None:
+    """The next write that succeeds deletes the permission."""
+    abort = "CREATE TRIGGER full BEFORE DELETE ON permission BEGIN SELECT RAISE(ABORT, ''); END"
+    async with env.store() as store:
+        store.allowed(BLOB, TOKEN, age_s=1)
+        assert await store.get(BLOB, TOKEN) is not None
+        await store.write(lambda connection: connection.execute(abort))
+        store.revoke(BLOB, TOKEN)
+        assert await store.get(BLOB, TOKEN) is None
+        await store.write(lambda connection: connection.execute("DROP TRIGGER full"))
+        store.allowed(SIBLING, TOKEN)
+    async with env.store() as store:
+        assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
 
 
 async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:

@@ -222,7 +222,7 @@ async def test_the_file_is_used_if_the_helper_has_no_login(
     [
         ("echo secret; exit 1", r"failed for a\.test \(status 1\)"),
         ("echo secret", r"gave no credential for a\.test"),
-        ("exec sleep 60", r"no answer for a\.test within 0\.3 s"),
+        ("exec sleep 3600", r"no answer for a\.test within 0\.3 s"),
     ],
 )
 async def test_a_helper_that_fails_is_named_and_its_output_is_not_shown(
@@ -230,8 +230,9 @@ async def test_a_helper_that_fails_is_named_and_its_output_is_not_shown(
 ) -> None:
     """It may have printed a secret; one that hangs is killed."""
     helper(script)
+    timeout_s = 0.3 if "sleep" in script else 3600
     with pytest.raises(Unavailable, match=reason) as caught:
-        await DockerCredentials(config, helper_timeout_s=0.3).get("a.test")
+        await DockerCredentials(config, helper_timeout_s=timeout_s).get("a.test")
     assert "secret" not in str(caught.value)
 
 

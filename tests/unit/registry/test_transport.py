@@ -13,7 +13,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.registry.endpoints import RegistryEndpoint
+from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.transport import end_to_end, next_url, tls_context, translated
 
 REGISTRY = URL("https://r.test/v2/a/blobs/x")
@@ -79,6 +79,6 @@ def test_python_is_not_stricter_than_container_runtimes(
     strict = ssl.create_default_context()
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)
-    context = tls_context(RegistryEndpoint(name="r.test", base=REGISTRY), own=own)
+    context = tls_context(RegistryConfig(name="r.test", url=""), own=own)
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)

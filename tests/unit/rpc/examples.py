@@ -20,6 +20,7 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import BlobPermission, Manifest
+from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
@@ -92,7 +93,7 @@ class Handler(RegistryApi):
         self._hang = hang
         self.asked: list[Any] = []
         """What each call was given."""
-        self.cancelled = asyncio.Event()
+        self.ended = asyncio.Event()
 
     async def get_metainfo(self, url: str) -> bytes:
         return await self._answer(METAINFO, url)
@@ -135,9 +136,8 @@ class Handler(RegistryApi):
                 raise self._error
             if self._hang:
                 await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            self.cancelled.set()
-            raise
+        finally:
+            self.ended.set()
 
 
 async def raw_call(seeder: object, name: str, request: Any, **options: Any) -> list[Any]:
@@ -147,6 +147,11 @@ async def raw_call(seeder: object, name: str, request: Any, **options: Any) -> l
     async with grpc.aio.insecure_channel(str(seeder)) as channel:
         replies = channel.unary_stream(method.path)(raw, **options)
         return [parsed(method.reply, each) async for each in replies]
+
+
+def patient_client(heartbeat_timeout_s: float = 3600) -> SeederClient:
+    """A client whose timeouts do not depend on the speed of the machine."""
+    return SeederClient(connect_timeout_s=3600, heartbeat_timeout_s=heartbeat_timeout_s)
 
 
 def generated_modules() -> Any:

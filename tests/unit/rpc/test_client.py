@@ -44,18 +44,19 @@ from tests.unit.rpc.examples import (
     ROOTS,
     Handler,
     generated_modules,
+    patient_client,
     serving,
 )
 
 NOBODY, OTHER = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 """Ports that refuse connections."""
-PROMPT_S = 10
-"""Half of gRPC's own connect timeout."""
+PROMPT_S = 15
+"""Less than gRPC's own connect timeout of 20 s."""
 
 
 @pytest.fixture
 async def client() -> AsyncIterator[SeederClient]:
-    async with SeederClient() as client:
+    async with patient_client() as client:
         yield client
 
 
@@ -117,15 +118,15 @@ async def test_a_seeders_no_space_error_becomes_unavailable(client: SeederClient
 
 async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
     handler = Handler(REPLIES[0], hang=True)
-    async with serving(handler) as seeder, SeederClient(heartbeat_timeout_s=0.2) as client:
+    async with serving(handler) as seeder, patient_client(heartbeat_timeout_s=0.2) as client:
         with pytest.raises(Unreachable, match=f"{seeder} is silent"):
             await anext(await fetch_first(client, seeder))
-        await handler.cancelled.wait()
+        await handler.ended.wait()
 
 
 async def test_the_first_reply_has_no_timeout() -> None:
     """The seeder may be hashing the blob."""
-    async with serving(Handler(hang=True)) as at, SeederClient(heartbeat_timeout_s=0.1) as client:
+    async with serving(Handler(hang=True)) as at, patient_client(heartbeat_timeout_s=0.1) as client:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(fetch_all(client, at), 0.5)
 
@@ -133,7 +134,7 @@ async def test_the_first_reply_has_no_timeout() -> None:
 async def test_closing_a_stream_cancels_the_handler(client: SeederClient) -> None:
     async with serving(handler := Handler(REPLIES[0], hang=True)) as seeder:
         await (await fetch_first(client, seeder)).aclose()
-        await handler.cancelled.wait()
+        await handler.ended.wait()
 
 
 async def test_cancelling_the_reader_cancels_the_handler(client: SeederClient) -> None:
@@ -141,7 +142,7 @@ async def test_cancelling_the_reader_cancels_the_handler(client: SeederClient) -
         replies = await fetch_first(client, seeder)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(replies), 0.01)
-        await handler.cancelled.wait()
+        await handler.ended.wait()
 
 
 async def test_a_caller_disconnect_is_not_logged_as_an_error(
@@ -153,16 +154,9 @@ async def test_a_caller_disconnect_is_not_logged_as_an_error(
     assert [each for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
-async def test_a_seeder_that_dies_ends_the_stream_as_unreachable(client: SeederClient) -> None:
-    async with serving(Handler(REPLIES[0], hang=True)) as seeder:
-        replies = await fetch_first(client, seeder)
-    with pytest.raises(Unreachable):
-        await anext(replies)
-
-
 async def test_closing_the_client_ends_its_streams_with_an_error_not_a_cancellation() -> None:
     async with serving(Handler(REPLIES[0], hang=True)) as seeder:
-        async with SeederClient() as client:
+        async with patient_client() as client:
             reader = asyncio.ensure_future(anext(await fetch_first(client, seeder)))
             await asyncio.sleep(0)
         with pytest.raises(Unavailable):
@@ -194,12 +188,14 @@ async def test_a_dead_seeder_comes_last_for_some_seconds() -> None:
 
 
 @pytest.mark.parametrize("failed_calls", [0, 3])
-async def test_a_restarted_seeder_is_reached_at_once(
+async def test_a_seeder_that_dies_is_unreachable_only_until_its_restart(
     client: SeederClient, failed_calls: int
 ) -> None:
     """Neither a lost connection nor a failed attempt leaves a back-off behind."""
-    async with serving(Handler()) as seeder:
-        await fetch_all(client, seeder)
+    async with serving(Handler(REPLIES[0], hang=True)) as seeder:
+        replies = await fetch_first(client, seeder)
+    with pytest.raises(Unreachable):
+        await anext(replies)
     for _ in range(failed_calls):
         with pytest.raises(Unreachable):
             await fetch_all(client, seeder)

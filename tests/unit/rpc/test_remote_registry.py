@@ -278,6 +278,8 @@ async def test_an_untrusted_seeder_is_not_asked_for_permissions(
 async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
     node = Node(DENIED[status], named=())
     assert ((await node.manifest("1")).size, node.asked) == (DIRECT.size, "1d")
+    assert await node.resolve() == FOUND
+    assert await Node(DENIED[429], named=()).resolve() == DENIED[429]
     with pytest.raises(Denied):
         await Node(DENIED[429], named=()).manifest("1")
 

@@ -49,7 +49,7 @@ class TestDirectory(StorageConformance):
         """Staging files of an upload in parts go with it."""
         with pytest.raises(Unavailable):
             await storage.upload(NAME, chunked(bytes(12 << 20)), size=20 << 20)
-        assert _files(tmp_path) == {}
+        await until(lambda: not any(path.is_file() for path in tmp_path.rglob("*")))
 
     async def test_old_files_of_killed_uploads_are_removed(self, tmp_path: Path) -> None:
         old, new, blob = (write(tmp_path / "sha256" / name, "part") for name in ("a#1", "a#2", "a"))
@@ -63,7 +63,7 @@ class TestDirectory(StorageConformance):
     async def test_a_directory_that_cannot_be_made_stops_the_start(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_bytes(b"")
         with pytest.raises(StartError, match=r"file/below.*--blob-store"):
-            open_storage(f"file://{tmp_path}/file/below")
+            await open_storage(f"file://{tmp_path}/file/below").__aenter__()
 
     async def test_a_file_in_the_way_is_unavailable(self, storage: Storage, tmp_path: Path) -> None:
         (tmp_path / "blob store" / "sha256").write_bytes(b"")
