@@ -384,8 +384,8 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
 
     wanted = images.parse_platform(platform)
     selector = images.ManifestSelector(image=str(name), read=read, read_config=read_config)
-    chosen = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
-    indexes, manifests = list(chosen.indexes), list(chosen.images)
+    manifests = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
+    indexes = selector.indexes
     if wanted != images.ALL:
         indexes, manifests = [], manifests[:1]  # Windows images have one for each OS version
     blobs = {

@@ -297,15 +297,6 @@ class HasBody(Protocol):
 M = TypeVar("M", bound=HasBody)
 
 
-class SelectedManifests(Struct, Generic[M], frozen=True, kw_only=True):
-    """The manifests of an image for the requested platform."""
-
-    images: Sequence[M]
-    """Manifests that name config and layers; at least one."""
-    indexes: Sequence[M] = ()
-    """The indexes that refer to them, starting with the top one."""
-
-
 class ManifestSelector(Struct, Generic[M], kw_only=True):
     """Chooses the manifests of one image for a platform; use it once."""
 
@@ -315,11 +306,12 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
     """Fetches a manifest from the image's repository."""
     read_config: Callable[[M], Awaitable[bytes]]
     """Fetches a manifest's config; empty if it has none."""
+    indexes: list[M] = []
+    """The indexes that `select` has read, starting with the top one."""
     _known: dict[Digest, M] = {}
-    _indexes: list[M] = []
 
-    async def select(self, top: M, platform: str, *, strict: bool) -> SelectedManifests[M]:
-        """The manifests for ``platform`` or ``all``. Raises `Unavailable` if there are none.
+    async def select(self, top: M, platform: str, *, strict: bool) -> list[M]:
+        """The image manifests for ``platform`` or ``all``. Raises `Unavailable` if there are none.
 
         With ``strict``, an image without an index must match the platform too.
         """
@@ -329,8 +321,8 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
                 found = config_platform(await self.read_config(top))
                 if best_platform(platform, [found]) is None:
                     raise no_such_platform(self.image, platform, [found])
-            return SelectedManifests(images=[top])
-        self._indexes.append(top)
+            return [top]
+        self.indexes.append(top)
         if platform == ALL:
             every = await self._flatten(entries, with_platforms=False)
             return await self._selected(digest for digest, _ in every)
@@ -357,18 +349,17 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
             manifest = await self._manifest(entry.digest)
             inner = index_entries(manifest.body)
             if inner is not None:
-                if len(self._indexes) >= _MAX_INDEXES:
+                if len(self.indexes) >= _MAX_INDEXES:
                     raise Unavailable(f"{self.image} has more than {_MAX_INDEXES} indexes")
-                self._indexes.append(manifest)
+                self.indexes.append(manifest)
                 found += await self._flatten(inner, with_platforms=with_platforms)
             else:
                 config = await self.read_config(manifest) if with_platforms else b""
                 found.append((entry.digest, config_platform(config)))
         return found
 
-    async def _selected(self, digests: Iterable[Digest]) -> SelectedManifests[M]:
-        images = [await self._manifest(each) for each in dict.fromkeys(digests)]
-        return SelectedManifests(images=images, indexes=self._indexes)
+    async def _selected(self, digests: Iterable[Digest]) -> list[M]:
+        return [await self._manifest(each) for each in dict.fromkeys(digests)]
 
     async def _manifest(self, digest: Digest) -> M:
         if digest not in self._known:
@@ -434,10 +425,9 @@ async def resolve_image(
                 raise
         await asyncio.sleep(pauses.pop(0))
     selector = ManifestSelector(image=str(image), read=read, read_config=read_config)
-    chosen = await selector.select(top, platform, strict=strict)
     found = {
         blob.digest: blob
-        for each in chosen.images
+        for each in await selector.select(top, platform, strict=strict)
         for blob in all_image_blobs(each.body, image=str(image))
     }
     return ResolvedImage(digest=digest_of(top.body), blobs=tuple(found.values()))

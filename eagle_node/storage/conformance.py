@@ -49,7 +49,7 @@ class StorageConformance:
         blob = b"0123456789"
         await _upload(storage, blob, chunk_size=3)
         ranges = [(0, None), (0, 1), (3, 7), (9, 10), (4, None), (4, 99), (5, 5), (10, None)]
-        for start, stop in [*ranges, (10, 12), (11, None), (50, 60)]:
+        for start, stop in [*ranges, (10, 12), (11, None), (50, 60), (7, 3)]:
             assert await _download(storage, start=start, stop=stop) == blob[start:stop]
 
     async def test_a_missing_blob_is_not_found(self, storage: Storage) -> None:

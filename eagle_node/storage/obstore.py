@@ -24,7 +24,6 @@ from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import obstore
-from msgspec import Struct
 from obstore.exceptions import BaseError
 from obstore.store import LocalStore, MemoryStore, ObjectStore, from_url
 
@@ -67,10 +66,6 @@ def first_line(error: BaseException) -> str:
     return _QUERY.sub("?…", str(error).partition("\n")[0])
 
 
-class UploadStopped(Exception):
-    """Raised by a stopped source, so that obstore aborts the upload."""
-
-
 class UploadSource:
     """Yields chunks that must add up to ``size``; an async iterator.
 
@@ -100,7 +95,7 @@ class UploadSource:
             step.cancel()
             await asyncio.gather(step, return_exceptions=True)
         if self._stopped.done():
-            raise UploadStopped
+            raise Unavailable(f"the upload of {self._name} was stopped")
         if (chunk := step.result()) is None:
             raise StopAsyncIteration
         return chunk
@@ -139,18 +134,21 @@ _STAGED = re.compile(r"#[0-9]+\Z")
 """The suffix of obstore's temporary upload files."""
 
 
-class ObstoreStorage(Struct, frozen=True):
-    """A `Storage` over any obstore store."""
+class ObstoreStorage:
+    """A `Storage` over any obstore store.
 
-    store: ObjectStore
-    stall_s: float = 15.0
-    """Timeout for small requests, and for each chunk of a download."""
-    abort_s: float = 3.0
-    """Time for a cancelled upload to delete its parts."""
+    ``stall_s`` is the timeout for small requests, and for each chunk of a download. A cancelled
+    upload has ``abort_s`` to delete its parts.
+    """
+
+    def __init__(self, store: ObjectStore, *, stall_s: float = 15.0, abort_s: float = 3.0) -> None:
+        self.store = store
+        self._stall_s = stall_s
+        self._abort_s = abort_s
 
     async def stat(self, name: str) -> ObjectInfo:
         with translated(check_name(name)):
-            async with asyncio.timeout(self.stall_s):
+            async with asyncio.timeout(self._stall_s):
                 meta = await obstore.head_async(self.store, name)
         return ObjectInfo(name=name, size=meta["size"])
 
@@ -183,7 +181,7 @@ class ObstoreStorage(Struct, frozen=True):
 
     async def delete(self, name: str) -> None:
         with suppress(BlobNotFound), translated(check_name(name)):
-            async with asyncio.timeout(self.stall_s):
+            async with asyncio.timeout(self._stall_s):
                 await obstore.delete_async(self.store, name)
 
     async def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
@@ -204,7 +202,7 @@ class ObstoreStorage(Struct, frozen=True):
             await asyncio.wait({upload})
         except asyncio.CancelledError:
             source.stop()
-            await asyncio.wait({upload}, timeout=self.abort_s)
+            await asyncio.wait({upload}, timeout=self._abort_s)
             raise
         finally:
             upload.cancel()
@@ -215,7 +213,7 @@ class ObstoreStorage(Struct, frozen=True):
 
     async def _window(self, name: str, start: int, stop: int) -> AsyncIterator[bytes]:
         with translated(name):
-            async with asyncio.timeout(self.stall_s):
+            async with asyncio.timeout(self._stall_s):
                 found = await obstore.get_async(self.store, name, options={"range": (start, stop)})
             left = stop - start
             chunks = aiter(found.stream(min_chunk_size=_CHUNK))
@@ -227,7 +225,7 @@ class ObstoreStorage(Struct, frozen=True):
 
     async def _next(self, items: AsyncIterator[T]) -> T | None:
         """The next item, or None at the end. Raises TimeoutError after a stall."""
-        async with asyncio.timeout(self.stall_s):
+        async with asyncio.timeout(self._stall_s):
             return await anext(items, None)
 
 

@@ -189,7 +189,7 @@ class Repository:
 
         selector = ManifestSelector(image="app", read=read, read_config=config)
         chosen = await selector.select(self.manifests[top["digest"]], platform, strict=strict)
-        return [json.loads(each.body)["config"] for each in chosen.images]
+        return [json.loads(each.body)["config"] for each in chosen]
 
 
 @pytest.fixture
