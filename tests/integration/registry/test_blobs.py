@@ -37,7 +37,7 @@ SIGNED = FileRef(NAME, "/models/a.bin?X-Amz-Signature=1")
 
 
 @pytest.mark.parametrize(
-    ("start", "stop"), [(0, None), (7, None), (0, 10), (7, 10), (100_000, 10**9)]
+    ("start", "stop"), [(0, None), (7, None), (0, 10), (7, 8), (100_000, 10**9)]
 )
 async def test_a_range_takes_one_request(servers: Servers, start: int, stop: int | None) -> None:
     origin, client = await servers.connect()
@@ -46,6 +46,7 @@ async def test_a_range_takes_one_request(servers: Servers, start: int, stop: int
     assert (stream.size, stream.start, stream.ignores_range) == (SIZE, start, False)
     [seen] = origin.requests
     assert (seen.method, seen.path) == ("GET", BLOB.path)
+    assert ("Range" in seen.headers) == bool(start or stop)
     assert (seen.headers["Accept-Encoding"], seen.headers["User-Agent"]) == ("identity", USER_AGENT)
 
 

@@ -134,9 +134,7 @@ class Guarded:
     async def __call__(self, request: web.Request) -> web.StreamResponse:
         if request.headers.get("Authorization") in self.valid:
             return web.Response(body=CONTENT)
-        return web.Response(
-            status=401, headers={"WWW-Authenticate": f'Bearer realm="{self.realm}"'}
-        )
+        return await respond(401, {"WWW-Authenticate": f'Bearer realm="{self.realm}"'})(request)
 
 
 def counting() -> Handler:

@@ -82,7 +82,7 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(loc
         await asked.wait()
         second = asyncio.create_task(resolve(FileRef(NAME, "/a.bin?sig=good")))
         await joining.wait()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # if the second caller joins later, it has nothing to retry
         may_answer.set()
         with pytest.raises(Denied):
             await first
@@ -135,14 +135,10 @@ async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(local: Part
 
 
 async def test_a_file_that_changes_during_the_download_is_not_recorded(local: Parts) -> None:
-    resolved = 0
+    async def serve(_: web.Request) -> web.Response:
+        return file_response(version=origin.methods.count("HEAD"))
 
-    async def serve(request: web.Request) -> web.Response:
-        nonlocal resolved
-        resolved += request.method == "HEAD"
-        return file_response(version=resolved)
-
-    async with resolving(local, serve) as (resolve, _):
+    async with resolving(local, serve) as (resolve, origin):
         with pytest.raises(Unavailable, match="changed while it was read"):
             await resolve(FILE)
         assert len(local.cache) == local.cache.used == 0

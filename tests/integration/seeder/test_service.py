@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from eagle_node.cache.reader import UnverifiedOrigin
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
-from eagle_node.common.tasks import RateLimit
+from eagle_node.common.tasks import RateLimit, background
 from eagle_node.common.values import NodeId, Origin, digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
@@ -122,25 +122,24 @@ async def seeder(local: Parts) -> AsyncIterator[Seeder]:
 
 
 async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seeder) -> None:
-    """The download with the client's credentials also authorizes it."""
+    """The download with the client's credentials also authorizes it. Eviction repeats it."""
     replies = await seeder.all()
     assert aged(replies[0], 0) == LayoutEvent(
         node_id=NodeId("0" * 32), size=SIZE, version=LAYOUT_VERSION, bittorrent_port=4321
     )
     assert sorted(numbers(replies)) == ALL
-    assert DIGEST in seeder.local.cache
-    assert seeder.registry.checked == []
-    assert seeder.reports == 1
+    assert (seeder.registry.checked, seeder.reports) == ([], 1)
+    assert await seeder.local.cache.drop(DIGEST)
+    assert sorted(numbers(await seeder.all())) == ALL
 
 
-async def test_a_cached_blob_is_authorized_and_its_urgent_segments_come_first(
-    seeder: Seeder,
-) -> None:
+async def test_a_cached_blob_is_authorized_and_urgent_segments_come_first(seeder: Seeder) -> None:
     await ingest(seeder.local.cache, DATA)
     replies = await seeder.all(urgent_segments=(3, 1))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [1, 3, 0, 2, *range(4, COUNT)]
     assert seeder.registry.checked == [RIGHT]
+    assert numbers(await seeder.all(only_urgent=True, urgent_segments=(2, COUNT + 7))) == [2]
     for who in (WRONG, ANONYMOUS):
         with pytest.raises(Denied):
             await seeder.all(credentials=who)
@@ -321,31 +320,24 @@ async def test_wrong_content_ends_every_stream_with_an_error(seeder: Seeder) -> 
 
 
 async def test_a_peer_disconnect_does_not_affect_other_peers(seeder: Seeder) -> None:
+    """One leaves before the layout, although it has started the download; another after it."""
     source = seeder.origin.use(Script(DATA, before="begin"))
-    staying = asyncio.create_task(seeder.all())
-    await source.called.wait()
-
-    async def leave(after: int) -> None:
-        replies = seeder.fetch()
-        for _ in range(after):
-            await anext(replies)
-
-    leaving = [asyncio.create_task(leave(after)) for after in (1, 2, 3)]
-    waiting = asyncio.create_task(seeder.service.get_metainfo(f"http://r.test/v2/a/blobs/{DIGEST}"))
-    await asyncio.sleep(0.05)
-    waiting.cancel()
-    leaving[0].cancel()
+    source.may_write.clear()
+    async with background(seeder.all(), name="first"):
+        await source.called.wait()
+        staying = asyncio.create_task(seeder.all())
+    source.may_begin.set()
+    async with aclosing(seeder.fetch()) as replies:
+        await until_announced(replies, 0)
     source.proceed()
-    assert sorted(numbers(await staying)) == ALL
-    await asyncio.gather(waiting, *leaving, return_exceptions=True)
+    assert (sorted(numbers(await staying)), source.calls) == (ALL, 1)
 
 
 async def test_get_metainfo_returns_the_torrent_of_a_whole_blob(seeder: Seeder) -> None:
     metainfo = await seeder.service.get_metainfo(f"http://r.test:5000/v2/team/app/blobs/{DIGEST}")
     info = lt.load_torrent_buffer(metainfo)
     decoded: Any = lt.bdecode(metainfo)
-    assert decoded[b"info"][b"private"] == 1
-    assert len(decoded[b"info"][b"file tree"]) == COUNT
+    assert (decoded[b"info"][b"private"], len(decoded[b"info"][b"file tree"])) == (1, COUNT)
     assert list(info.trackers) == ["http://192.0.2.1:6969/announce"]
 
 
@@ -362,17 +354,6 @@ async def test_a_url_that_is_not_a_blob_is_refused(seeder: Seeder, url: str) -> 
         await seeder.service.get_metainfo(url)
 
 
-async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> None:
-    source = seeder.origin.use(Script(DATA))
-    asking = seeder.fetch(only_urgent=True)
-    assert isinstance((await until_announced(asking, 0))[0], LayoutEvent)
-    reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
-    assert numbers(await until_announced(reading, 2)) == [1, 3]
-    assert sorted(source.written) == [1, 3]
-    for replies in (asking, reading):
-        await replies.aclose()
-
-
 async def test_segments_are_seeded_while_the_peers_call_is_open(seeder: Seeder) -> None:
     async with aclosing(seeder.fetch(only_urgent=True, urgent_segments=(2,))) as replies:
         await until_announced(replies, 1)
@@ -382,21 +363,15 @@ async def test_segments_are_seeded_while_the_peers_call_is_open(seeder: Seeder) 
     await asyncio.wait([finished])
 
 
-async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seeder: Seeder) -> None:
+async def test_single_segments_are_fetched_alone_and_reused_for_the_blob(seeder: Seeder) -> None:
     source = seeder.origin.use(Script(DATA))
-    reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
-    await until_announced(reading, 1)
-    assert sorted(numbers(await seeder.all())) == ALL
-    assert sorted(source.written) == ALL
-    assert await rest(reading) == []
+    asking = seeder.fetch(only_urgent=True)
+    assert isinstance((await until_announced(asking, 0))[0], LayoutEvent)
+    reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
+    assert numbers(await until_announced(reading, 2)) == sorted(source.written) == [1, 3]
+    assert sorted(numbers(await seeder.all())) == sorted(source.written) == ALL
+    assert await rest(asking) == await rest(reading) == []
     assert DIGEST in seeder.local.cache
-
-
-async def test_only_urgent_on_a_cached_blob_sends_these_segments_and_ends(seeder: Seeder) -> None:
-    await ingest(seeder.local.cache, DATA)
-    replies = await seeder.all(only_urgent=True, urgent_segments=(2, COUNT + 7))
-    assert isinstance(replies[0], LayoutEvent)
-    assert numbers(replies) == [2]
 
 
 async def test_a_prefetch_call_returns_at_once_and_authorized_peers_join_its_download(
@@ -412,9 +387,3 @@ async def test_a_prefetch_call_returns_at_once_and_authorized_peers_join_its_dow
     source.proceed()
     assert sorted(numbers(await seeder.all())) == ALL
     assert source.calls == 1
-
-
-async def test_an_evicted_blob_is_fetched_again(seeder: Seeder) -> None:
-    assert await seeder.all()
-    assert await seeder.local.cache.drop(DIGEST)
-    assert sorted(numbers(await seeder.all())) == ALL

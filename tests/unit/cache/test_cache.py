@@ -52,7 +52,7 @@ async def fill(cache: BlobCache, *seeds: int) -> list[Digest]:
 
 
 async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None:
-    """Reading counts as use, across a restart too."""
+    """Reading counts as use, across a restart too. A lower limit applies at the start."""
     async with make_cache(root) as cache:
         first, second, third = await fill(cache, 1, 2, 3)
         await read_back(cache, first)
@@ -60,6 +60,8 @@ async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None
         assert list(cache.blobs()) == [second, third, first]
         (fourth,) = await fill(cache, 4)
         assert list(cache.blobs()) == [third, first, fourth]
+    async with make_cache(root, limit=2 * MIB) as cache:
+        assert (list(cache.blobs()), bytes_on_disk(root)) == ([first, fourth], 2 * MIB)
 
 
 async def test_eviction_skips_protected_blobs_and_takes_no_more_than_needed(root: Path) -> None:
@@ -70,21 +72,7 @@ async def test_eviction_skips_protected_blobs_and_takes_no_more_than_needed(root
         assert list(cache.blobs()) == [pinned, *newer, added]
 
 
-async def test_a_blob_that_is_being_read_is_not_evicted(cache: BlobCache) -> None:
-    cache.resize(len(DATA))
-    with closing(reader_of(cache, await ingest(cache, DATA))) as reader:
-        with pytest.raises(NoSpace):
-            await fill(cache, 1)
-        assert cache.is_in_use(DIGEST)
-        assert not await cache.drop(DIGEST)
-        assert await reader.read() == DATA
-    assert not cache.is_in_use(DIGEST)
-    assert await fill(cache, 1) == list(cache.blobs())
-
-
-async def test_suspended_segments_are_evicted_before_whole_blobs(
-    cache: BlobCache, root: Path
-) -> None:
+async def test_suspended_segments_are_evicted_first(cache: BlobCache, root: Path) -> None:
     cache.resize(4 * MIB)
     whole = await fill(cache, 1)
     await cache.suspend(await begin_with(cache, DATA))
@@ -104,13 +92,6 @@ async def test_blobs_are_evicted_for_inodes_too(root: Path) -> None:
             assert cache.resumable(DIGEST) is None
     finally:
         await run(["umount", "--lazy", str(root)])
-
-
-async def test_the_no_space_error_names_the_flags(cache: BlobCache) -> None:
-    cache.resize(MIB)
-    with pytest.raises(NoSpace, match=r"--cache-size.*--cache-reserve"):
-        await ingest(cache, DATA)
-    assert cache.used == 0
 
 
 async def test_the_disk_reserve_applies_whatever_the_limit(tmp_path: Path) -> None:
@@ -140,35 +121,27 @@ async def test_two_downloads_cannot_reserve_the_same_space(cache: BlobCache) -> 
     other.reserve(ALL)
 
 
-async def test_a_temporary_file_counts_against_the_limit_until_it_is_closed(
-    cache: BlobCache,
-) -> None:
+async def test_an_open_temporary_file_counts_against_the_limit(cache: BlobCache) -> None:
     cache.resize(4 * MIB)
     async with cache.reserve_file(3 * MIB) as file:
         assert os.fstat(file.fileno()).st_size == cache.used == 3 * MIB
-        with pytest.raises(NoSpace, match="--cache-size"):
+        with pytest.raises(NoSpace, match=r"--cache-size.*--cache-reserve"):
             await ingest(cache, DATA)
     assert cache.used == 0
     await ingest(cache, DATA)
 
 
-async def test_a_lower_limit_evicts_at_the_next_start(root: Path) -> None:
-    async with make_cache(root) as cache:
-        digests = await fill(cache, 1, 2, 3, 4)
-    async with make_cache(root, limit=2 * MIB) as cache:
-        assert (list(cache.blobs()), bytes_on_disk(root)) == (digests[2:], 2 * MIB)
-
-
-async def test_a_lower_limit_evicts_blobs_in_use_when_they_are_closed(cache: BlobCache) -> None:
+async def test_a_blob_in_use_is_evicted_only_when_it_is_closed(cache: BlobCache) -> None:
     await fill(cache, 1)
     with closing(reader_of(cache, await ingest(cache, DATA))) as reader:
         cache.resize(MIB)
-        assert list(cache.blobs()) == [DIGEST]
+        assert (list(cache.blobs()), cache.is_in_use(DIGEST)) == ([DIGEST], True)
+        assert not await cache.drop(DIGEST)
         cache.check()
         with pytest.raises(NoSpace):
             await fill(cache, 2)
         assert await reader.read() == DATA
-    assert not cache.blobs()
+    assert (len(cache), cache.is_in_use(DIGEST)) == (0, False)
     await fill(cache, 2)
 
 
@@ -218,26 +191,21 @@ async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -
     assert not partial_blob.directory.path.exists()
 
 
-async def test_a_suspended_blob_resumes_with_its_complete_segments(cache: BlobCache) -> None:
+async def test_a_suspended_blob_resumes_with_its_intact_segments(cache: BlobCache) -> None:
     """Incomplete files are deleted, because the limit does not count them."""
-    partial_blob = await begin_with(cache, DATA, [0, 2])
-    write_segment(partial_blob, DATA, 1, count=4)
+    partial_blob = await begin_with(cache, DATA, ALL - {2})
+    segment = partial_blob.directory.segment
+    write_segment(partial_blob, DATA, 2, count=4)
     await cache.suspend(partial_blob)
-    assert not partial_blob.directory.segment(1).exists()
-    assert cache.resumable(DIGEST) == len(DATA)
-    partial_blob = await begin_with(cache, DATA)
-    assert partial_blob.resumed == {0, 2}
+    assert (segment(2).exists(), cache.resumable(DIGEST)) == (False, len(DATA))
+    segment(0).unlink()
+    segment(1).write_bytes(b"cut")
+    partial_blob = await cache.begin(DIGEST, len(DATA))
+    assert partial_blob.resumed == ALL - {0, 1, 2} != set()
+    assert cache.used == len(DATA) - partial_blob.layout.segments[2].stop
+    add_segments(partial_blob, DATA)
     await partial_blob.verify()
     assert partial_blob.is_verified
-
-
-async def test_segments_that_are_lost_while_suspended_are_not_resumed(cache: BlobCache) -> None:
-    await cache.suspend(await begin_with(cache, DATA))
-    cache.directory(DIGEST).segment(0).unlink()
-    cache.directory(DIGEST).segment(1).write_bytes(b"cut")
-    partial_blob = await cache.begin(DIGEST, len(DATA))
-    assert partial_blob.resumed == ALL - {0, 1}
-    assert cache.used == len(DATA) - partial_blob.layout.segments[1].stop
 
 
 async def test_segments_of_another_size_are_not_resumed(cache: BlobCache, root: Path) -> None:

@@ -153,10 +153,8 @@ async def test_only_unflushed_blobs_of_an_earlier_boot_are_hashed(
     damaged.segment(0).write_bytes(bytes(damaged.segment(0).stat().st_size))
     async with make_cache(root) as cache:
         assert (DIGEST in cache, damaged.digest in cache) == (True, not is_hashed)
-    assert (damaged.path.exists(), (intact.path / "flushed").exists()) == (
-        not is_hashed,
-        is_rebooted,
-    )
+    assert damaged.path.exists() != is_hashed
+    assert (intact.path / "flushed").exists() == is_rebooted
 
 
 @pytest.mark.parametrize(

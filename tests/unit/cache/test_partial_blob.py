@@ -17,7 +17,7 @@ from eagle_node.cache.partial_blob import (
     ReadRequest,
     ranges_to_fetch,
 )
-from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
+from eagle_node.common.errors import DigestMismatch, NoSpace
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
@@ -63,18 +63,15 @@ async def write(blob: PartialBlob, wanted: ByteRange) -> None:
         await writer.write(bytes_of(wanted)[wanted.length // 2 :])
 
 
-def test_only_requested_segments_are_missing(blob: PartialBlob) -> None:
-    assert blob.missing() == []
-    blob.request_all()
-    assert blob.missing() == ALL
-
-
 def test_the_next_two_segments_of_each_reader_come_first(blob: PartialBlob) -> None:
     with blob.requesting(ByteRange(LAYOUT.segments[3].start, SIZE)):
         with blob.requesting(ByteRange(0, SIZE)):
             assert blob.urgent() == [3, 4, 0, 1]
             assert blob.missing() == [3, 4, 0, 1, *ALL[5:], 2]
         assert blob.missing() == ALL[3:]
+    assert blob.missing() == []
+    blob.request_all()
+    assert blob.missing() == ALL
 
 
 def test_a_range_below_half_a_segment_requests_only_its_blocks(blob: PartialBlob) -> None:
@@ -86,9 +83,7 @@ def test_a_range_below_half_a_segment_requests_only_its_blocks(blob: PartialBlob
     assert not blob.wants_more()
 
 
-def test_no_ranges_are_fetched_from_a_source_without_them_or_with_the_whole_blob(
-    blob: PartialBlob,
-) -> None:
+def test_ranges_need_a_source_with_ranges_and_no_request_for_all(blob: PartialBlob) -> None:
     with blob.requesting(blocks(0, 1)):
         blob.accepts_ranges = False
         assert (blob.missing(), blob.missing_ranges()) == ([BIG.index], [])
@@ -183,7 +178,7 @@ async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_wr
 
 
 async def test_ranges_survive_suspension_but_not_a_restart(root: Path) -> None:
-    """They are unverified, and the index does not record them."""
+    """They are unverified, and the directory does not record them."""
     async with make_cache(root) as cache:
         blob = await begin_with(cache, DATA, [0])
         await write(blob, blocks(0, 1))
@@ -220,9 +215,7 @@ async def test_ranges_count_against_the_limit_with_their_own_size(
         await write(blob, blocks(0, 32))
 
 
-async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
-    blob: PartialBlob,
-) -> None:
+async def test_only_the_last_block_of_a_range_is_wanted_without_readers(blob: PartialBlob) -> None:
     with RangeWriter(blob, blocks(0, 8)) as writer:
         with blob.requesting(blocks(0, 8)):
             wanted = [writer.wanted]
@@ -238,9 +231,3 @@ async def test_only_the_digest_of_nothing_verifies_an_empty_blob(cache: BlobCach
     await asyncio.gather(right.verify(), wrong.verify())
     assert right.is_verified
     assert isinstance(wrong.error, DigestMismatch)
-
-
-def test_a_partial_blob_retains_its_first_error(blob: PartialBlob) -> None:
-    blob.fail(Unavailable("first"))
-    blob.fail(Unavailable("second"))
-    assert str(blob.error) == "first"

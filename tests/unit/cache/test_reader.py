@@ -51,7 +51,7 @@ async def reading(reader: BlobReader, wanted: ByteRange = WHOLE) -> asyncio.Task
 
 
 async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     client, verifier = await reading(reader), asyncio.create_task(blob.verify())
     for index in random.Random(5).sample(ALL, len(ALL)):
@@ -74,7 +74,7 @@ async def test_bytes_of_an_incomplete_segment_are_readable_as_they_come(
 
 
 async def test_the_last_byte_is_readable_only_after_verification(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     add_segments(blob, DATA)
     client = await reading(reader)
@@ -84,7 +84,7 @@ async def test_the_last_byte_is_readable_only_after_verification(
 
 
 async def test_a_range_with_the_last_byte_needs_no_verification(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     """Lazy pullers keep an index at the end of a blob that is never fetched whole."""
     add_segments(blob, DATA, ALL[-1:])
@@ -103,12 +103,13 @@ async def test_a_wrong_body_never_ends_cleanly(
     assert cache.open(DIGEST) is None
 
 
-async def test_a_failure_reaches_readers_after_the_bytes_that_are_here(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+async def test_the_first_failure_reaches_readers_after_the_bytes_that_are_here(
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     add_segments(blob, DATA, [0])
     client, first = await reading(reader), blob.layout.segments[0].stop
     blob.fail(Unavailable("the origin went away"))
+    blob.fail(Unavailable("a later error"))
     with pytest.raises(Unavailable, match="origin went away"):
         await client
     assert await reader.read(ByteRange(0, first)) == DATA[:first]
@@ -128,7 +129,7 @@ async def test_a_cancelled_reader_removes_its_request_and_notifies(
 
 
 async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     """Only the second source's bytes are verified. The first source's may have been wrong."""
     with SegmentWriter(blob, 0) as writer:
@@ -143,7 +144,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
 
 
 async def test_a_deleted_file_is_unavailable_for_readers_and_verification(
-    cache: BlobCache, blob: PartialBlob, reader: BlobReader
+    blob: PartialBlob, reader: BlobReader
 ) -> None:
     add_segments(blob, DATA)
     blob.directory.segment(2).unlink()

@@ -59,10 +59,11 @@ def env(tmp_path: Path) -> Setup:
 
 
 async def test_a_permission_is_cached_for_its_ttl(env: Setup) -> None:
+    """Concurrent checks share one request."""
     for pause_s, requests in ((0, 1), (0, 1), (299.9, 1), (0.1, 2)):
         env.now += pause_s
-        assert (await env.cache.check(BLOB, ALICE)).size == 4
-        assert len(env.methods) == requests
+        found = await asyncio.gather(*(env.cache.check(BLOB, ALICE) for _ in range(5)))
+        assert ({each.size for each in found}, len(env.methods)) == ({4}, requests)
 
 
 async def test_a_decision_applies_to_one_credential_and_one_repository(env: Setup) -> None:
@@ -73,22 +74,17 @@ async def test_a_decision_applies_to_one_credential_and_one_repository(env: Setu
     assert len(env.methods) == 10
 
 
-async def test_a_permission_for_a_url_needs_the_same_url_and_signature(env: Setup) -> None:
+async def test_a_decision_about_a_url_needs_the_same_url_and_signature(env: Setup) -> None:
     """Another node can send any repository with the URL, and only the URL was checked."""
     others = (UNSIGNED, SIGNED_ANEW, BLOB, replace(BLOB, url_path="/private"))
-    await env.check(ANONYMOUS, SIGNED)
+    for blob, error, expected in ((UNSIGNED, denied(403), 403), (SIGNED, None, "fresh")):
+        env.fail(error)
+        assert await env.check(ANONYMOUS, blob) == expected
     env.fail(denied(403))
     assert {await env.check(ANONYMOUS, each) for each in others} == {403}
     env.fail(DOWN, after_s=301)
     assert await env.check(ANONYMOUS, SIGNED) == "stale"
     assert {await env.check(ANONYMOUS, each) for each in others} == {"down"}
-
-
-async def test_a_denial_of_an_unsigned_url_does_not_apply_to_a_signed_one(env: Setup) -> None:
-    env.fail(denied(403))
-    assert await env.check(ANONYMOUS, UNSIGNED) == 403
-    env.fail(None)
-    assert await env.check(ANONYMOUS, SIGNED) == "fresh"
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
@@ -171,11 +167,6 @@ async def test_a_denial_revokes_the_blobs_or_the_whole_repositorys_permissions(
     assert await env.check() == status
     env.fail(DOWN, after_s=11)
     assert (await env.check(), await env.check(ALICE, SIBLING)) == ("down", sibling)
-
-
-async def test_concurrent_checks_share_one_request(env: Setup) -> None:
-    assert await asyncio.gather(*(env.check() for _ in range(5))) == ["fresh"] * 5
-    assert len(env.methods) == 1
 
 
 async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:

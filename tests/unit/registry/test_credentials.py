@@ -185,19 +185,16 @@ async def test_a_helper_gets_the_server_and_gives_the_login(config: Path, helper
 
 
 async def test_a_registrys_own_helper_comes_before_the_store(config: Path, helper: Install) -> None:
-    """And its ``<token>`` user marks an identity token."""
+    """The user ``<token>`` marks an identity token. An empty helper name selects the file."""
     helper("""printf '{"Username": "<token>", "Secret": "refresh"}'""")
-    write(config, credHelpers={"a.test": "test"}, credsStore="missing")
+    helpers = {"a.test": "test", "c.test": ""}
+    write(config, credHelpers=helpers, credsStore="missing", auths={"c.test": auth("u:p")})
     credentials = DockerCredentials(config)
     assert await credentials.get("a.test") == RegistryLogin(identity_token="refresh")
+    assert await credentials.get("c.test") == basic("u", "p")
     with pytest.raises(Unavailable, match="cannot run docker-credential-missing"):
         await credentials.get("b.test")
     assert await credentials.effective("b.test", NODE_CREDENTIALS) == NODE_CREDENTIALS
-
-
-async def test_an_empty_helper_name_selects_the_file(config: Path) -> None:
-    write(config, credHelpers={"a.test": ""}, credsStore="missing", auths={"a.test": auth("u:p")})
-    assert await DockerCredentials(config).get("a.test") == basic("u", "p")
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ def test_str_and_repr_omit_the_query() -> None:
     assert "secret" not in f"{file!r} {file} {file.repository}"
     blob = file.blob(digest_of(b""))
     assert (blob.path, blob.owner_key) == ("/a?token=secret", "files.example/a")
+    assert str(blob) == f"files.example/a@{blob.digest}"
 
 
 FOUND = FileDigest(digest=digest_of(b"file"), size=4)

@@ -148,12 +148,6 @@ def test_a_rate_limit_applies_to_one_credential_at_one_registry(
     assert health.admits(limited, "other.test")
 
 
-def test_retry_after_of_a_503_blocks_requests_as_unavailable(health: Health) -> None:
-    health.answered(NAME, ALICE, 503, {"Retry-After": "30"})
-    with pytest.raises(Unavailable, match="answered 503"):
-        health.admit(NAME, ALICE)
-
-
 def test_a_rate_limit_of_the_token_service_blocks_the_registry(health: Health) -> None:
     health.failed(NAME, ALICE, Denied("", status=429, code="X", retry_after="7"), health.begin())
     assert not health.admits()
@@ -261,12 +255,14 @@ def test_an_old_failure_is_forgotten(health: Health) -> None:
     assert health.failures() == []
 
 
-def test_a_failure_is_reported_with_reason_and_duration_until_it_ends(health: Health) -> None:
+def test_a_503_blocks_requests_and_is_reported_until_the_failure_ends(health: Health) -> None:
     health.refuse()
     health.now += 10
     health.answered(NAME, ALICE, 503, {"Retry-After": "20"})
     health.answered("other.test", ALICE, 404, {})
     assert health.failures() == [RegistryFailure(NAME, "registry r.test answers 503", 10.0, 20.0)]
+    with pytest.raises(Unavailable, match="answered 503"):
+        health.admit(NAME, ALICE)
     health.answered(NAME, BOB, 401, {})
     assert health.failures() == []
 

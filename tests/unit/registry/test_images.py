@@ -57,11 +57,8 @@ def test_config_and_layers_are_listed_in_order_and_once() -> None:
 def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str]) -> None:
     """The registry does not have them. URLs say only where else a layer is."""
     body = manifest(layer(b"f", foreign), layer(b"own", urls=urls))
-    assert (
-        manifest_content(body).blobs
-        == all_image_blobs(body, image="app")
-        == names(b"config", b"own")
-    )
+    own = names(b"config", b"own")
+    assert manifest_content(body).blobs == all_image_blobs(body, image="app") == own
 
 
 def test_only_all_image_blobs_has_no_bound() -> None:
@@ -143,16 +140,11 @@ def test_another_default_registry_has_no_library() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", ":", "@", "App", "a//b", "ghcr.io/", "a:b:c", "https://a/b", "a b", "-/a"]
+    "text", ["", ":", "@", "App", "a//b", "a.b/", "a:b:c", "https://a/b", "a b", "-/a", "a@sha256:"]
 )
 def test_an_invalid_image_name_is_refused(text: str) -> None:
-    with pytest.raises(BadName):
+    with pytest.raises(BadDigest if "sha256" in text else BadName):
         parse_image(text, default_registry="docker.io")
-
-
-def test_a_malformed_digest_has_its_own_error() -> None:
-    with pytest.raises(BadDigest):
-        parse_image("a@sha256:0", default_registry="docker.io")
 
 
 class Repository:

@@ -21,7 +21,7 @@ from eagle_node.registry.manifests import (
     manifest_bytes,
 )
 from eagle_node.registry.names import BlobRef, Repository, Tag
-from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
+from eagle_node.registry.responses import DOCKER_LIST, OCI_INDEX, OCI_MANIFEST, Manifest
 from tests.support import MIB
 from tests.unit.registry.source import ALICE, BOB, CONFIG, DOWN, MANIFEST, Source, denied, outcome
 
@@ -103,13 +103,7 @@ async def test_a_stale_tag_matches_the_clients_accept_header(env: Setup) -> None
         assert (await env.get(query)).body == expected.body
         head = await env.get(replace(query, method="HEAD"))
         assert (head.digest, head.media_type) == (expected.digest, expected.media_type)
-
-
-async def test_an_outage_is_an_error_if_no_stored_manifest_matches_accept(env: Setup) -> None:
-    env.response = IMAGE
-    await env.get(SINGLE)
-    env.error = DOWN
-    assert await env.outcomes(BOTH) == {"down"}
+    assert await env.outcomes(replace(TAG, accept=(OCI_MANIFEST, DOCKER_LIST))) == {"down"}
 
 
 async def test_a_permission_does_not_apply_to_another_client(env: Setup) -> None:

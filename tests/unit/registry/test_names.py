@@ -130,26 +130,6 @@ def test_a_malformed_tag_is_a_404() -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "name"),
-    [
-        ("https://r.example/v2/", "r.example"),
-        ("https://r.example:443/v2/", "r.example"),
-        ("https://r.example:80/", "r.example:80"),
-        ("http://r.example", "r.example"),
-        ("http://127.0.0.1:5000/", "127.0.0.1:5000"),
-        ("https://[2001:db8::1]/", "[2001:db8::1]"),
-        ("https://[2001:db8::1]:5000/", "[2001:db8::1]:5000"),
-    ],
-)
-def test_a_registry_name_omits_the_default_port(url: str, name: str) -> None:
-    assert names.authority_of(URL(url)) == name
-
-
-def test_a_blob_is_shown_as_users_write_it() -> None:
-    assert str(BlobRef(HUB, DIGEST)) == f"docker.io/a/b@{DIGEST}"
-
-
-@pytest.mark.parametrize(
     ("path", "expected"),
     [
         ("/v2/", OtherRoute("ping", "docker.io", "/v2/")),

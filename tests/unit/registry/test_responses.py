@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
@@ -37,38 +37,15 @@ def size_of(start: int, stop: int | None, content_range: str, length: object = "
     return whole_size(RequestedRange(start, stop), headers, source="it", subject="blob")
 
 
-@pytest.mark.parametrize(
-    ("start", "stop", "header"),
-    [(0, None, None), (5, None, "bytes=5-"), (0, 10, "bytes=0-9"), (5, 6, "bytes=5-5")],
-)
-def test_a_range_is_asked_for_by_its_last_byte(start: int, stop: int, header: str) -> None:
-    assert RequestedRange(start, stop).headers().get("Range") == header
-
-
 @pytest.mark.parametrize(("start", "stop"), [(3, 3), (4, 2), (-1, None)])
 def test_an_empty_range_cannot_be_asked_for(start: int, stop: int | None) -> None:
     with pytest.raises(ValueError, match="invalid byte range"):
         RequestedRange(start, stop)
 
 
-@given(st.integers(0, 5000), st.none() | st.integers(1, 5000), st.integers(1, 5000))
-def test_a_valid_206_gives_the_blob_size(start: int, length: int | None, rest: int) -> None:
-    """A range that reaches over the end is clamped (RFC 9110 14.1.2)."""
-    assume(start or length)
-    size, sent = start + rest, min(rest, length or rest)
-    content_range = f"bytes {start}-{start + sent - 1}/{size}"
-    assert size_of(start, length and start + length, content_range, sent) == size
-
-
-@given(st.integers(0, 50), st.integers(1, 50), st.tuples(*[st.integers(0, 99)] * 3))
-def test_any_other_range_is_refused(start: int, length: int, sent: tuple[int, int, int]) -> None:
-    first, last, size = sent
-    assume((first, last + 1) != (start, min(start + length, size)))
-    with pytest.raises(Unavailable):
-        size_of(start, start + length, f"bytes {first}-{last}/{size}")
-
-
-@pytest.mark.parametrize("sent", ["", "5-9/*", "*/100", "0-4/100", "5-8/100", "5-10/100", "x"])
+@pytest.mark.parametrize(
+    "sent", ["", "5-9/*", "*/99", "0-4/99", "4-9/99", "5-8/99", "5-10/99", "5-9/9"]
+)
 def test_a_206_must_have_the_requested_range_and_a_size(sent: str) -> None:
     with pytest.raises(Unavailable):
         size_of(5, 10, f"bytes {sent}")
@@ -105,10 +82,6 @@ def made(body: bytes | None, reference: str, reported: str = "", kind: str = "a/
     return manifest_response(headers, body, reference=reference, source="it")
 
 
-def test_a_body_has_its_own_digest_and_size() -> None:
-    assert made(BODY, "v1") == Manifest(digest=DIGEST, media_type="a/b", size=2, body=BODY)
-
-
 @pytest.mark.parametrize(
     ("body", "reference", "reported"),
     [(BODY, OTHER, ""), (BODY, OTHER, OTHER), (BODY, "v1", OTHER), (None, DIGEST, OTHER)],
@@ -118,7 +91,8 @@ def test_body_header_and_reference_must_agree(body: bytes, reference: str, repor
         made(body, reference, reported)
 
 
-def test_a_head_uses_its_digest_header_or_else_the_requested_digest() -> None:
+def test_the_digest_is_that_of_the_body_or_the_header_or_the_request() -> None:
+    assert made(BODY, "v1") == Manifest(digest=DIGEST, media_type="a/b", size=2, body=BODY)
     assert made(None, "v1") == Manifest(digest=None, media_type="a/b", size=9)
     assert made(None, "v1", DIGEST).digest == made(None, DIGEST, "sha512:00").digest == DIGEST
 

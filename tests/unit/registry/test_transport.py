@@ -58,8 +58,8 @@ def test_no_redirect_leaves_tls_or_adds_a_user(location: str) -> None:
 
 def test_a_loop_is_named_without_secrets() -> None:
     with pytest.raises(Unavailable) as caught:
-        next_url([REGISTRY, URL("https://u:p@s3.test:9000/b?sig=secret")], str(REGISTRY))
-    assert str(caught.value) == f"redirect loop: {REGISTRY} -> https://s3.test:9000/b -> {REGISTRY}"
+        next_url([REGISTRY, URL("https://u:p@[fd00::1]:80/b?sig=secret")], str(REGISTRY))
+    assert str(caught.value) == f"redirect loop: {REGISTRY} -> https://[fd00::1]:80/b -> {REGISTRY}"
 
 
 def test_a_response_that_is_not_http_gives_a_one_line_error() -> None:

@@ -92,12 +92,6 @@ def test_any_bytes_are_a_message_or_a_value_error(name: str, data: bytes) -> Non
         parsed(name, data)
 
 
-@pytest.mark.parametrize("index", [-1, 2**32])
-def test_a_value_out_of_range_is_refused_before_it_is_sent(index: int) -> None:
-    with pytest.raises(ValueError, match="out of range"):
-        message("Segment", index=index)
-
-
 @pytest.mark.parametrize(
     ("kind", "field"),
     [

@@ -265,15 +265,6 @@ async def test_a_file_url_is_checked_directly() -> None:
     assert await Node().check(blob=BlobRef(REPOSITORY, BLOB.digest, "/files/x")) == DIRECT
 
 
-@pytest.mark.parametrize(("is_encrypted", "asked"), [(False, "d"), (True, "1")])
-async def test_an_untrusted_seeder_is_not_asked_for_permissions(
-    is_encrypted: bool, asked: str
-) -> None:
-    node = Node(named=(), is_encrypted=is_encrypted)
-    await node.check()
-    assert node.asked == asked
-
-
 @pytest.mark.parametrize("status", [401, 403, 404])
 async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
     node = Node(DENIED[status], named=())
@@ -326,6 +317,8 @@ async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
     assert (await node.resolve(), node.asked) == (FOUND, "d")
 
 
-@pytest.mark.parametrize(("named", "authorizes"), [((), False), (SEEDERS, True)])
-async def test_only_a_trusted_seeders_manifest_authorizes(named: Any, authorizes: bool) -> None:
-    assert (await Node(named=named).manifest("1")).authorizes is authorizes
+@pytest.mark.parametrize("trust", [{"named": ()}, {"named": (), "is_encrypted": True}, {}])
+async def test_only_a_trusted_seeder_authorizes_blobs_and_manifests(trust: dict[str, Any]) -> None:
+    node, is_trusted = Node(**trust), trust != {"named": ()}
+    assert await node.check() == (ALLOWED if is_trusted else DIRECT)
+    assert (await node.manifest("1")).authorizes is is_trusted

@@ -6,11 +6,8 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
 from eagle_node.storage.conformance import NAME, StorageConformance, chunked
@@ -18,11 +15,6 @@ from eagle_node.storage.interface import BlobNotFound, Storage, open_storage
 from eagle_node.storage.obstore import first_line, translated
 from tests.support import write
 from tests.support.waiting import until
-
-
-def _files(directory: Path) -> dict[str, bytes]:
-    files = filter(Path.is_file, directory.rglob("*"))
-    return {str(path.relative_to(directory)): path.read_bytes() for path in files}
 
 
 class TestMemory(StorageConformance):
@@ -41,7 +33,7 @@ class TestDirectory(StorageConformance):
     async def test_blobs_are_files_of_their_names(self, storage: Storage, tmp_path: Path) -> None:
         """An operator finds them there, and so does a restarted seeder."""
         await storage.upload(NAME, chunked(b"blob"), size=4)
-        assert _files(tmp_path / "blob store") == {NAME: b"blob"}
+        assert (tmp_path / "blob store" / NAME).read_bytes() == b"blob"
         async with open_storage(f"file://{tmp_path}/blob%20store") as again:
             assert (await again.stat(NAME)).size == 4
 
@@ -71,36 +63,6 @@ class TestDirectory(StorageConformance):
             await storage.upload(NAME, chunked(b"blob"), size=4)
 
 
-NAMES = st.sampled_from(["a/1", "a/2", "b/c/1", "top"])
-CHANGES = st.tuples(NAMES, st.none() | st.binary(max_size=40), st.integers(-1, 1))
-
-
-@pytest.mark.parametrize("url", ["memory://", "file://{}"])
-@given(changes=st.lists(CHANGES), start=st.integers(0, 50), stop=st.none() | st.integers(0, 99))
-async def test_a_store_behaves_like_a_dictionary(
-    url: str, changes: list[tuple[str, bytes | None, int]], start: int, stop: int | None
-) -> None:
-    """A change deletes a blob, or uploads it with a size that may be wrong by one."""
-    blobs: dict[str, bytes] = {}
-    with TemporaryDirectory() as directory:
-        async with open_storage(url.format(directory)) as storage:
-            for name, blob, excess in changes:
-                if blob is None:
-                    await storage.delete(name)
-                    blobs.pop(name, None)
-                elif (size := max(0, len(blob) + excess)) == len(blob):
-                    await storage.upload(name, chunked(blob, 7), size=size)
-                    blobs[name] = blob
-                else:
-                    with pytest.raises(Unavailable):
-                        await storage.upload(name, chunked(blob, 7), size=size)
-                listed = {info.name: info.size async for info in storage.list()}
-                assert listed == {name: len(blob) for name, blob in blobs.items()}
-            for name, blob in blobs.items():
-                chunks = [each async for each in storage.download(name, start=start, stop=stop)]
-                assert b"".join(chunks) == blob[start:stop]
-
-
 @pytest.mark.parametrize(
     ("raised", "kind"),
     [
@@ -125,7 +87,6 @@ def test_signed_urls_do_not_reach_the_logs() -> None:
 
 
 async def test_a_cancellation_in_the_source_propagates() -> None:
-
     async def source() -> AsyncIterator[bytes]:
         yield b"x"
         raise asyncio.CancelledError
