@@ -46,8 +46,8 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     """Interval of gossip packets while updates are queued."""
     gossip_fanout: int = 3
     """The number of members that get a packet in each interval."""
-    gossip_factor: float = 4.0
-    """An update is sent this often times log10 of the members (SWIM's lambda)."""
+    extra_transmissions: int = 7
+    """The c of `transmissions`. Less than one update in a thousand misses a member."""
     gossip_to_dead_s: float = 30.0
     """For this long a dead member gets the update about its death, so that it can refute."""
     push_pull_interval_s: float = 30.0
@@ -62,8 +62,13 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     """A timer that is later than this means that this process stalled."""
 
     def transmissions(self, members: int) -> int:
-        """How often one member sends one update (SWIM, section 4.1)."""
-        return math.ceil(self.gossip_factor * math.log10(members + 1))
+        """How often each member sends an update: ln(members) + c.
+
+        The update then misses a member with a probability of e^-c, in a cluster of any size
+        (Kermarrec, Massoulié, Ganesh, "Probabilistic Reliable Dissemination in Large-Scale
+        Systems", 2003). SWIM's lambda * log(members) is too few in a small cluster.
+        """
+        return math.ceil(math.log(members)) + self.extra_transmissions
 
 
 class Suspicion:
