@@ -177,7 +177,7 @@ class Parts:
         self.session = await self.open(
             TorrentSession(
                 replace(config, bind=self.torrent_host()),
-                identity=self.identity.torrent_identity() if self.identity else None,
+                identity=self.identity,
                 own_host=self.own.host,
             )
         )

@@ -13,7 +13,7 @@ import os
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from eagle_node.common.errors import StartError
 from eagle_node.security.cluster_key import KeyRing
@@ -170,22 +170,12 @@ _ANY_TORRENT = "CN=*"
 """The subject that libtorrent takes for any torrent (its manual, "SSL torrents")."""
 
 
-class TorrentFiles(NamedTuple):
-    """What SSL torrents need, in PEM."""
-
-    root: bytes
-    """The CA that torrents carry."""
-    certificate: bytes
-    key: bytes
-    dh_params: bytes
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeIdentity:
     """A certificate of the cluster's CA, with its key; all in PEM."""
 
     root: bytes
-    """The CA of the primary key, the same bytes on every node."""
+    """The CA of the primary key, the same bytes on every node. SSL torrents carry it."""
     trusted: bytes
     """The CAs of all keys of the ring. A peer's certificate may come from any of them."""
     certificate: bytes
@@ -218,10 +208,6 @@ class NodeIdentity:
         import grpc
 
         return grpc.ssl_channel_credentials(self.trusted, self.key, self.certificate)
-
-    def torrent_identity(self) -> TorrentFiles:
-        """For SSL torrents, whose only CA is the primary key's: it is part of their info-hash."""
-        return TorrentFiles(self.root, self.certificate, self.key, FFDHE2048)
 
 
 def node_identity(key: KeyRing) -> NodeIdentity:

@@ -50,10 +50,6 @@ class KeyRing:
         info = _CONTEXT + label.encode()
         return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(self.primary)
 
-    def derive_all(self, label: str, length: int = KEY_BYTES) -> tuple[bytes, ...]:
-        """`derive` for each key of the ring, the primary's first."""
-        return tuple(key.derive(label, length) for key in self.ring())
-
     def key_id(self) -> str:
         """Eight hex digits that identify the primary key without revealing it."""
         return self.derive("key id", 4).hex()

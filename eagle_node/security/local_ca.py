@@ -18,7 +18,7 @@ import secrets
 import socket
 import ssl
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -187,11 +187,6 @@ _RENEW_BEFORE = datetime.timedelta(days=1)
 """A certificate is renewed this long before it expires: clocks differ."""
 _EXPIRES_SOON = datetime.timedelta(days=60)
 _MAX_CONTEXTS = 256
-Clock = Callable[[], datetime.datetime]
-
-
-def utc_now() -> datetime.datetime:
-    return datetime.datetime.now(datetime.UTC)
 
 
 class HostCertificates:
@@ -200,19 +195,18 @@ class HostCertificates:
     All share one private key, which this process alone knows.
     """
 
-    def __init__(self, ca: LocalCa, *, clock: Clock = utc_now) -> None:
+    def __init__(self, ca: LocalCa) -> None:
         self.ca = ca
-        self._clock = clock
         self._key: EllipticCurvePrivateKey | None = None
         self._contexts = BoundedDict[str, tuple[ssl.SSLContext, datetime.datetime]](_MAX_CONTEXTS)
         """Each host's context, and when it is renewed."""
 
-    def context(self, host: str) -> ssl.SSLContext:
+    def context(self, host: str, *, now: datetime.datetime | None = None) -> ssl.SSLContext:
         """The HTTP/1.1 server context for ``host``, a lower-case name or an IP address.
 
         A client whose SNI is another host gets an alert. A client without SNI is accepted.
         """
-        now = self._clock()
+        now = now or datetime.datetime.now(datetime.UTC)
         context, renew_at = self._contexts.get(host, (None, now))
         if context is None or now >= renew_at:
             end = min(now + HOST_VALID_FOR, self.ca.expires)
@@ -251,9 +245,8 @@ class CannotIntercept(EagleError):
 class LocalCaFile:
     """The local CA in a file, reloaded when the file changes."""
 
-    def __init__(self, path: Path, *, clock: Clock = utc_now) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._clock = clock
         self._files = (path, path.with_name(_TRUSTED_NAME))
         self._version: object = None
         self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
@@ -269,7 +262,7 @@ class LocalCaFile:
         certificates = self._certificates
         if isinstance(certificates, CannotIntercept):
             raise CannotIntercept(str(certificates))
-        if self._clock() >= certificates.ca.expires:
+        if datetime.datetime.now(datetime.UTC) >= certificates.ca.expires:
             problem = "has expired"
         elif not certificates.ca.permits(host):
             problem = "was made for other hosts"
@@ -289,10 +282,10 @@ class LocalCaFile:
                 f"this host's programs do not trust the local CA yet; run: {self._command('trust')}"
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
-        if ca.expires - self._clock() < _EXPIRES_SOON:
+        if ca.expires - datetime.datetime.now(datetime.UTC) < _EXPIRES_SOON:
             day, remedy = ca.expires.date(), self._command("init")
             log.warning("the local CA expires on %s; make a new one in time: %s", day, remedy)
-        return HostCertificates(ca, clock=self._clock)
+        return HostCertificates(ca)
 
     def _command(self, action: str) -> str:
         """The command to suggest. An existing CA needs ``--replace``."""

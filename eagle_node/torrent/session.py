@@ -23,7 +23,7 @@ from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
-from eagle_node.security.certificates import TorrentFiles
+from eagle_node.security.certificates import FFDHE2048, NodeIdentity
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import PeerConnections
 
@@ -193,7 +193,7 @@ class TorrentSession:
         self,
         config: Config,
         *,
-        identity: TorrentFiles | None = None,
+        identity: NodeIdentity | None = None,
         own_host: str = "127.0.0.1",
     ) -> None:
         self._own_host = own_host
@@ -439,9 +439,7 @@ class TorrentSession:
         self._handles[info_hash] = handle
         self._torrent_added.set()
         if (identity := self._identity) is not None:
-            handle.set_ssl_certificate_buffer(
-                identity.certificate, identity.key, identity.dh_params
-            )
+            handle.set_ssl_certificate_buffer(identity.certificate, identity.key, FFDHE2048)
             handle.resume()
 
     def _add_placeholder(self) -> None:

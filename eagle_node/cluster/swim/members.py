@@ -24,7 +24,6 @@ from eagle_node.cluster.swim.messages import (
     encode,
 )
 from eagle_node.cluster.swim.timing import Suspicion, SwimTiming
-from eagle_node.common.net import Address
 
 _MAX_SKIPPED = 8
 """A packet counts as full after this many updates did not fit."""
@@ -145,10 +144,6 @@ class MemberList:
                 return
             if self.by_id[node_id].state is MemberState.DEAD:
                 yield self.by_id[node_id]
-
-    def addresses(self) -> set[Address]:
-        """The addresses of the live members."""
-        return {self.by_id[node_id].address for node_id in self.live}
 
     def checksums(self, own: Member) -> tuple[int, ...]:
         """The checksum of each bucket: ids and incarnations of ``own`` and the live members."""

@@ -485,7 +485,8 @@ class SwimNode:
         that falls with the cluster size. So the whole cluster makes only a few attempts.
         """
         self._schedule_reconnect()
-        joins = self.join_addresses - self.others.addresses() if self.join_addresses else ()
+        members = (self.others.by_id[node_id].address for node_id in self.others.live)
+        joins = self.join_addresses.difference(members) if self.join_addresses else ()
         lost = [*sorted(joins, key=str), *(member.address for member in self.others.dead())]
         lost = [address for address in lost if address not in self._own_addresses]
         live = len(self.others.live)

@@ -81,9 +81,9 @@ class PacketCipher:
 
     def use(self, keys: KeyRing | None) -> None:
         """Encrypt with the primary key from now on, and decrypt with any key."""
-        ids = keys.derive_all("gossip id", 4) if keys else ()
-        self._keys = dict(zip(ids, keys.derive_all("gossip") if keys else (), strict=True))
-        self._primary = ids[0] if ids else b""
+        ring = keys.ring() if keys else ()
+        self._keys = {each.derive("gossip id", 4): each.derive("gossip") for each in ring}
+        self._primary = next(iter(self._keys), b"")
 
     def seal(self, content: bytes, use: bytes) -> bytes:
         """Encrypt ``content``. ``use`` is associated data, which `open` needs as well."""

@@ -248,5 +248,5 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
         assert len(here.registry.gets(digest)) == 3
         await asyncio.gather(first.until_cached(1), keyless.until_cached(1))
         await until(lambda: _gets_handshake(keyless, digest, size))
-        root = node_identity(ClusterKeyFile(tmp_path / "ours").keys).torrent_identity().root
+        root = node_identity(ClusterKeyFile(tmp_path / "ours").keys).root
         assert not await _gets_handshake(first, digest, size, root)

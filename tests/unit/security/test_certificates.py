@@ -149,13 +149,13 @@ class TorrentNode:
         self.address = "127.0.0.1", self.wait(lt.listen_succeeded_alert).port
 
     def add(self, torrent: bytes, key: KeyRing) -> None:
-        parameters, files = lt.load_torrent_buffer(torrent), node_identity(key).torrent_identity()
+        parameters, identity = lt.load_torrent_buffer(torrent), node_identity(key)
         parameters.save_path = str(self.file.parent)
         parameters.flags &= ~lt.torrent_flags.auto_managed
         if self.file.exists():
             parameters.flags |= lt.torrent_flags.seed_mode
         self.torrent = self.session.add_torrent(parameters)
-        self.torrent.set_ssl_certificate_buffer(files.certificate, files.key, files.dh_params)
+        self.torrent.set_ssl_certificate_buffer(identity.certificate, identity.key, FFDHE2048)
         self.torrent.resume()
 
     def wait(self, kind: Any, is_wanted: Callable[[Any], bool] = lambda _: True) -> Any:

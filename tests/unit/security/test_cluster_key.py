@@ -120,7 +120,6 @@ def test_derivation_is_a_wire_constant() -> None:
     """Releases that derive otherwise could not talk to each other, so the values are pinned."""
     expected = bytes.fromhex("784b5226d100fc9f062c5e0f8ae283555e925548f75490a9075f463cfed0338b")
     assert (RING.derive("gossip"), RING.derive("gossip", 16)) == (expected, expected[:16])
-    assert RING.derive_all("gossip") == (expected, KeyRing(primary=OTHER).derive("gossip"))
 
 
 @given(st.sets(st.tuples(st.sampled_from([KEY, OTHER]) | KEYS, st.text(max_size=20))))

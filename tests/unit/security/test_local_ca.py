@@ -97,13 +97,12 @@ def test_a_hello_that_names_another_host_is_refused() -> None:
 
 
 def test_certificates_are_cached_and_renewed_before_they_expire() -> None:
-    now = NOW - local_ca.HOST_VALID_FOR / 2
-    ca = local_ca.create(["ghcr.io"], now=now)
-    certificates = HostCertificates(ca, clock=lambda: now)
-    first = shake_hands(certificates, "ghcr.io")
-    assert shake_hands(certificates, "ghcr.io") == first
-    now += local_ca.HOST_VALID_FOR / 2
-    assert shake_hands(certificates, "ghcr.io") != first
+    earlier = NOW - local_ca.HOST_VALID_FOR / 2
+    certificates = HostCertificates(local_ca.create(["ghcr.io"], now=earlier))
+    first = certificates.context("ghcr.io", now=earlier)
+    assert certificates.context("ghcr.io", now=NOW - datetime.timedelta(seconds=1)) is first
+    assert certificates.context("ghcr.io", now=NOW) is not first
+    assert shake_hands(certificates, "ghcr.io")
 
 
 def test_the_certificate_cache_is_bounded() -> None:
@@ -180,16 +179,13 @@ async def test_a_running_node_reloads_the_file(path: Path) -> None:
     assert "--replace" not in await why_unusable(file)
 
 
+@pytest.mark.parametrize("days_left", [3650, 30, 0])
 async def test_an_expired_ca_is_not_used_and_the_log_warns_in_advance(
-    path: Path, caplog: pytest.LogCaptureFixture
+    path: Path, days_left: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    now, made = NOW, new_ca()
-    local_ca.save(made, path)
+    expires = NOW + datetime.timedelta(days=days_left)
+    local_ca.save(made := local_ca.create(["ghcr.io"], now=expires - local_ca.VALID_FOR), path)
     local_ca.mark_trusted(made, path)
-    assert await why_unusable(LocalCaFile(path, clock=lambda: now)) == ""
-    assert "expires on" not in caplog.text
-    now = made.expires - datetime.timedelta(days=30)
-    assert await why_unusable(LocalCaFile(path, clock=lambda: now)) == ""
-    assert f"expires on {made.expires:%Y-%m-%d}" in caplog.text
-    now = made.expires
-    assert "has expired" in await why_unusable(LocalCaFile(path, clock=lambda: now))
+    why = await why_unusable(LocalCaFile(path))
+    assert why == "" if days_left else "has expired" in why
+    assert (f"expires on {expires:%Y-%m-%d}" in caplog.text) is (days_left <= 30)
