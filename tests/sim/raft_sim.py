@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from msgspec.structs import replace
+
 from eagle_node.cluster.lease_store import Candidate, HeldLease
 from eagle_node.cluster.raft import events
 from eagle_node.cluster.raft import messages as wire
@@ -442,7 +444,8 @@ def run_scenario(seed: int, seconds: float = 6.0) -> Simulation:
         sync_s=rng.choice((0.001, 0.02)),
         interval_s=rng.choice((0.15, 0.5, 2.0)),
     )
-    sim = Simulation(seed, size, formed, faults)
+    timing = replace(TIMING, compact_after=2) if seed % 2 else TIMING
+    sim = Simulation(seed, size, formed, faults, timing)
     if not formed:
         sim.cut(sim.hosts[: rng.randrange(size)])
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from eagle_node.cluster.raft import raft
 from eagle_node.cluster.raft.timing import RaftTiming
 from tests.sim.raft_sim import Simulation, run_scenario
 from tests.unit.cluster.raft.builders import node
@@ -12,21 +11,15 @@ from tests.unit.cluster.raft.builders import node
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 10))]
 
 
-@pytest.mark.parametrize(("first", "compact_after"), [(0, raft.COMPACT_AFTER), (50, 2)])
-def test_the_invariants_hold_in_every_scenario(
-    first: int, compact_after: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(
+    ("first", "count", "seconds"),
+    [(0, 100, 4.0)]
+    + [pytest.param(n, 500, 10.0, marks=pytest.mark.slow) for n in range(10_000, 20_000, 500)],
+)
+def test_the_invariants_hold_in_every_scenario(first: int, count: int, seconds: float) -> None:
     """Each term has one leader, no committed entry is lost, and no lease has two holders."""
-    monkeypatch.setattr(raft, "COMPACT_AFTER", compact_after)
-    for seed in range(first, first + 50):
-        run_scenario(seed, seconds=4.0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", range(10_000, 20_000, 500))
-def test_the_invariants_hold_in_longer_scenarios(first: int) -> None:
-    for seed in range(first, first + 500):
-        run_scenario(seed, seconds=10.0)
+    for seed in range(first, first + count):
+        run_scenario(seed, seconds)
 
 
 def test_the_scenarios_contain_elections_grants_and_writes() -> None:

@@ -36,8 +36,6 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.cluster.raft.timing import RaftTiming
 
-COMPACT_AFTER = 32
-"""Applied entries that the log keeps. They are few because each write stores the whole log."""
 _STALLED_TICKS = 4
 """A gap of this many ticks means that this process stalled, not that others are silent."""
 _AFTER_LOSS_S = 0.3
@@ -118,7 +116,7 @@ class Raft:
             self._commit_to(self.leadership.committed())
             if not self.is_voter(self.me) and self.commit >= log.configured_at:
                 self._become_follower(self.term, None, now)  # its own removal is committed
-        if self.commit - log.snapshot.index > COMPACT_AFTER:
+        if self.commit - log.snapshot.index > self._timing.compact_after:
             log.compact(self.commit, self.state)
         before = self._stored
         self._stored = replace(

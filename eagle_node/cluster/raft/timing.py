@@ -22,7 +22,7 @@ _MAX_FULL_RATE_MEMBERS = 50
 
 
 class RaftTiming(Struct, frozen=True, kw_only=True):
-    """Durations in seconds.
+    """Durations in seconds, and the length of the log.
 
     A leader that stalls for longer than ``election_min_s`` may be replaced. One second tolerates
     most stalls of a busy host, and still gives a new leader within two seconds. A killed process is
@@ -60,6 +60,8 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
     This replaces a quorum that is lost permanently. In a longer partition, both sides have holders
     of all leases.
     """
+    compact_after: int = 32
+    """Applied entries that the log keeps. They are few because each write stores the whole log."""
 
     def __post_init__(self) -> None:
         assert 2 * self.tick_s < self.heartbeat_s * 2 < self.election_min_s < self.election_max_s

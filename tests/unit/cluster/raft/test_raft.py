@@ -22,7 +22,7 @@ from eagle_node.cluster.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from eagle_node.cluster.raft.raft import COMPACT_AFTER, Raft, RaftRole, Ready
+from eagle_node.cluster.raft.raft import Raft, RaftRole, Ready
 from tests.unit.cluster.raft.builders import TIMING, entry, member, voters
 
 M = TypeVar("M")
@@ -322,7 +322,7 @@ def test_the_successor_starts_an_election_at_once(leader: Raft) -> None:
 
 def test_a_follower_that_is_far_behind_gets_a_snapshot() -> None:
     """Section 7. The entry after the snapshot stays."""
-    elect(leader := raft(*[1] * COMPACT_AFTER))
+    elect(leader := raft(*[1] * TIMING.compact_after))
     index = leader.log.last_index
     leader.propose(WRITE, AT)
     stored = acknowledge(leader, index).persist
