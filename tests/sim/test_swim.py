@@ -43,23 +43,14 @@ def test_every_scenario_converges(first: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(6), *map(slow, range(6, 20))])
-def test_a_death_is_known_to_all_twenty_in_ten_seconds(seed: int) -> None:
+@pytest.mark.parametrize(("refusals", "seconds"), [(False, 10), (True, 3)])
+def test_a_death_is_known_to_all_twenty_in_time(seed: int, refusals: bool, seconds: int) -> None:
+    """A refused connection proves the death at once."""
     net = cluster(20, seed=seed, checked=False)
+    net.faults.refusals = refusals
     net.run(random.Random(seed).uniform(0, 5))
     net.crash(net.hosts[seed])
-    assert net.run(10, until=net.converged)
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_a_refused_connection_makes_a_crash_known_in_three_seconds(seed: int) -> None:
-    """One of twenty members may miss the update. Its own probe finds the death."""
-    net = cluster(20, seed=seed, checked=False)
-    net.faults.refusals = True
-    net.run(random.Random(seed).uniform(0, 5))
-    net.crash(net.hosts[seed])
-    net.run(3)
-    assert sum(bool(host.deaths) for host in net.hosts) >= 18
-    assert net.run(12, until=net.converged)
+    assert net.run(seconds, until=net.converged)
 
 
 def test_a_member_that_was_declared_dead_rejoins_at_once_after_a_restart() -> None:
@@ -71,12 +62,13 @@ def test_a_member_that_was_declared_dead_rejoins_at_once_after_a_restart() -> No
     assert net.run(2, until=net.converged)
 
 
-def test_joining_twenty_mostly_takes_less_than_a_second() -> None:
-    """In 4 % of all joins the gossip misses a member, which learns of the new one later."""
-    nets = [cluster(20, seed=seed, checked=False) for seed in range(10)]
-    for net in nets:
-        net.start(net.add(), net.hosts[:1])
-    assert sum(net.run(1.0, until=net.converged) for net in nets) >= 8
+def test_a_join_is_known_to_all_twenty_in_a_second() -> None:
+    """With too few transmissions the gossip misses a member in some of these clusters."""
+    for seed in range(200):
+        net = Net(seed, checked=False)
+        first, *_ = net.start_cluster(20)
+        net.start(net.add(), [first])
+        assert net.run(1.0, until=net.converged), seed
 
 
 def test_a_member_that_missed_a_join_learns_it_from_the_checksums() -> None:
@@ -133,8 +125,9 @@ def test_a_member_that_was_declared_dead_in_a_pause_rejoins_when_it_resumes() ->
     assert net.run(2, until=net.converged)
 
 
-@pytest.mark.parametrize("seconds", [5, 60, slow(3600)])
+@pytest.mark.parametrize("seconds", [3, 60, slow(3600)])
 def test_halves_of_a_partition_merge_without_further_deaths(seconds: int) -> None:
+    """The partition ends while the other half is suspected, or after it was declared dead."""
     net = cluster(8, checked=seconds < 100)
     net.partition(net.hosts[:4], net.hosts[4:])
     net.run(seconds)
