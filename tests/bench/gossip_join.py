@@ -129,7 +129,7 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
             for _ in ("hello", "message"):
                 length = raft.frame_length(await reader.readexactly(raft.HEADER))
                 body = await reader.readexactly(length)
-            match raft.parse_message(body):
+            match raft.parse(body, raft.Message):
                 case raft.LeaderProbe(cluster_id, leader):
                     redirect = raft.frame(raft.NotLeader(cluster_id, leader))
                 case raft.Heartbeat():

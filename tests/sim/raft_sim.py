@@ -3,7 +3,7 @@
 A seed determines one scenario: crashes, partitions, full disks, clock drift, and lost, late or
 duplicated messages. Requests are never duplicated, because they are sent once over TCP. The
 invariants of raft and of the leases are checked after every event. When the faults end, the cluster
-must recover.
+must recover, and have every write that was done and none that was refused.
 
 ``python -m tests.sim.raft_sim SEED`` prints the trace of a seed. ``... FIRST LAST`` prints the
 recovery times of many seeds.
@@ -32,7 +32,6 @@ from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.raft import Raft
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.values import NodeId
-from tests.support.linearizability import Operation, is_linearizable
 from tests.unit.cluster.raft.builders import node, voter
 
 TIMING = RaftTiming(dead_voter_timeout_s=4.0)
@@ -108,8 +107,8 @@ class Simulation:
         self.checks = Checks()
         self.healing_s = 0.0
         """The time from the end of all faults until the cluster is healthy."""
-        self.history: dict[int, Operation] = {}
-        """By request number. A write without a response may have succeeded."""
+        self.responses: dict[str, str] = {}
+        """The status of each write that has a response, by key."""
         self.cuts: set[tuple[Host, Host]] = set()
         self.hosts: list[Host] = []
         self._numbers = itertools.count()
@@ -151,6 +150,12 @@ class Simulation:
         (leader,) = self.leaders()
         assert leader.raft is not None
         return [self.by_id[each.node] for each in leader.raft.log.configuration.voters]
+
+    def settings(self) -> dict[str, str]:
+        """Of the only leader."""
+        (leader,) = self.leaders()
+        assert leader.raft is not None
+        return leader.raft.state.settings
 
     def leases(self) -> dict[tuple[Host, str], int]:
         """The epoch of each lease that a host holds."""
@@ -215,11 +220,11 @@ class Simulation:
         for host in self.hosts:
             self._handle(host, events.MembersChanged(self.members))
 
-    def ask(self, host: Host, value: str | None) -> None:
-        """Write ``value`` at a host, or read if it is None, and record the result."""
+    def write(self, host: Host) -> str:
+        """Write a new setting at a host; returns its key."""
         number = next(self._numbers)
-        self.history[number] = Operation(self.now, wrote=value)
-        self._handle(host, wire.Request(number, "register" if value else "", value or ""))
+        self._handle(host, wire.Request(number, str(number), "set"))
+        return str(number)
 
     def send_forged_cluster(self, host: Host) -> None:
         """Report a cluster that outranks all others, and whose leader never replies."""
@@ -262,7 +267,7 @@ class Simulation:
             case 6:
                 self.send_forged_cluster(host)
             case _:
-                self.ask(host, str(next(self._numbers)) if rng.random() < 0.6 else None)
+                self.write(host)
 
     # Events and effects
 
@@ -303,11 +308,8 @@ class Simulation:
                 case events.SendMessage(target, _, message):
                     self.checks.sent(host, message)
                     self._transmit(host, target, message)
-                case wire.Response(number, "refused"):
-                    del self.history[number]
-                case wire.Response(number, "done", wire.ClusterView() as view):
-                    self.history[number].end = self.now
-                    self.history[number].read = view.state.settings.get("register", "")
+                case wire.Response(number, status):
+                    self.responses[str(number)] = status
                 case events.LogMessage(text):
                     self.record(f"{host}: {text}")
         self.checks.performed(host, self.now)
@@ -330,7 +332,7 @@ class Simulation:
             if target is None or (source, target) in self.cuts or rng.random() < self.faults.loss:
                 continue
             if rng.randrange(_CODEC_EVERY) == 0:
-                assert wire.parse_message(wire.frame(message)[wire.HEADER :]) == message
+                assert wire.parse(wire.frame(message)[wire.HEADER :], wire.Message) == message
             deliver = partial(
                 self._handle, target, events.Received(source.candidate.node_id, message)
             )
@@ -450,13 +452,15 @@ def run_scenario(seed: int, seconds: float = 6.0) -> Simulation:
         sim.cut(sim.hosts[: rng.randrange(size)])
     try:
         sim.run(seconds)
-        if formed == size:
-            assert is_linearizable(sim.history.values()), f"not linearizable: {sim.history}"
         sim.heal()
         while reason := sim.why_unhealthy():
             assert sim.healing_s <= sim.timing.forget_s + 10, f"does not heal: {reason}"
             sim.run(0.25)
             sim.healing_s += 0.25
+        if formed == size:  # a merge drops the settings of one cluster
+            for key, status in sim.responses.items():
+                is_set = key in sim.settings()
+                assert status == "unknown" or is_set == (status == "done"), f"write {key}: {status}"
     except AssertionError as error:
         error.add_note("\n".join([*sim.trace, f"{sim.now:8.3f} violation"]))
         raise

@@ -27,7 +27,7 @@ def test_the_scenarios_contain_elections_grants_and_writes() -> None:
     sims = [run_scenario(seed) for seed in range(15, 31)]
     assert sum(len(sim.checks.leaders) for sim in sims) > 24
     assert sum(sim.checks.grants for sim in sims) > 60
-    assert sum(each.end is not None for sim in sims for each in sim.history.values()) > 8
+    assert sum(each == "done" for sim in sims for each in sim.responses.values()) > 8
     assert any("merging into cluster" in line for sim in sims for line in sim.trace)
 
 
@@ -129,14 +129,12 @@ def test_a_lost_quorum_is_replaced(size: int, formed: int, lost: int) -> None:
     """The new cluster has the same settings. If the lost voters return, the clusters merge."""
     sim = Simulation(1, size, formed)
     sim.run(3.0)
-    sim.ask(sim.hosts[-1], "kept")
+    key = sim.write(sim.hosts[-1])
     sim.run(1.0)
     for host in sim.hosts[:lost]:
         sim.kill(host)
     sim.run(sim.timing.forget_s + 8.0)
-    assert [host.raft and host.raft.state.settings for host in sim.leaders()] == [
-        {"register": "kept"}
-    ]
+    assert key in sim.settings()
     for host in sim.hosts[:lost]:
         sim.start(host)
     sim.run(12.0)

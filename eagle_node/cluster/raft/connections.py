@@ -22,7 +22,6 @@ from eagle_node.cluster.raft.messages import (
     frame,
     frame_length,
     parse,
-    parse_message,
 )
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
@@ -232,7 +231,7 @@ class RaftConnections:
     def on_frame(self, connection: _Connection, body: bytes) -> None:
         """Handle a hello or a message; raises `Malformed`."""
         if connection.node is not None:
-            self._on_event(Received(connection.node, parse_message(body)))
+            self._on_event(Received(connection.node, parse(body, Message)))
             return
         hello = parse(body, Hello)
         if reason := self._why_refused(hello):

@@ -53,43 +53,36 @@ class Leader:
         self._planner = Planner(timing, self.leadership.contact_at)
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
-        self._reads: deque[tuple[int, NodeId, Heartbeat | Request]] = deque()
-        """Reads and heartbeats, each with the broadcast that must confirm this leader."""
+        self._heartbeats: deque[tuple[int, Heartbeat]] = deque()
+        """Unanswered heartbeats, each with the broadcast that must confirm this leader."""
 
     def receive(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
-        """A write goes through the log. The rest waits until a quorum has confirmed this leader."""
-        if isinstance(message, Request) and message.key:
-            index = self._raft.propose(SetSetting(message.key, message.value), now)
-            if index is None:
-                self._outbox.send(sender, Response(message.number, "refused"))
-            else:
-                self._writes[index] = (sender, message)
-            return
-        if isinstance(message, Heartbeat) and self._is_of_this_cluster(message):
-            self._planner.record(message, self._raft.state, now)
-        self._reads.append((self.leadership.read_round(), sender, message))
+        """A request goes through the log. A heartbeat waits until a quorum confirms this leader."""
+        if isinstance(message, Heartbeat):
+            if self._is_of_this_cluster(message):
+                self._planner.record(message, self._raft.state, now)
+            self._heartbeats.append((self.leadership.read_round(), message))
+        elif (index := self._raft.propose(SetSetting(message.key, message.value), now)) is None:
+            self._outbox.send(sender, Response(message.number, "refused"))
+        else:
+            self._writes[index] = (sender, message)
 
     def advance(self, applied: Sequence[tuple[Entry, ClusterState]], now: float) -> None:
-        """Answer the writes that are applied and the reads that are confirmed."""
+        """Answer the writes that are applied and the heartbeats that are confirmed."""
+        if applied:  # first, so that a node has its write when it gets the response
+            self.publish(self._planner.followers)
         for entry, state in applied:
             self._planner.finished(entry.command)
             if entry.index in self._writes:
                 sender, request = self._writes.pop(entry.index)
-                if state.settings.get(request.key, "") == request.value:
-                    self._outbox.send(sender, Response(request.number, "done", self._view()))
-                else:
-                    self._outbox.send(sender, Response(request.number, "full"))
-        if applied:
-            self.publish(self._planner.followers)
-        if not self._reads or self._reads[0][0] > self.leadership.round:
+                is_set = state.settings.get(request.key, "") == request.value
+                self._outbox.send(sender, Response(request.number, "done" if is_set else "full"))
+        if not self._heartbeats or self._heartbeats[0][0] > self.leadership.round:
             return
         confirmed = self.leadership.confirmed_round()
-        while self._reads and self._reads[0][0] <= confirmed:
-            _, sender, message = self._reads.popleft()
-            if isinstance(message, Request):
-                self._outbox.send(sender, Response(message.number, "done", self._view()))
-            else:
-                self._outbox.send(sender, self._renew(sender, message, now))
+        while self._heartbeats and self._heartbeats[0][0] <= confirmed:
+            _, heartbeat = self._heartbeats.popleft()
+            self._outbox.send(heartbeat.me.node, self._renew(heartbeat, now))
 
     def reconcile(self, now: float) -> None:
         """Plan leases and voters, and probe the members that do not follow."""
@@ -122,9 +115,6 @@ class Leader:
         """Call it when this member stops leading."""
         for sender, request in self._writes.values():
             self._outbox.send(sender, Response(request.number, "unknown"))
-        for _, sender, message in self._reads:
-            if isinstance(message, Request):
-                self._outbox.send(sender, Response(message.number, "refused"))
 
     def _is_of_this_cluster(self, heartbeat: Heartbeat) -> bool:
         theirs = heartbeat.cluster_id
@@ -136,9 +126,9 @@ class Leader:
             raft.cluster_id, self._me, raft.term, raft.commit, raft.log.configuration, raft.state
         )
 
-    def _renew(self, sender: NodeId, heartbeat: Heartbeat, now: float) -> HeartbeatReply:
+    def _renew(self, heartbeat: Heartbeat, now: float) -> HeartbeatReply:
         """The node's leases, and the view if it has an older one."""
-        follows = self._is_of_this_cluster(heartbeat)
+        sender, follows = heartbeat.me.node, self._is_of_this_cluster(heartbeat)
         holds = follows and not heartbeat.leaving
         return HeartbeatReply(
             session=heartbeat.session,

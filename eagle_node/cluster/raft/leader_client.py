@@ -49,8 +49,8 @@ class LeaderClient:
         self._heartbeat_at = now
         self._reply_due = math.inf
         """A leader that has not replied by then is forgotten."""
-        self._requests: dict[int, tuple[Request, NodeId, float]] = {}
-        """Each unanswered request with its receiver and its deadline."""
+        self._requests: dict[int, tuple[NodeId, float]] = {}
+        """The receiver and the deadline of each unanswered request."""
 
     def held(self, now: float) -> dict[str, HeldLease]:
         """The leases that this node holds validly."""
@@ -177,7 +177,7 @@ class LeaderClient:
         if self.leader is None:
             self._outbox.effects.append(Response(request.number, "refused"))
         else:
-            self._requests[request.number] = (request, self.leader.node, now + _REQUEST_TIMEOUT_S)
+            self._requests[request.number] = (self.leader.node, now + _REQUEST_TIMEOUT_S)
             self._outbox.send(self.leader.node, request)
 
     def handle_response(self, response: Response) -> None:
@@ -185,9 +185,7 @@ class LeaderClient:
             self._outbox.effects.append(response)
 
     def fail_requests(self, now: float, lost: NodeId | None = None) -> None:
-        """Fail the requests that have timed out or went to ``lost``. A read may be retried."""
-        for request, receiver, deadline in list(self._requests.values()):
+        """Fail the requests that have timed out or went to ``lost``."""
+        for number, (receiver, deadline) in list(self._requests.items()):
             if now >= deadline or receiver == lost:
-                self.handle_response(
-                    Response(request.number, "unknown" if request.key else "refused")
-                )
+                self.handle_response(Response(number, "unknown"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from random import Random
-from typing import Annotated, Any, Literal, NewType, cast
+from typing import Annotated, Any, Literal, NewType
 
 import msgspec
 from msgspec import Meta
@@ -315,11 +315,10 @@ class NotLeader(Tagged, frozen=True):
 
 
 class Request(Tagged, frozen=True):
-    """A linearizable write of a setting, or read of the state."""
+    """A write of a setting, for the leader."""
 
     number: Count
     key: Text
-    """Empty for a read."""
     value: Text
 
 
@@ -330,8 +329,6 @@ class Response(Tagged, frozen=True):
     status: Literal["done", "refused", "full", "unknown"]
     """``refused``: not carried out, and it will not be; ``full``: there is no room for the
     setting; ``unknown``: perhaps done."""
-    view: ClusterView | None = None
-    """Set if the request is done."""
 
 
 Message = (
@@ -369,10 +366,6 @@ def frame_length(header: bytes) -> int:
     if len(header) != HEADER or not 0 < length <= MAX_FRAME:
         raise Malformed(f"a frame of {length} bytes")
     return length
-
-
-def parse_message(body: bytes) -> Message:
-    return cast(Message, parse(body, Message))
 
 
 def parse(body: bytes, kind: Any) -> Any:

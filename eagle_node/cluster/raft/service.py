@@ -25,13 +25,7 @@ from eagle_node.cluster.raft.events import (
     Ticked,
 )
 from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES
-from eagle_node.cluster.raft.messages import (
-    ClusterView,
-    PersistentState,
-    Request,
-    Response,
-    new_member,
-)
+from eagle_node.cluster.raft.messages import PersistentState, Request, Response, new_member
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -122,7 +116,12 @@ class RaftLeases(LeaseStore):
     # Requests
 
     async def _set(self, key: str, value: str) -> None:
-        status = (await self._ask(key, value)).status
+        """Send a request, and again while it is refused."""
+        deadline = uptime() + _REQUEST_TIMEOUT_S
+        while (status := await self._ask(key, value, deadline)) == "refused":
+            await asyncio.sleep(_RETRY_S)
+            if uptime() >= deadline:
+                raise Unavailable("the cluster has no leader; nothing was changed")
         if status == "full":
             raise UsageError(
                 f"there is no room for the setting {key}: a cluster has at most {MAX_SETTINGS}, of "
@@ -131,30 +130,19 @@ class RaftLeases(LeaseStore):
         if status != "done":
             raise Unavailable(f"no answer from the leader: {key} may be set or not; ask again")
 
-    async def current(self) -> ClusterView:
-        """A linearizable read: the view contains every write that finished before the call."""
-        if (view := (await self._ask("", "")).view) is None:
-            raise Unavailable("no answer from the leader; ask again")
-        return view
-
-    async def _ask(self, key: str, value: str) -> Response:
-        """Send a request, and again while it is refused."""
-        deadline = uptime() + _REQUEST_TIMEOUT_S
-        while uptime() < deadline:
-            number = next(self._numbers)
-            self._responses[number] = future = asyncio.get_running_loop().create_future()
-            self._put(Request(number, key, value))
-            try:
-                async with asyncio.timeout(deadline - uptime()):
-                    response: Response = await future
-            except TimeoutError:
-                return Response(number, "unknown")
-            finally:
-                del self._responses[number]
-            if response.status != "refused":
-                return response
-            await asyncio.sleep(_RETRY_S)
-        raise Unavailable("the cluster has no leader; nothing was changed")
+    async def _ask(self, key: str, value: str, deadline: float) -> str:
+        """Send one request; returns the status of its `Response`."""
+        number = next(self._numbers)
+        self._responses[number] = future = asyncio.get_running_loop().create_future()
+        self._put(Request(number, key, value))
+        try:
+            async with asyncio.timeout(deadline - uptime()):
+                response: Response = await future
+        except TimeoutError:
+            return "unknown"
+        finally:
+            del self._responses[number]
+        return response.status
 
     # Events
 

@@ -1,7 +1,7 @@
 """One raft node as a process: ``python -m tests.integration.raft.member DIRECTORY NUMBER PORT...``.
 
-It answers one request per connection to its Unix socket, as JSON: ``status``, ``read``, or a value
-to write. The answer is empty if the request has failed.
+A client of its Unix socket sends the key of a setting to write, or nothing. The answer is the
+node's `LeaseStatus` as JSON; it is empty if the write has failed.
 """
 
 from __future__ import annotations
@@ -39,11 +39,9 @@ def raft_leases(directory: Path, number: int, ports: Sequence[int]) -> RaftLease
 async def _serve(directory: Path, number: int, *ports: int) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(Unavailable):
-            request = (await reader.read()).decode()
-            if request not in ("status", "read"):
-                await leases.set_setting("register", request)
-            result = await leases.current() if request == "read" else leases.state
-            writer.write(msgspec.json.encode(result))
+            if key := (await reader.read()).decode():
+                await leases.set_setting(key, "set")
+            writer.write(msgspec.json.encode(leases.state))
 
     async with raft_leases(directory, number, ports) as leases:
         server = await asyncio.start_unix_server(answer, f"\0raft-{ports[number]}")

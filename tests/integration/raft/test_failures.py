@@ -4,28 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import signal
 import sys
-import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import pytest
 import pytest_asyncio
 
 from eagle_node.cluster.lease_store import LeaseStatus
-from eagle_node.cluster.raft.messages import ClusterView
-from tests.support.linearizability import Operation, is_linearizable
 from tests.support.process import running
 from tests.support.registry import free_port
 from tests.support.waiting import until, until_value
 from tests.unit.cluster.raft.builders import node_id
 
-T = TypeVar("T")
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
@@ -46,17 +40,17 @@ class Member:
         log = self.file.with_suffix(".log")
         self.process = await self._stack.enter_async_context(running(argv, log=log, grace=1.0))
 
-    async def ask(self, request: str, kind: type[T]) -> T | None:
-        """None if the request has failed, or the process is down."""
+    async def ask(self, key: str = "") -> LeaseStatus | None:
+        """The status after a write of ``key``, if given. None: that has failed, or it is down."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket)
             with closing(writer):
-                writer.write(request.encode())
+                writer.write(key.encode())
                 writer.write_eof()
                 answer = await reader.read()
         except OSError:
             return None
-        return msgspec.json.decode(answer, type=kind) if answer else None
+        return msgspec.json.decode(answer, type=LeaseStatus) if answer else None
 
 
 async def converged(members: Sequence[Member]) -> Member:
@@ -64,7 +58,7 @@ async def converged(members: Sequence[Member]) -> Member:
     by_id = {each.node_id: each for each in members}
 
     async def statuses() -> list[LeaseStatus]:
-        return [await each.ask("status", LeaseStatus) or LeaseStatus() for each in members]
+        return [await each.ask() or LeaseStatus() for each in members]
 
     def is_converged(found: list[LeaseStatus]) -> bool:
         held = [lease for each in found for lease in each.held]
@@ -100,70 +94,47 @@ async def test_a_paused_leader_is_replaced_and_follows_when_it_resumes(
 
 
 async def test_a_killed_cluster_is_restored_from_disk(members: list[Member]) -> None:
-    assert await members[1].ask("blue", LeaseStatus)
-    before = await members[0].ask("read", ClusterView)
-    assert before is not None
+    """A new cluster would not have the setting."""
+    await until(lambda: members[1].ask("blue"))
     for member in members:
         await member.process.kill()
     for member in members:
         await member.start()
     await converged(members)
-    after = await members[2].ask("read", ClusterView)
-    assert after is not None
-    assert after.cluster_id.cluster == before.cluster_id.cluster
-    assert after.state.settings == {"register": "blue"}
+    await until_value(members[2].ask, lambda status: status and "blue" in status.settings)
 
 
 async def test_a_node_with_a_corrupt_file_joins_as_a_new_voter(members: list[Member]) -> None:
     leader = await converged(members)
     victim = next(each for each in members if each is not leader)
-    before = await leader.ask("read", ClusterView)
-    assert before is not None
     await victim.process.kill()
+    joins = victim.process.log().count("as a voter")
     for suffix in ("", "-wal"):
         victim.file.with_suffix(f".sqlite{suffix}").write_bytes(b"not a database" * 1000)
     await victim.start()
-    await until_value(
-        lambda: leader.ask("read", ClusterView),
-        lambda view: view and len(view.configuration.voting ^ before.configuration.voting) == 2,
-    )
-    await converged(members)
+    await victim.process.until_logged("as a voter", count=joins + 1)
     assert "sqlite.damaged-1" in victim.process.log()
+    await converged(members)
 
 
-async def test_settings_are_linearizable_while_leaders_die(members: list[Member]) -> None:
-    """All nodes read and write while two leaders are killed."""
-    history, values = [Operation(0.0, 0.0, wrote="first")], itertools.count()
-    assert await members[0].ask("first", LeaseStatus)
+async def test_no_write_is_lost_while_leaders_die(members: list[Member]) -> None:
+    """All nodes are writing when the leader is killed. That happens twice."""
+    keys, written, has_written = map(str, itertools.count()), set[str](), asyncio.Event()
 
-    async def read_and_write(member: Member) -> None:
-        rng = random.Random(member.node_id)
-        while True:
-            await asyncio.sleep(0.1)
-            start = time.monotonic()
-            if not await member.ask("status", LeaseStatus):
-                continue
-            if rng.random() < 0.5:
-                history.append(write := Operation(start, wrote=(value := str(next(values)))))
-                write.end = time.monotonic() if await member.ask(value, LeaseStatus) else None
-            elif view := await member.ask("read", ClusterView):
-                read = view.state.settings["register"]
-                history.append(Operation(start, time.monotonic(), read=read))
+    async def write(member: Member) -> None:
+        for key in itertools.islice(keys, 10):
+            if await member.ask(key):
+                written.add(key)
+                has_written.set()
 
-    async def forty_more_operations() -> None:
-        count = len(history) + 40
-        await until(lambda: len(history) >= count)
-
-    async with asyncio.TaskGroup() as group:
-        clients = [group.create_task(read_and_write(member)) for member in members]
-        for _ in range(2):
-            leader = await converged(members)
-            await leader.process.kill()
-            await converged([each for each in members if each is not leader])
-            await leader.start()
-            await forty_more_operations()
-        for client in clients:
-            client.cancel()
-    assert sum(each.read is not None for each in history) > 20
-    assert sum(each.wrote is not None and each.end is not None for each in history) > 20
-    assert is_linearizable(history)
+    for _ in range(2):
+        leader = await converged(members)
+        has_written.clear()
+        writing = asyncio.gather(*map(write, members))
+        await has_written.wait()
+        await leader.process.kill()
+        await writing
+        await converged([each for each in members if each is not leader])
+        await leader.start()
+    for member in members:
+        await until_value(member.ask, lambda status: status and written <= status.settings.keys())

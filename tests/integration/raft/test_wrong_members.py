@@ -17,19 +17,19 @@ from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from tests.integration.raft.member import raft_leases
-from tests.support.registry import free_port
 from tests.support.waiting import until
-from tests.unit.cluster.raft.builders import entry, member, node_id
+from tests.unit.cluster.raft.builders import entry, member, node_id, voter
 
 OTHER = node_id(2)
 HELLO = wire.frame(wire.Hello(wire.PROTOCOL, "test", OTHER))
-READ = wire.Request(1, "", "")
+REQUEST = wire.Request(1, "colour", "red")
+PORT = 7947
 
 
 @pytest.fixture
 async def leader(tmp_path: Path) -> AsyncIterator[RaftLeases]:
     """The leader of a cluster of one."""
-    async with raft_leases(tmp_path, 0, [free_port()]) as leases:
+    async with raft_leases(tmp_path, 0, [PORT]) as leases:
         await leases.wait_for(lambda state: state.leader)
         yield leases
 
@@ -37,15 +37,17 @@ async def leader(tmp_path: Path) -> AsyncIterator[RaftLeases]:
 async def test_a_node_recovers_from_a_message_that_violates_its_log(leader: RaftLeases) -> None:
     """A false leader overwrites committed entries. The node restores itself from disk."""
     await leader.set_setting("colour", "green")
-    view = await leader.current()
-    append = wire.Append(view.term + 1, 1, 0, (entry(2, view.term + 1),), commit=2, round=1)
-    _, writer = await asyncio.open_connection(view.leader.host, view.leader.port)
+    reader, writer = await asyncio.open_connection("127.0.0.1", PORT)
     with closing(writer):
+        writer.write(HELLO + wire.frame(wire.Heartbeat(None, voter(2), 1, 1, 0, leaving=False)))
+        for _ in ("hello", "reply"):
+            body = await reader.readexactly(wire.frame_length(await reader.readexactly(4)))
+        view = wire.parse(body, wire.HeartbeatReply).view
+        append = wire.Append(view.term + 1, 1, 0, (entry(2, view.term + 1),), commit=2, round=1)
         envelope = wire.Envelope(view.cluster_id, member(2), view.leader.member, append)
-        writer.write(HELLO + wire.frame(envelope))
+        writer.write(wire.frame(envelope))
         await leader.wait_for(lambda state: state.last_error)
-    await leader.wait_for(lambda state: state.leader and not state.last_error)
-    assert (await leader.current()).state.settings == {"colour": "green"}
+    await leader.wait_for(lambda state: state.settings == {"colour": "green"})
 
 
 async def test_settings_above_the_size_limit_are_refused(leader: RaftLeases) -> None:
@@ -84,7 +86,7 @@ async def endpoint(number: int) -> AsyncIterator[tuple[RaftConnections, Address,
 
 async def until_delivered(own: RaftConnections, address: Address, events: list[object]) -> None:
     def send() -> bool:
-        own.send(OTHER, address, READ)
+        own.send(OTHER, address, REQUEST)
         return bool(events)
 
     await until(send, what="a message to arrive")
@@ -97,16 +99,16 @@ async def test_a_host_that_claims_another_nodes_id_does_not_get_its_messages() -
             at.host, at.port, local_addr=("127.0.0.2", 0)
         )
         with closing(writer):
-            writer.write(HELLO + wire.frame(READ))
+            writer.write(HELLO + wire.frame(REQUEST))
             await until(lambda: own_events, what="the forged hello to be accepted")
-            own.send(OTHER, None, READ)
-            await reader.readuntil(wire.frame(READ))
+            own.send(OTHER, None, REQUEST)
+            await reader.readuntil(wire.frame(REQUEST))
             await until_delivered(own, address, events)
 
 
 async def test_an_invalid_address_does_not_block_later_dials() -> None:
     async with endpoint(1) as (own, _, _), endpoint(2) as (_, address, events):
-        own.send(OTHER, Address("127.0.0.1", 1 << 20), READ)
+        own.send(OTHER, Address("127.0.0.1", 1 << 20), REQUEST)
         await until_delivered(own, address, events)
 
 
@@ -124,6 +126,6 @@ async def test_a_wrong_hello_ends_the_connection(
     async with endpoint(1) as (_, address, events):
         _, writer = await asyncio.open_connection(address.host, address.port)
         with closing(writer):
-            writer.write(wire.frame(hello) + wire.frame(READ))
+            writer.write(wire.frame(hello) + wire.frame(REQUEST))
             await until(lambda: reason in caplog.text)
         assert not events
