@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import tempfile
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from ipaddress import ip_interface
@@ -15,7 +16,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.integration.vip.holder import LEASE_ENDS
+from eagle_node.cluster.virtual_ip import MAX_REMOVAL_DELAY_S
 from tests.support.http import entered
 from tests.support.netns import Host, network
 from tests.support.process import CommandFailed, Process, run, running
@@ -39,20 +40,20 @@ async def hosts() -> AsyncIterator[Hosts]:
 
 @asynccontextmanager
 async def holder(
-    host: Host, vip: str, lease_s: float, renewals: int = 9999, start: float = 0.0
+    host: Host, vip: str, lease: str = "600", *, logs: str = "took virtual IP"
 ) -> AsyncIterator[Process]:
-    """A holder process, once it has the address. Without a lease, once it has started."""
-    argv = [*HOLDER, vip, str(lease_s), str(renewals), str(start)]
+    """A holder process, once its log has a text. ``lease`` has the arguments after the address."""
+    argv = [*HOLDER, vip, *lease.split()]
     with tempfile.TemporaryDirectory() as directory:
         async with running(argv, log=Path(directory, "log"), namespace=host.namespace) as process:
-            await process.until_logged("took virtual IP" if lease_s else "ready")
+            await process.until_logged(logs)
             yield process
 
 
-async def refusal(host: Host, vip: str, wrapper: Sequence[str] = (), lease_s: float = 60) -> str:
-    """The output of a holder that cannot start or cannot add the address."""
-    with pytest.raises(CommandFailed, match=r"errors\.(StartError|Unavailable)") as caught:
-        await run([*wrapper, *HOLDER, vip, str(lease_s), "0"], namespace=host.namespace)
+async def refusal(host: Host, vip: str, *wrapper: str) -> str:
+    """The error of a holder that cannot start."""
+    with pytest.raises(CommandFailed, match=r"errors\.StartError") as caught:
+        await run([*wrapper, *HOLDER, vip, "0"], namespace=host.namespace)
     return str(caught.value).splitlines()[-1]
 
 
@@ -64,9 +65,10 @@ async def mac(host: Host) -> str:
     return (await host.ip("-brief link show dev eth0")).split()[2]
 
 
-async def neighbour(host: Host, vip: str) -> str:
-    """The entry of the virtual IP in the neighbour cache of ``host``."""
-    return await host.ip(f"neigh show {ip_interface(vip).ip} dev eth0")
+async def until_neighbour(host: Host, vip: str, owner: Host) -> None:
+    """Wait until the neighbour cache of ``host`` maps the virtual IP to ``owner``."""
+    command, wanted = f"neigh show {ip_interface(vip).ip} dev eth0", await mac(owner)
+    await until_value(lambda: host.ip(command), lambda entry: wanted in entry)
 
 
 async def assert_reaches(host: Host, vip: str) -> None:
@@ -80,7 +82,7 @@ async def assert_reaches(host: Host, vip: str) -> None:
 async def test_a_renewal_restores_the_address_and_sigterm_removes_it(
     hosts: Hosts, vip: str
 ) -> None:
-    async with holder(host := hosts[0], vip, 60) as process:
+    async with holder(host := hosts[0], vip) as process:
         await host.ip(f"address del {vip} dev eth0")
         await until(lambda: has(host, vip))
         assert await process.terminate() == 0
@@ -89,8 +91,9 @@ async def test_a_renewal_restores_the_address_and_sigterm_removes_it(
 
 async def test_a_lease_that_is_not_renewed_ends(hosts: Hosts, vip: str) -> None:
     """The process continues without the address. Other addresses and the prefix route stay."""
-    async with holder(host := hosts[0], vip, 1.5, renewals=0) as process:
-        await until_value(lambda: has(host, vip), lambda is_there: not is_there)
+    async with holder(host := hosts[0], vip, "2 once") as process:
+        await process.until_logged("released virtual IP")
+        assert not await has(host, vip)
         assert process.status is None
         assert await has(host, f"{host.address}/16")
         assert await has(host, f"{host.ipv6}/64")
@@ -98,17 +101,12 @@ async def test_a_lease_that_is_not_renewed_ends(hosts: Hosts, vip: str) -> None:
         assert f"{parsed.network} dev eth0" in await host.ip(f"-{parsed.version} route")
 
 
-@pytest.mark.parametrize("by", ["kernel", "next process"])
-async def test_the_address_of_a_killed_process_is_removed(hosts: Hosts, vip: str, by: str) -> None:
-    async with holder(host := hosts[0], vip, 2 if by == "kernel" else 60) as killed:
+async def test_the_next_process_removes_the_address_of_a_killed_one(hosts: Hosts, vip: str) -> None:
+    async with holder(host := hosts[0], vip) as killed:
         await killed.kill()
     assert await has(host, vip)
-    if by == "kernel":
-        await until_value(lambda: has(host, vip), lambda is_there: not is_there)
-    else:
-        async with holder(host, vip, 0) as restarted:
-            assert not await has(host, vip)
-            assert "which an earlier process has left" in restarted.log()
+    async with holder(host, vip, "0", logs="which an earlier process has left"):
+        assert not await has(host, vip)
 
 
 @pytest.mark.parametrize(
@@ -122,16 +120,17 @@ async def test_a_missing_privilege_is_reported_at_start(
     hosts: Hosts, vip: str, missing: str, reported: str
 ) -> None:
     wrapper = ["setpriv", f"--bounding-set=-{missing}", f"--inh-caps=-{missing}", "--"]
-    assert reported in await refusal(hosts[0], vip, wrapper)
+    assert reported in await refusal(hosts[0], vip, *wrapper)
     assert not await has(hosts[0], vip)
 
 
 async def test_the_lifetime_is_whole_seconds_within_the_lease(hosts: Hosts, vip: str) -> None:
     """The probe takes 0.3 s of the lease."""
-    async with holder(hosts[0], vip, 60, renewals=0):
+    async with holder(hosts[0], vip, "600 once"):
         shown = (await hosts[0].ip("-oneline address")).partition(vip)[2]
-        assert 50 < int(shown.partition("valid_lft")[2].partition("sec")[0]) <= 59
-    assert "ends in less than a second" in await refusal(hosts[0], vip, lease_s=1.29)
+        assert 500 < int(shown.partition("valid_lft")[2].partition("sec")[0]) <= 599
+    async with holder(hosts[0], vip, "1.29", logs="ends in less than a second"):
+        assert not await has(hosts[0], vip)
 
 
 async def test_only_ethernet_interfaces_count(hosts: Hosts, vip: str) -> None:
@@ -140,42 +139,44 @@ async def test_only_ethernet_interfaces_count(hosts: Hosts, vip: str) -> None:
 
 
 async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:
-    """The error names the other host's MAC. That host neither removes nor uses the address."""
+    """The error names the other host's MAC. That host neither removes nor uses the address.
+
+    The error comes only after the kernel of a previous holder would have removed the address.
+    """
     host, other, _ = hosts
     await other.ip(f"address add {vip} dev eth0 nodad")
-    reported = f"{await mac(other)} on eth0 answers for {ip_interface(vip).ip}"
-    assert reported in await refusal(host, vip)
+    reported, began = (
+        f"{await mac(other)} on eth0 answers for {ip_interface(vip).ip}",
+        time.monotonic(),
+    )
+    async with holder(host, vip, logs=reported):
+        assert time.monotonic() - began > MAX_REMOVAL_DELAY_S
+        assert not await has(host, vip)
     assert "choose an address that belongs to no host" in await refusal(other, vip)
-    assert (await has(host, vip), await has(other, vip)) == (False, True)
+    assert await has(other, vip)
     await other.ip(f"address del {vip} dev eth0")
 
 
 async def test_neighbours_follow_a_failover_without_asking(hosts: Hosts, vip: str) -> None:
     first, second, third = hosts
     await third.ip("neigh flush dev eth0")
-    async with holder(first, vip, 3):
+    async with holder(first, vip):
         await assert_reaches(third, vip)
-        assert await mac(first) in await neighbour(third, vip)
-    async with holder(second, vip, 3):
-        announced = await mac(second)
-        await until_value(lambda: neighbour(third, vip), lambda entry: announced in entry)
+        await until_neighbour(third, vip, first)
+    async with holder(second, vip):
+        await until_neighbour(third, vip, second)
         await assert_reaches(third, vip)
 
 
-async def test_a_paused_holder_loses_the_address_with_its_lease(hosts: Hosts, vip: str) -> None:
-    """The kernel removes it, and the process does not add it again.
-
-    The next lease starts when the old one expires. The new holder takes over although the old
-    holder's kernel is late, and the neighbours follow.
-    """
-    first, second, third = hosts
-    async with holder(first, vip, 2, renewals=3) as former:
+async def test_the_kernel_removes_the_address_of_a_paused_holder(hosts: Hosts, vip: str) -> None:
+    """The next holder waits for that. The paused one does not add it again when it resumes."""
+    first, second, _ = hosts
+    async with holder(first, vip, "2") as former:
         former.signal(signal.SIGSTOP)
-        assert await has(first, vip)
-        end = float(former.log().rpartition(LEASE_ENDS)[2].split()[0])
-        async with holder(second, vip, 60, start=end):
+        await asyncio.sleep(2)  # the next lease begins after this one
+        async with holder(second, vip):
             assert not await has(first, vip)
             former.signal(signal.SIGCONT)
             await former.until_logged("released virtual IP")
+            await former.until_logged(f"{await mac(second)} on eth0 answers")
             assert (await has(first, vip), await has(second, vip)) == (False, True)
-            assert await mac(first) not in await neighbour(third, vip)
