@@ -249,7 +249,8 @@ class Simulation:
             self.record("the partition ends")
             self.cuts.clear()
 
-        match rng.randrange(9):
+        self.write(rng.choice(self.hosts))
+        match rng.randrange(8):
             case 0 | 1 if host.node is not None:
                 crash()
             case 2 | 3:
@@ -266,8 +267,6 @@ class Simulation:
                 self._later(rng.expovariate(10), host, crash)
             case 6:
                 self.send_forged_cluster(host)
-            case _:
-                self.write(host)
 
     # Events and effects
 

@@ -27,7 +27,7 @@ def test_the_scenarios_contain_elections_grants_and_writes() -> None:
     sims = [run_scenario(seed) for seed in range(15, 31)]
     assert sum(len(sim.checks.leaders) for sim in sims) > 24
     assert sum(sim.checks.grants for sim in sims) > 60
-    assert sum(each == "done" for sim in sims for each in sim.responses.values()) > 8
+    assert sum(each == "done" for sim in sims for each in sim.responses.values()) > 24
     assert any("merging into cluster" in line for sim in sims for line in sim.trace)
 
 

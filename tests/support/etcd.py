@@ -47,6 +47,7 @@ async def etcd(
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
             argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             argv += ["--initial-cluster", ",".join(f"{n}={url}" for n, url in peers.items())]
+            argv += ["--bcrypt-cost", "4"]  # a login must fit into a request's timeout
             if tls is not None:
                 argv += ["--cert-file", str(tls.certificate), "--key-file", str(tls.key)]
             process = await stack.enter_async_context(

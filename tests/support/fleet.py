@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,12 +50,7 @@ class Fleet:
 
     async def agreed(self, nodes: Sequence[Node] | None = None) -> list[dict[str, Any]]:
         """Wait until ``nodes`` (all) see exactly each other, one leader and every role held."""
-        asked = list(self.nodes.values()) if nodes is None else nodes
-        try:
-            return await until_value(lambda: self.statuses(asked), is_converged, timeout=60)
-        except Exception:
-            print("\n".join(f"--- {node.host}\n{node.process.log_tail(30)}" for node in asked))
-            raise
+        return await until_converged(*(self.nodes.values() if nodes is None else nodes))
 
     async def until_voters(self, count: int) -> None:
         """Voters are added one at a time. Until all vote, one failure may cost the quorum."""
@@ -89,22 +85,44 @@ class Fleet:
         await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
 
 
+async def until_converged(*nodes: Node, timeout: float = 60.0) -> list[dict[str, Any]]:
+    """The statuses of ``nodes``, once they satisfy `is_converged`. A failure prints their logs."""
+    try:
+        return await until_value(
+            lambda: asyncio.gather(*map(Node.status, nodes)), is_converged, timeout=timeout
+        )
+    except Exception:
+        print("\n".join(f"--- {node.host}\n{node.process.log_tail(30)}" for node in nodes))
+        raise
+
+
+async def until_converged_at(nodes: Mapping[str, Node], *, timeout: float = 60.0) -> None:
+    """Wait until the nodes, by their addresses, know each other there and are converged."""
+    for node in nodes.values():
+        await node.until_status(
+            lambda status: nodes.keys() <= {m["address"] for m in status["cluster"]["members"]},
+            timeout=timeout,
+        )
+    await until_converged(*nodes.values(), timeout=timeout)
+
+
 def is_converged(statuses: Sequence[dict[str, Any]]) -> bool:
-    """Whether nodes see each other and no others, one leader among them, and enough holders."""
+    """Whether nodes see each other and no others, one leader among them, and enough holders.
+
+    Each node must know the leases of these holders. Roles without a lease are about to move.
+    """
     ids = {status["node"]["id"] for status in statuses}
-    seen = [
-        {each["id"] for each in status["cluster"]["members"] if each["state"] == "alive"}
-        for status in statuses
-    ]
-    leaders = {status["cluster"]["leader"] for status in statuses}
-    held = [role for status in statuses for role in status["node"]["roles"]]
-    return (
-        all(each == ids for each in seen)
-        and len(leaders) == 1
-        and leaders <= ids
-        and held.count("tracker") == min(TRACKERS, len(ids))
-        and held.count("seeder") == min(SEEDERS, len(ids))
-    )
+    clusters = [status["cluster"] for status in statuses]
+    leaders = {cluster["leader"] for cluster in clusters}
+    for cluster in clusters:
+        if {each["id"] for each in cluster["members"] if each["state"] == "alive"} != ids:
+            return False
+        for role, count in (("tracker", TRACKERS), ("seeder", SEEDERS)):
+            holders = {each["node"]["id"] for each in statuses if role in each["node"]["roles"]}
+            leased = {each["holder"] for each in cluster["leases"] if role in each["name"]}
+            if len(holders) != min(count, len(ids)) or not holders <= leased:
+                return False
+    return len(leaders) == 1 and leaders <= ids
 
 
 @asynccontextmanager
@@ -129,11 +147,13 @@ async def fleet(
         yield Fleet(net, here.registry, [each.digest for each in image.layers], nodes, prepared_s)
 
 
-async def change_setting(node: Node, key: str, value: str) -> tuple[int, dict[str, Any]]:
-    """Change a setting through a node's control API; status and document of the answer."""
+async def change_setting(node: Node, key: str, value: str, *, status: int = 200) -> Any:
+    """Change a setting through a node's control API, again while the cluster has no leader."""
     url, body = f"{node.api_url}/v1/settings", {"key": key, "value": value}
-    answer = await http.request("POST", url, json=body, namespace=node.namespace)
-    return answer.status, answer.json()
+    post = partial(http.request, "POST", url, json=body, namespace=node.namespace)
+    answer = await until_value(post, lambda each: each.status < 500, timeout=60)
+    assert answer.status == status, answer.text
+    return answer.json()
 
 
 async def cut(host: Host) -> None:

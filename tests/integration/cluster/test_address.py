@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from eagle_node.app.identity import advertised_host
 from eagle_node.config.load import load
 from tests.support import MIB
+from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
 from tests.support.netns import network
-from tests.support.node import Node, eagle_node
+from tests.support.node import eagle_node
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
@@ -23,19 +23,6 @@ SECOND_INTERFACE = (
     "route add default via 10.99.0.254",
 )
 """It has the default route, and leads to no other node."""
-
-
-async def until_at(nodes: dict[str, Node]) -> None:
-    """Wait until each node is a seeder at its key, and knows the others at theirs."""
-    for address, node in nodes.items():
-
-        def is_settled(status: dict[str, Any], address: str = address) -> bool:
-            own, members = status["node"], status["cluster"]["members"]
-            seen = {each["address"] for each in members if each["state"] == "alive"}
-            is_seeder = own["address"] == address and "seeder" in own["roles"]
-            return is_seeder and seen == nodes.keys() and not status["problems"]
-
-        await node.until_status(is_settled, timeout=60)
 
 
 async def test_a_node_advertises_an_address_that_others_reach() -> None:
@@ -71,8 +58,9 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
         assert (await second.status())["node"]["address"] == "127.0.0.1"
         for address, digest, order in ((b.address, early, 1), (moved, late, -1)):
             await b.ip("address flush dev eth0", f"address add {address}/16 dev eth0")
-            await until_at({a.address: first, address: second})
+            await until_converged_at({a.address: first, address: second})
             for node in (first, second)[::order]:
+                await node.until_status(lambda status: not status["problems"])
                 await pull_blob(node, digest)
         assert await here.registry.blob_requests() == {early: 1, late: 1}
         assert second.log().count("starts on") == 1
@@ -96,7 +84,7 @@ async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
                 eagle_node(tmp_path / "a", *flags, b.ipv6, on=a, advertise=False) as first,
                 eagle_node(tmp_path / "b", *flags, a.ipv6, on=b, advertise=False) as second,
             ):
-                await until_at({a.ipv6: first, b.ipv6: second})
+                await until_converged_at({a.ipv6: first, b.ipv6: second})
                 for node in (first, second):
                     await pull_blob(node, image.layers[0].digest)
             assert await registry.blob_requests() == {image.layers[0].digest: 1}

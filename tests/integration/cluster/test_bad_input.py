@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fleet import change_setting, fleet, is_converged
+from tests.support.fleet import change_setting, fleet, until_converged
 from tests.support.netns import Network, network
 from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.process import run
@@ -42,15 +42,6 @@ async def hosts(tmp_path: Path) -> AsyncIterator[Hosts]:
         yield Hosts(tmp_path, net, stack)
 
 
-async def converged(*nodes: Node) -> list[dict[str, Any]]:
-    """The statuses of ``nodes``, once they are one cluster without other members."""
-
-    async def statuses() -> list[dict[str, Any]]:
-        return [await each.status() for each in nodes]
-
-    return await until_value(statuses, is_converged, timeout=60)
-
-
 @pytest.mark.parametrize("what", [pytest.param("name", marks=pytest.mark.slow), "key"])
 async def test_nodes_of_other_clusters_are_rejected(
     what: str, hosts: Hosts, tmp_path: Path
@@ -63,8 +54,8 @@ async def test_nodes_of_other_clusters_are_rejected(
     first, second = await hosts.node("a", *red), await hosts.node("b", *blue, join="a")
     await first.until_logged("ignoring gossip from")
     await second.until_logged("still trying")
-    assert (await converged(first))[0]["problems"] == [], "it looks for nobody but itself"
-    (problem,) = (await converged(second))[0]["problems"]
+    assert (await until_converged(first))[0]["problems"] == [], "it looks for nobody but itself"
+    (problem,) = (await until_converged(second))[0]["problems"]
     assert f"{first.host}:7946" in problem["text"]
     assert "the same --cluster" in problem["remedy"]
 
@@ -72,11 +63,10 @@ async def test_nodes_of_other_clusters_are_rejected(
 async def test_a_silent_join_address_is_logged_once_and_retried(hosts: Hosts) -> None:
     early = await hosts.node("a", join="b")
     await early.until_logged("still trying")
-    (problem,) = (await converged(early))[0]["problems"]
+    (problem,) = (await until_converged(early))[0]["problems"]
     assert (problem["level"], problem["subject"]) == ("warning", "cluster")
     assert f"{hosts.net['b'].address}:7946" in problem["text"]
-    await converged(early, await hosts.node("b"))
-    assert (await early.status())["problems"] == []
+    assert (await until_converged(early, await hosts.node("b")))[0]["problems"] == []
     assert early.log().count("still trying") == 1
 
 
@@ -90,15 +80,15 @@ async def test_a_clock_in_the_past(wrong: str, hosts: Hosts, tmp_path: Path) -> 
     for name in "ab":
         program = YEARS_AGO if name == wrong else EAGLE_NODE
         nodes[name] = await hosts.node(name, *key, join="a", program=program)
-    await converged(*nodes.values())
+    await until_converged(*nodes.values())
     assert any(line.startswith("201") for line in nodes[wrong].log().splitlines())
 
 
 async def test_two_clusters_become_one_through_a_node_that_knows_both(hosts: Hosts) -> None:
     nodes = [await hosts.node(name) for name in "ab"]
     for node in nodes:
-        await converged(node)
-    await converged(*nodes, await hosts.node("c", join="ab"))
+        await until_converged(node)
+    await until_converged(*nodes, await hosts.node("c", join="ab"))
 
 
 async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
@@ -127,7 +117,7 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
         await until(has_stepped_down, timeout=60)
         await leader.until_status(lambda status: "cannot vote or hold" in str(status["problems"]))
         await until_value(lambda: nodes.statuses(others), have_another_leader, timeout=60)
-        assert (await change_setting(others[0], "seeders", ""))[0] == 200
+        await change_setting(others[0], "seeders", "")
         filler.unlink()
         await leader.until_logged("this node votes")
         await nodes.agreed()

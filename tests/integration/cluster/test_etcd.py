@@ -90,7 +90,7 @@ async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
         await nodes[0].wait_for(lambda state: all(each.holder for each in state.leases))
         server.process.signal(signal.SIGSTOP)
         await until_held(nodes, 0)
-        assert "no answer in time" in nodes[0].why_unavailable().text
+        await until(lambda: "no answer in time" in nodes[0].why_unavailable().text)
         assert all(each.holder for each in nodes[0].state.leases)
         server.process.signal(signal.SIGCONT)
         await until_held(nodes, 5)

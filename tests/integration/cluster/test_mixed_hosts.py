@@ -16,7 +16,7 @@ import pytest
 from tests.support import MIB, http
 from tests.support.certificates import issue
 from tests.support.clients.containerd import Containerd, containerd
-from tests.support.fleet import is_converged
+from tests.support.fleet import until_converged_at
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Network, network
@@ -25,7 +25,6 @@ from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, manifest_url, pull_blobs
 from tests.support.registry import Registry, docker_registry
 from tests.support.upload import upload_manifest
-from tests.support.waiting import until_value
 
 RATE = 10_000_000
 """Bits/s of each link but one."""
@@ -76,7 +75,8 @@ async def test_ten_mixed_hosts_pull_an_image_together(tmp_path: Path) -> None:
         nodes["frozen"].process.signal(signal.SIGSTOP)
         await asyncio.gather(get_addresses(net), asyncio.sleep(FROZEN_S))
         moved = {"moving": "fd77::9:9"}
-        await agree({moved.get(n, net[n].ipv6): nodes[n] for n in HOSTS if n != "frozen"})
+        running = {moved.get(n, net[n].ipv6): nodes[n] for n in HOSTS if n != "frozen"}
+        await until_converged_at(running, timeout=START_S)
         assert not {"seeder", "tracker"} & {*(await nodes["slow"].status())["node"]["roles"]}
         nodes["frozen"].process.signal(signal.SIGCONT)
 
@@ -159,7 +159,8 @@ async def start_all(
         return await stack.enter_async_context(node)
 
     nodes = dict(zip(HOSTS, await asyncio.gather(*map(start, HOSTS)), strict=True))
-    await agree({net[name].ipv6: nodes[name] for name in HOSTS if name != "late"})
+    reachable = {net[name].ipv6: nodes[name] for name in HOSTS if name != "late"}
+    await until_converged_at(reachable, timeout=START_S)
     return registry, nodes
 
 
@@ -170,18 +171,6 @@ async def get_addresses(net: Network) -> None:
     await late.ip(f"address add {late.ipv6}/64 dev eth0 nodad")
     await moving.ip(f"address del {moving.ipv6}/64 dev eth0")
     await moving.ip("address add fd77::9:9/64 dev eth0 nodad")
-
-
-async def agree(nodes: Mapping[str, Node]) -> None:
-    """Wait until the nodes, by their addresses, know each other there, and have all roles."""
-    await until_value(
-        lambda: asyncio.gather(*(node.status() for node in nodes.values())),
-        lambda found: (
-            [each["node"]["address"] for each in found] == [*nodes] and is_converged(found)
-        ),
-        timeout=START_S,
-        interval=0.5,
-    )
 
 
 async def pull(node: Node, platform: str) -> None:

@@ -26,15 +26,14 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
 
         await nodes.agreed()
         first, second, _ = everyone = list(nodes.nodes.values())
-        assert (await change_setting(first, "trackers", "1"))[0] == 200
-        assert (await change_setting(second, "seeders", "3"))[0] == 200
+        await change_setting(first, "trackers", "1")
+        await change_setting(second, "seeders", "3")
         await until_value(counts, lambda found: found == (1, 3))
         await nodes.pull(everyone, nodes.blobs[0])
         for key in ("trackers", "seeders"):
-            assert (await change_setting(first, key, ""))[0] == 200
+            await change_setting(first, key, "")
         await nodes.agreed()
-        status, problem = await change_setting(first, "seeders", "many")
-        assert status == 400
+        problem = await change_setting(first, "seeders", "many", status=400)
         assert "'many' is not a number" in problem["detail"]
         await assert_no_forwarding(first, second)
 

@@ -11,6 +11,7 @@ from tests.support.waiting import until_value
 VIP = "10.77.0.100"
 FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008", "--tracker-port", "6969")
 PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}:6969")
+DIFFERENT = "nodes have different --vip"
 
 
 async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None:
@@ -20,20 +21,21 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
         async def holders() -> list[str]:
             return [each.name for each in nodes.net.hosts if VIP in await each.ip("address")]
 
-        async def pull(name: str, *flags: str) -> str:
+        async def pull(name: str, *flags: str, logs: str = "") -> str:
             flags = (*nodes.registry.flags, *flags)
             async with eagle_node(tmp_path / name, *flags, on=nodes.net["client"]) as client:
+                await client.until_logged(logs)
                 await nodes.pull([client], nodes.blobs.pop())
                 return client.log()
 
+        await nodes.until_voters(3)
         (first,) = await until_value(holders, lambda found: len(found) == 1, timeout=60)
         await pull("before", *PINS)
-        await nodes.until_voters(3)
         await nodes.nodes.pop(first).kill()
         await until_value(holders, lambda found: len(found) == 1 and first not in found, timeout=60)
         await pull("after", *PINS)
-        log = await pull("joined", "--join", VIP, "--vip", "10.77.0.101/16")
-        assert log.count("nodes have different --vip") == 1
+        log = await pull("joined", "--join", VIP, "--vip", "10.77.0.101/16", logs=DIFFERENT)
+        assert log.count(DIFFERENT) == 1
         for node in nodes.nodes.values():
             await node.terminate()
         assert await holders() == []

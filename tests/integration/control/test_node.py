@@ -81,16 +81,16 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
 
 
 async def test_both_ends_list_a_running_transfer(tmp_path: Path) -> None:
-    image = many_layers_image(tmp_path / "image", count=1, size=40 * MIB)
+    image = many_layers_image(tmp_path / "image", count=1, size=20 * MIB)
     async with site(tmp_path, image=image) as here:
-        seeder, child = await here.nodes("seeder", "child", flags=["--download-limit", "4MB"])
+        seeder, child = await here.nodes("seeder", "child", flags=["--download-limit", "500kB"])
         up, down = [await here.enter(ApiClient(node.api_url)) for node in (seeder, child)]
         await up.change("download-limit", "0")
         pulling = asyncio.create_task(pull_image(child, image))
         await until_value(down.transfers, lambda page: any(t.sources for t in page.transfers))
         await until_value(up.transfers, lambda page: any(t.receivers for t in page.transfers))
         assert not all(blob.complete for blob in (await down.blobs()).blobs)
-        assert sum((await down.history()).from_peers) > 0
+        await until_value(down.history, lambda history: any(history.from_peers))
         await down.change("download-limit", "0")
         await pulling
 

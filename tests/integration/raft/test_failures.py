@@ -105,14 +105,17 @@ async def test_a_killed_cluster_is_restored_from_disk(members: list[Member]) -> 
 
 
 async def test_a_node_with_a_corrupt_file_joins_as_a_new_voter(members: list[Member]) -> None:
+    """The new voter is the last of the list, and the old one is removed."""
     leader = await converged(members)
-    victim = next(each for each in members if each is not leader)
+    before = (await until(leader.ask)).voters
+    victim = next(each for each in members if each is not leader and each.node_id != before[-1])
     await victim.process.kill()
-    joins = victim.process.log().count("as a voter")
     for suffix in ("", "-wal"):
         victim.file.with_suffix(f".sqlite{suffix}").write_bytes(b"not a database" * 1000)
     await victim.start()
-    await victim.process.until_logged("as a voter", count=joins + 1)
+    after = (*(node for node in before if node != victim.node_id), victim.node_id)
+    for member in members:
+        await until_value(member.ask, lambda status: status and status.voters == after)
     assert "sqlite.damaged-1" in victim.process.log()
     await converged(members)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cluster.swim.members import Change, MemberGone
+from eagle_node.cluster.swim.members import Change, MemberGone, MemberUpdated
 from eagle_node.cluster.swim.messages import (
     Ack,
     Alive,
@@ -34,6 +34,7 @@ from eagle_node.common.errors import StartError
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address, bound_address
 from eagle_node.security.cluster_key import KeyRing
+from tests.support.registry import free_port
 from tests.support.waiting import until
 from tests.unit.tracker.builders import node_id
 
@@ -100,12 +101,6 @@ def udp_socket() -> socket.socket:
     return udp
 
 
-async def test_new_metadata_reaches_all_members(three: list[Membership]) -> None:
-    three[2].update(NodeMetadata(roles=("seeder",), zone="eu", raft_port=7947))
-    await together(*three)
-    assert three[1].members()[node_id(3)].meta.zone == "eu"
-
-
 async def test_members_meet_over_ipv6() -> None:
     async with member(1, host="::1") as one, member(2, one.address, host="::1") as two:
         await together(one, two)
@@ -120,18 +115,18 @@ async def test_a_listener_on_all_addresses_has_members_of_both_families() -> Non
         await until(lambda: len(one.members()) == 3)
 
 
-async def test_a_member_that_leaves_is_not_declared_dead(three: list[Membership]) -> None:
-    changes = changes_of(*three[:2])
-    await three[2].leave()
-    assert changes == [MemberGone(three[2].own)] * 2
-    assert three[0].departed()[node_id(3)].state is MemberState.LEFT
-
-
-async def test_a_killed_member_is_declared_dead(three: list[Membership]) -> None:
-    async with member(4, three[0].address) as killed:
-        await together(*three, killed)
+@pytest.mark.parametrize("state", [MemberState.LEFT, MemberState.DEAD])
+async def test_a_member_that_stops_is_dead_unless_it_has_left(
+    three: list[Membership], state: MemberState
+) -> None:
+    changes = changes_of(*three)
+    async with member(4, three[0].address) as stopping:
+        await together(*three, stopping)
+        if state is MemberState.LEFT:
+            await stopping.leave()
     await together(*three)
-    assert three[0].departed()[node_id(4)].state is MemberState.DEAD
+    assert [each.member.state for each in changes if isinstance(each, MemberGone)] == [state] * 3
+    assert three[0].departed()[node_id(4)].state is state
 
 
 async def test_a_restarted_member_rejoins_before_it_is_declared_dead() -> None:
@@ -151,12 +146,10 @@ async def test_a_port_in_use_is_reported() -> None:
                     await member(2, listen=address).__aenter__()
 
 
-async def test_a_join_is_retried_until_a_node_answers(
-    caplog: pytest.LogCaptureFixture, unused_tcp_port: int
-) -> None:
+async def test_a_join_is_retried_until_a_node_answers(caplog: pytest.LogCaptureFixture) -> None:
     """The silence is logged once, and so is its end."""
     caplog.set_level(logging.DEBUG)
-    address = Address(LOOPBACK, unused_tcp_port)
+    address = Address(LOOPBACK, free_port())
     async with member(1) as one:
         one.join([one.address, address])
         await until(lambda: caplog.text.count("no member answers") > 1)
@@ -210,17 +203,20 @@ async def test_garbage_is_counted_and_does_no_harm(three: list[Membership]) -> N
         await reader.read()
         writer.close()
     await until(lambda: "garbage" in rejected(three[0]))
-    assert changes == []
+    assert all(isinstance(each, MemberUpdated) for each in changes)
 
 
 async def test_a_key_is_rotated_while_members_run(three: list[Membership]) -> None:
-    """Each member in turn adds, uses and removes a key. No member is lost at any step."""
+    """Each member in turn adds, uses and removes a key. New metadata reaches all at each step."""
     old, new, changes = KEY.primary, OTHER_KEY.primary, changes_of(*three)
     added, used = KeyRing(primary=old, others=(new,)), KeyRing(primary=new, others=(old,))
-    for keys in (added, used, OTHER_KEY):
+    for step, keys in enumerate((added, used, OTHER_KEY)):
         for each in three:
             each.use_keys(keys)
-            await asyncio.sleep(0.55)  # a probe of each at each step
+            for sender in three:
+                sender.update(NodeMetadata(zone=f"{step} {each.address}"))
+            await together(*three)
+    assert three[0].members()[node_id(2)].meta.zone == f"2 {three[2].address}"
     assert not any(isinstance(change, MemberGone) for change in changes)
     assert list(map(rejected, three)) == [{}] * 3
     async with member(4, three[0].address) as late:

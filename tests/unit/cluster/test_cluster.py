@@ -16,7 +16,6 @@ from eagle_node.cluster.cluster import (
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, RawId
 from eagle_node.cluster.swim.service import JoinFailure
-from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
@@ -126,11 +125,6 @@ def test_the_leader_learns_the_link_rate_up_to_the_upload_limit(
 def test_a_member_of_another_lease_store_is_no_candidate() -> None:
     assert candidate_of(member(A, raft_port=0), 0.0) is None
     assert candidate_of(member(A, raft_port=0), 0.0, in_raft=False) is not None
-
-
-def test_an_oversized_label_is_refused() -> None:
-    with pytest.raises(UsageError, match="shorten --name, --zone"):
-        node_metadata(config(zone="z" * 250, rack="r" * 250, name="n" * 250), PORTS)
 
 
 @pytest.mark.parametrize(

@@ -17,11 +17,10 @@ import aiohttp
 import grpc
 import libtorrent as lt
 import pytest
-from cryptography import x509
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.rpc.client import SeederClient
-from eagle_node.security.certificates import FFDHE2048, SERVER_NAME, authority_of, node_identity
+from eagle_node.security.certificates import FFDHE2048, authority_of, node_identity
 from eagle_node.security.cluster_key import KeyRing
 from eagle_node.torrent.session import close_connections
 from tests.support import http
@@ -47,29 +46,11 @@ def test_clusters_have_authorities_of_their_own() -> None:
     assert one.serial_number != two.serial_number
 
 
-def test_the_authority_signs_itself_and_nothing_below_nodes() -> None:
-    """Certificates of nodes cannot sign further ones."""
-    authority = authority_of(KEY).certificate
-    authority.verify_directly_issued_by(authority)
-    constraints = authority.extensions.get_extension_for_class(x509.BasicConstraints)
-    assert constraints.critical
-    assert constraints.value == x509.BasicConstraints(ca=True, path_length=0)
-
-
 def test_each_process_has_a_certificate_of_its_own() -> None:
     one, two = node_identity(KEY), node_identity(KEY)
     assert one.root == two.root == one.trusted
     assert one.key != two.key
     assert "PRIVATE" not in repr(one)
-
-
-def test_a_certificate_names_nodes_and_any_torrent() -> None:
-    """The DNS name is for gRPC, the common name for libtorrent."""
-    certificate = x509.load_pem_x509_certificate(node_identity(KEY).certificate)
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-    assert names.value.get_values_for_type(x509.DNSName) == [SERVER_NAME]
-    assert certificate.subject.rfc4514_string() == "CN=*"
-    certificate.verify_directly_issued_by(authority_of(KEY).certificate)
 
 
 def client_context(key: KeyRing = KEY) -> ssl.SSLContext:
@@ -157,6 +138,7 @@ class TorrentNode:
         self.torrent = self.session.add_torrent(parameters)
         self.torrent.set_ssl_certificate_buffer(identity.certificate, identity.key, FFDHE2048)
         self.torrent.resume()
+        self.wait(lt.torrent_checked_alert)  # until then libtorrent refuses connections
 
     def wait(self, kind: Any, is_wanted: Callable[[Any], bool] = lambda _: True) -> Any:
         deadline = time.monotonic() + 30

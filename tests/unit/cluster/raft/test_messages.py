@@ -26,7 +26,10 @@ st.register_type_strategy(float, st.floats(0, 1e9))
 st.register_type_strategy(
     ClusterState, st.builds(ClusterState, leases=..., settings=..., epoch=...)
 )
-encoded = st.from_type(Message).map(encode)  # type: ignore[arg-type]
+KINDS: Any = (Message, messages.Hello, messages.PersistentState)
+VALUES = {kind: st.from_type(kind) for kind in KINDS}
+"""They are built once: Hypothesis needs 40 ms to resolve `Message`."""
+encoded = VALUES[Message].map(encode)
 plain = st.recursive(
     st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.floats() | st.text(),
     lambda inner: st.lists(inner, max_size=5) | st.dictionaries(st.text(), inner, max_size=3),
@@ -34,11 +37,11 @@ plain = st.recursive(
 )
 
 
-@pytest.mark.parametrize("kind", [Message, messages.Hello, messages.PersistentState])
+@pytest.mark.parametrize("kind", KINDS)
 @given(data=st.data())
 @settings(max_examples=50)
 def test_every_value_round_trips(kind: Any, data: st.DataObject) -> None:
-    value = data.draw(st.from_type(kind))
+    value = data.draw(VALUES[kind])
     assert messages.parse(encode(value), kind) == value
 
 
