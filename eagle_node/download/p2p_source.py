@@ -315,7 +315,7 @@ class P2PRun:
             index = self._download.downloading.get(event.info_hash)
             match event:
                 case TorrentFinished() if index is not None:
-                    self._segment_finished(index)
+                    await self._segment_finished(index)
                 case TorrentProgressed() if index is not None:
                     if more := self._transfers.progressed(index, event):
                         self._bytes_arrived(index, more)
@@ -343,9 +343,9 @@ class P2PRun:
             share = max(1, len(self._context.receiving))
             self._scheduler.bytes_arrived(index, count * share)
 
-    def _segment_finished(self, index: int) -> None:
+    async def _segment_finished(self, index: int) -> None:
         try:
-            self._transfers.finish(index)
+            await self._transfers.finish(index)
         except EagleError as error:
             self._perform([Fail(error)])
         else:

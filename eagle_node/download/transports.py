@@ -89,12 +89,14 @@ class SegmentTransfers:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for index in self._download.downloading.values():
-            self._remove_torrent(index)
-            self._download.partial_blob.writing.discard(index)
-        self._download.downloading.clear()
         self._connections.clear()
-        await self._tasks.cancel()
+        try:
+            await self._abort_torrents(*self._torrents)
+        finally:
+            for index in self._download.downloading.values():
+                self._download.partial_blob.writing.discard(index)
+            self._download.downloading.clear()
+            await self._tasks.cancel()
 
     # Segments
 
@@ -135,14 +137,15 @@ class SegmentTransfers:
         transfer.progress_at = self._context.clock()
         return more
 
-    def finish(self, index: int) -> None:
+    async def finish(self, index: int) -> None:
         """End the transfer of a whole segment, and offer it. Raises an `EagleError`."""
-        download, transfer = self._download, self._active.pop(index, None)
-        self._finished_at = self._context.clock()
+        download = self._download
+        length = download.announced[index].segment.length
+        while index in self._torrents and download.verified_bytes(index) == length:
+            await self._abort_torrents(index)  # it came over HTTP
+        transfer, self._finished_at = self._active.pop(index, None), self._context.clock()
         self._cancel_request(index)
-        if (torrent := download.promote(index)) is not None:
-            self._remove_torrent(index)
-        else:  # it came by BitTorrent
+        if (torrent := download.promote(index)) is None:  # it came by BitTorrent
             torrent = self._stop_dialling(index)
             if transfer is not None and transfer.is_http and transfer.parent is not None:
                 self._missed[transfer.parent] += 1
@@ -345,6 +348,5 @@ class SegmentTransfers:
         self._context.local_tracker.peers.pop(torrent.info_hash, None)
         return torrent
 
-    def _remove_torrent(self, index: int) -> None:
-        if index in self._torrents:
-            self._context.session.remove(self._stop_dialling(index).info_hash)
+    async def _abort_torrents(self, *indices: int) -> None:
+        await self._context.session.abort([self._stop_dialling(i).info_hash for i in indices])

@@ -7,7 +7,7 @@ import errno
 import logging
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +20,7 @@ from eagle_node.common.dial import peer_filter
 from eagle_node.common.errors import EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
+from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread, run_to_end
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
 from eagle_node.security.certificates import FFDHE2048, NodeIdentity
@@ -157,6 +157,10 @@ _ALWAYS: dict[str, int | bool | str] = {
     "active_limit": -1,
     "alert_queue_size": 20_000,
 }
+_DISK_IO = "mmap_disk_io_constructor"
+"""The disk back end of libtorrent 2.0. The default one of 2.1.1 (pread) can crash the process."""
+_FREE_PORT_ATTEMPTS = 3
+"""Another socket may take a free port before libtorrent does."""
 _FILES = 4
 """One in so many of the files that the process may open are for peers."""
 _LISTEN_TIMEOUT_S = 5.0
@@ -164,6 +168,8 @@ _STATUS_INTERVAL_S = 0.5
 _REFRESH_S = 1.0
 _PIECE_LAYER_S = 10.0
 """The wait for piece hashes, which take a millisecond unless the torrent is removed."""
+_ABORT_TIMEOUT_S = 10.0
+"""The wait for the last writes of a removed torrent, which take up to 0.1 s."""
 _KEPT_OPEN = 600
 """Torrents that keep idle connections while transfers run: the segments of a few large blobs."""
 _IN_USE_S = 60.0
@@ -213,6 +219,8 @@ class TorrentSession:
         """Complete, but for the last blocks on their way into the file."""
         self._layers: dict[InfoHash, asyncio.Future[bytes]] = {}
         """The piece hashes that libtorrent has been asked for."""
+        self._aborted: dict[InfoHash, asyncio.Future[None]] = {}
+        """Done once libtorrent has removed the torrent."""
         self.connections = PeerConnections(self._handles)
         self._connected_at = 0.0
         self._reader = self._writer = -1
@@ -227,25 +235,42 @@ class TorrentSession:
         """The port on which libtorrent listens."""
 
     async def __aenter__(self) -> Self:
+        config = self._config
+        port = config.torrent_tls_port if self._identity else config.torrent_port
+        # With port 0 libtorrent would take another port for each interface.
+        for _ in range(1 if port else _FREE_PORT_ATTEMPTS):
+            self.port = port or _free_port(config.bind)
+            try:
+                async with asyncio.timeout(_LISTEN_TIMEOUT_S):
+                    await self._open()
+            except (TimeoutError, StartError) as error:
+                reason = str(error) or "no answer"
+                await self.__aexit__()
+            else:
+                self._tasks.spawn(self._tick(), name="torrent statistics", essential=True)
+                return self
+        raise StartError(
+            f"BitTorrent cannot listen on port {self.port}: {reason}; stop what uses it or choose "
+            f"another with {'--torrent-tls-port' if self._identity else '--torrent-port'}"
+        )
+
+    async def _open(self) -> None:
+        """Start libtorrent, and wait until it listens."""
         loop = asyncio.get_running_loop()
         kinds = lt.alert_category
         mask = kinds.status | kinds.error | kinds.storage | kinds.connect | kinds.peer
         if log.isEnabledFor(logging.DEBUG):
             mask |= kinds.tracker
-        config = self._config
-        flag = "--torrent-tls-port" if self._identity else "--torrent-port"
-        self.port = config.torrent_tls_port if self._identity else config.torrent_port
-        if not self.port:  # libtorrent would take another free port for each interface
-            with listen_tcp(Address(config.bind or "0.0.0.0", 0), flag="--bind") as probe:
-                self.port = bound_address(probe).port
-        settings: Any = _ALWAYS | {
+        parameters: Any = lt.session_params()
+        parameters.disk_io_constructor = _DISK_IO
+        parameters.settings = _ALWAYS | {
             "listen_interfaces": self._listen_interfaces(),
-            "unchoke_slots_limit": config.unchoke_slots,
+            "unchoke_slots_limit": self._config.unchoke_slots,
             "connections_limit": file_limit_share(_FILES, maximum=4000),
             "alert_mask": int(mask),
         }
         self._listening: asyncio.Future[None] = loop.create_future()
-        self._session = lt.session(settings)
+        self._session = lt.session(parameters)
         self._limit_local_peers_too()
         self._filter_addresses()
         self._add_placeholder()
@@ -253,17 +278,7 @@ class TorrentSession:
         self._session.set_alert_fd(self._writer)
         loop.add_reader(self._reader, self._on_alerts)
         self._on_alerts()
-        try:
-            async with asyncio.timeout(_LISTEN_TIMEOUT_S):
-                await self._listening
-        except (TimeoutError, StartError) as error:
-            await self.__aexit__()
-            raise StartError(
-                f"BitTorrent cannot listen on port {self.port}: {error or 'no answer'}; stop "
-                f"what uses it or choose another with {flag}"
-            ) from error
-        self._tasks.spawn(self._tick(), name="torrent statistics", essential=True)
-        return self
+        await self._listening
 
     def move(self, own_host: str, *, listen_host: str) -> None:
         """Listen at ``listen_host`` (empty: at every address): others reach this node elsewhere.
@@ -371,7 +386,7 @@ class TorrentSession:
             handle.force_reannounce(0, 0, lt.reannounce_flags_t.ignore_min_interval)
 
     def remove(self, info_hash: InfoHash) -> None:
-        """Remove a torrent; its file stays."""
+        """Remove a torrent; its file stays. For a torrent that downloads, see `abort`."""
         handle = self._handles.pop(info_hash, None)
         self._deferred.pop(info_hash, None)
         self._observers.pop(info_hash, None)
@@ -380,6 +395,22 @@ class TorrentSession:
             each.discard(info_hash)
         if handle is not None and self._session is not None:
             self._session.remove_torrent(handle)
+
+    async def abort(self, info_hashes: Sequence[InfoHash]) -> None:
+        """Remove downloading torrents, and wait until libtorrent writes their files no more.
+
+        It may write queued blocks after `remove`, and opens the file by name. They are not
+        verified, so they must not reach a file that another source has filled since.
+        """
+        loop = asyncio.get_running_loop()
+        removed = {each: loop.create_future() for each in info_hashes if each in self._handles}
+        self._aborted |= removed
+        for info_hash in info_hashes:
+            self.remove(info_hash)
+        if removed:
+            waiting = asyncio.wait(removed.values(), timeout=_ABORT_TIMEOUT_S)
+            if (await run_to_end(waiting, name="abort torrents"))[1]:
+                log.warning("libtorrent has not removed a torrent within %g s", _ABORT_TIMEOUT_S)
 
     async def piece_layer(self, info_hash: InfoHash) -> bytes:
         """The piece hashes of a torrent; empty unless all are known."""
@@ -496,6 +527,9 @@ class TorrentSession:
             case lt.cache_flushed_alert() if (info_hash := _torrent_of(alert)) in self._flushing:
                 self._flushing.discard(info_hash)
                 self._report(TorrentFinished(info_hash))
+            case lt.torrent_removed_alert():
+                if (removed := self._aborted.pop(_info_hash(alert.info_hashes), None)) is not None:
+                    removed.set_result(None)
             case lt.incoming_connection_alert() | lt.peer_error_alert():
                 # With TLS, a peer that names an unknown torrent fails in the handshake.
                 self._peer_connected()
@@ -565,6 +599,11 @@ class TorrentSession:
             log.error("BitTorrent cannot listen on %s: %s", alert.address, message)
         elif self._config.bind or ":" not in str(alert.address):
             self._listening.set_exception(StartError(message))
+
+
+def _free_port(host: str) -> int:
+    with listen_tcp(Address(host or "0.0.0.0", 0), flag="--bind") as probe:
+        return bound_address(probe).port
 
 
 def _info_hash(info_hashes: Any) -> InfoHash:

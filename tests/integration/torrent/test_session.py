@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -100,6 +101,19 @@ async def test_a_finished_download_is_seeded(local: Parts, child: Peer, tmp_path
         third.start(child.torrents, None)
         third.dial(child.session)
         assert await third.finished() == DATA
+
+
+async def test_an_aborted_torrent_writes_no_more(local: Parts, tmp_path: Path) -> None:
+    """libtorrent would write its queued blocks into the file of the next source."""
+    torrents = await local.seed(content(20 * MIB))
+    for attempt in range(10):  # about one removal in three has queued blocks
+        async with running_peer(directory := tmp_path / f"child-{attempt}") as child:
+            child.start(torrents, local.session)
+            await until(partial(os.listdir, directory), interval=0.001)
+            await child.session.abort([torrent.info_hash for torrent in torrents])
+            for file in directory.iterdir():
+                file.unlink()
+        assert not any(directory.iterdir())
 
 
 async def test_a_finished_upload_has_no_rate(local: Parts, child: Peer) -> None:
