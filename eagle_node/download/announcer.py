@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download, Downloads
 from eagle_node.torrent.metainfo import SegmentTorrent
@@ -50,7 +51,9 @@ class Announcer:
         tracker: TrackerClient,
         downloads: Downloads,
         interval_s: float,
+        clock: Clock = monotonic,
     ) -> None:
+        self._clock = clock
         self._node = node
         self._tracker = tracker
         self._downloads = downloads
@@ -87,7 +90,7 @@ class Announcer:
 
     def roles_changed(self) -> None:
         """Call soon, at a random moment: a tracker may be new, or this node's roles."""
-        soon = asyncio.get_running_loop().time() + random.uniform(0.0, _JITTER_S)
+        soon = self._clock() + random.uniform(0.0, _JITTER_S)
         self._keepalive_due = min(self._keepalive_due, soon)
 
     async def report_soon(self) -> None:
@@ -101,7 +104,7 @@ class Announcer:
 
     async def _report(self, *, soon: bool = False) -> None:
         async with self._lock:
-            now = asyncio.get_running_loop().time()
+            now = self._clock()
             held = self._held()
             resync = self._resync_due is not None and now >= self._resync_due
             full = self._wants_full or resync
