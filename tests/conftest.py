@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-from collections.abc import Generator
 from functools import cache
 from pathlib import Path
 
@@ -35,14 +33,12 @@ WAITING = ("integration", "hostile")
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Sort by directory, keeping pytest's order within each: containers wait for a broken unit.
 
-    Side by side the slow ones begin, with the others spread among them. Those that want the machine
-    for themselves follow.
+    Side by side the slow ones begin, with the others spread among them.
     """
     side_by_side = "PYTEST_XDIST_WORKER" in os.environ
     items.sort(key=_rank, reverse=side_by_side)
     if side_by_side:
         _interleave(items)
-    items.sort(key=_is_alone)
 
 
 def _interleave(items: list[pytest.Item]) -> None:
@@ -78,17 +74,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
     return Scheduling(config, log)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Run a test that is marked ``alone`` while no other test of this run is under way."""
-    if "PYTEST_XDIST_WORKER" not in os.environ:
-        return (yield)
-    lock = Path(item.config.getoption("basetemp")).parent / "lock"
-    with lock.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX if _is_alone(item) else fcntl.LOCK_SH)
-        return (yield)
-
-
 def _directory(item: pytest.Item) -> str:
     return item.path.relative_to(Path(__file__).parent).parts[0]
 
@@ -96,7 +81,3 @@ def _directory(item: pytest.Item) -> str:
 def _rank(item: pytest.Item) -> int:
     directory = _directory(item)
     return ORDER.index(directory) if directory in ORDER else len(ORDER)
-
-
-def _is_alone(item: pytest.Item) -> bool:
-    return item.get_closest_marker("alone") is not None

@@ -23,7 +23,6 @@ from tests.support.node import Node
 from tests.support.origin import Origin
 from tests.support.pulls import blob_url, pull_blob, traffic
 from tests.support.site import scripted_site
-from tests.support.waiting import until_value
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
@@ -37,7 +36,8 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         for case, node_count in (("alone", 1), ("through_a_seeder", 2), ("beside_a_holder", 3)):
             nodes = await here.nodes(*(f"{case}-{number}" for number in range(node_count)))
             if case == "beside_a_holder":
-                await _hold(nodes[1], nodes[0], digest)
+                await pull_blob(nodes[1], digest)
+                await nodes[0].until_holders(digest, 2)
             result[case] = await _read(nodes[-1], nodes[0], here.registry, digest, ranges)
             await here.stack.aclose()
     asked, layout = sum(each.length for each in joined(ranges)), layout_of(size)
@@ -48,15 +48,6 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         baseline={"whole_segments": sum(segment.length for segment in touched) / asked},
         result=result,
         ratio=max(each["moved_per_asked"] for each in result.values()),
-    )
-
-
-async def _hold(holder: Node, seeder: Node, digest: str) -> None:
-    """Pull the blob, and wait until the tracker lists both nodes as complete."""
-    await pull_blob(holder, digest)
-    await until_value(
-        lambda: seeder.holders(digest),
-        lambda found: sum(each["segments"] is None for each in found) > 1,
     )
 
 

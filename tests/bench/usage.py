@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 
-from tests.support import MIB
 from tests.support.http import BadAnswer
 from tests.support.process import command_in
 
@@ -51,7 +50,7 @@ def reset_peak_rss(pid: int) -> None:
 
 def resident_mib(pid: int) -> float:
     """Resident memory."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / MIB
+    return memory_mib(pid)["VmRSS"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,41 +19,26 @@ _ADDRESSES = slice(26, 34)
 """Source and destination of an IPv4 packet in an Ethernet frame (RFC 791 section 3.1)."""
 
 
-class Capture:
-    """Frames to and from one host of the network, in their order."""
-
-    def __init__(self, other: Host) -> None:
-        self._other = socket.inet_aton(other.address)
-        self.frames: list[bytes] = []
-
-    def add(self, frame: bytes) -> None:
-        """Keep a frame if it is to or from the other host."""
-        if self._other in (frame[_ADDRESSES][:4], frame[_ADDRESSES][4:]):
-            self.frames.append(frame)
-
-    def holds(self, text: str) -> bool:
-        """Whether a frame holds ``text``; short requests are never split between two."""
-        return any(text.encode() in frame for frame in self.frames)
-
-
 @asynccontextmanager
-async def capture(host: Host, *, other: Host) -> AsyncIterator[Capture]:
-    """Capture all traffic between ``host`` and ``other`` during the block."""
+async def capture(host: Host, *, other: Host) -> AsyncIterator[list[bytes]]:
+    """The frames between ``host`` and ``other`` during the block, in their order."""
     with http.entered(host.namespace):
         link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL))
     with link:
         link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         link.bind(("eth0", _ALL))
         link.setblocking(False)
-        found, loop = Capture(other), asyncio.get_running_loop()
+        address, found, loop = socket.inet_aton(other.address), [], asyncio.get_running_loop()
 
         def read() -> None:
             with suppress(BlockingIOError):
-                while True:
-                    found.add(link.recv(_LARGEST))
+                while frame := link.recv(_LARGEST):
+                    if address in (frame[_ADDRESSES][:4], frame[_ADDRESSES][4:]):
+                        found.append(frame)
 
         loop.add_reader(link.fileno(), read)
         try:
             yield found
         finally:
             loop.remove_reader(link.fileno())
+            read()

@@ -25,10 +25,8 @@ class Etcd:
 
     async def call(self, method: str, **message: object) -> None:
         """Call the JSON gateway."""
-        async with http.client() as session:
-            url = f"{self.url}/v3/{method}"
-            async with session.post(url, json=message, ssl=False) as response:
-                assert response.status == 200, await response.text()
+        response = await http.request("POST", f"{self.url}/v3/{method}", json=message, ssl=False)
+        assert response.status == 200, response.text
 
 
 @asynccontextmanager

@@ -9,6 +9,8 @@ import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from tests.support.registry import free_port
+
 _CHUNK = 64 << 10
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER that makes a close a reset (socket(7))."""
@@ -36,7 +38,7 @@ class Link:
         self._changed = asyncio.Event()
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
-        self.port = 0
+        self.port = free_port()
         self.connections = 0
         """Accepted so far."""
         self.delay_s = 0.0
@@ -59,21 +61,7 @@ class Link:
             self._server.close()
             self._server = None
         if fault is not Fault.DOWN and self._server is None:
-            self._server = await asyncio.start_server(
-                self._serve, "127.0.0.1", self.port, reuse_address=True
-            )
-            self.port = self._server.sockets[0].getsockname()[1]
-
-    async def flap(self, period_s: float) -> None:
-        """Alternate between up and down until cancelled."""
-        while True:
-            for fault in (Fault.DOWN, Fault.NONE):
-                await self.set(fault)
-                await asyncio.sleep(period_s)
-
-    async def aclose(self) -> None:
-        """Close the listener and all connections."""
-        await self.set(Fault.DOWN)
+            self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
@@ -138,4 +126,4 @@ async def link(port: int) -> AsyncIterator[Link]:
     try:
         yield made
     finally:
-        await made.aclose()
+        await made.set(Fault.DOWN)

@@ -14,7 +14,7 @@ from typing import Any
 from tests.support import MIB, http
 from tests.support.images import random_image
 from tests.support.netns import Host, Network
-from tests.support.node import Node
+from tests.support.node import UNMEASURED, Node
 from tests.support.process import run
 from tests.support.pulls import pull_blob
 from tests.support.registry import Registry
@@ -62,23 +62,18 @@ class Fleet:
         (status, *_) = await self.agreed()
         return await self.named(lambda each: each["node"]["id"] == status["cluster"]["leader"])
 
-    async def holder(self, role: str, *, but: Sequence[Node] = ()) -> Node:
+    async def holder(self, role: str) -> Node:
         """A node with an elected role, preferably not the leader."""
         (status, *_) = await self.agreed()
         led = status["cluster"]["leader"]
         return await self.named(
-            lambda each: role in each["node"]["roles"] and each["node"]["id"] != led, but=but
+            lambda each: role in each["node"]["roles"] and each["node"]["id"] != led
         )
 
-    async def named(
-        self, fact: Callable[[dict[str, Any]], bool], *, but: Sequence[Node] = ()
-    ) -> Node:
-        """Wait for the first node, other than ``but``, whose status satisfies ``fact``."""
-        nodes = [node for node in self.nodes.values() if node not in but]
-        statuses = await until_value(
-            lambda: self.statuses(nodes), lambda found: any(map(fact, found)), timeout=60
-        )
-        return next(node for node, status in zip(nodes, statuses, strict=True) if fact(status))
+    async def named(self, fact: Callable[[dict[str, Any]], bool]) -> Node:
+        """Wait for the first node whose status satisfies ``fact``."""
+        statuses = await until_value(self.statuses, lambda found: any(map(fact, found)), timeout=60)
+        return next(n for n, each in zip(self.nodes.values(), statuses, strict=True) if fact(each))
 
     async def pull(self, nodes: Sequence[Node], digest: str) -> None:
         """All of ``nodes`` pull a blob at once; wrong or short bytes fail."""
@@ -137,7 +132,7 @@ async def fleet(
     names = [f"n{number}" for number in range(1, count + 1)]
     begun = time.monotonic()
     image = random_image(directory / "image", [BLOB] * blobs)
-    flags = ("--role", "auto", "--measure-bandwidth", "false", *flags)
+    flags = ("--role", "auto", UNMEASURED, *flags)
     async with site(directory, *flags, image=image, hosts=[*names, *more]) as here:
         net, prepared_s = here.net, time.monotonic() - begun
         starts = map(here.node, names)

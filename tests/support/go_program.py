@@ -59,7 +59,8 @@ class GoProgram:
         return self.path
 
 
-def _containerd(version: str, module: str = "github.com/containerd/containerd") -> GoProgram:
+def _containerd(version: str) -> GoProgram:
+    module = "github.com/containerd/containerd" + ("/v2" if version.startswith("v2") else "")
     return GoProgram(
         package=f"{module}/cmd/containerd",
         version=version,
@@ -68,12 +69,7 @@ def _containerd(version: str, module: str = "github.com/containerd/containerd") 
     )
 
 
-CONTAINERDS = {
-    "v1.7.32": _containerd("v1.7.32"),
-    "v2.2.10": _containerd("v2.2.10", "github.com/containerd/containerd/v2"),
-    "v2.4.2": _containerd("v2.4.2", "github.com/containerd/containerd/v2"),
-}
-"""By version."""
+CONTAINERDS = {version: _containerd(version) for version in ("v1.7.32", "v2.2.10", "v2.4.2")}
 
 
 def containerd(version: str) -> Path:

@@ -37,8 +37,6 @@ class Download:
     """From before the connection was dialled to the last byte."""
     first_byte_s: float
     """From before the connection was dialled to the first byte of the body."""
-    sha256: str
-    """64 hex digits."""
     status: int
     headers: Mapping[str, str]
 
@@ -148,15 +146,14 @@ async def download(
         bytes=count,
         seconds=finished - started,
         first_byte_s=(first or finished) - started,
-        sha256=hasher.hexdigest(),
         status=answer.status,
         headers=answer.headers,
     )
 
 
-async def get_json(url: str, *, namespace: str | None = None) -> Any:
+async def get_json(url: str, **options: Any) -> Any:
     """The decoded JSON of a 200; `BadAnswer` otherwise."""
-    answer = await get(url, namespace=namespace)
+    answer = await get(url, **options)
     if answer.status != 200:
         raise BadAnswer(f"GET {url}: {answer.status}: {answer.text}")
     return answer.json()

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from eagle_node.security.cluster_key import create_key_file
+from eagle_node.security.certificates import node_identity
+from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from tests.support import http
 from tests.support.netns import Host
 from tests.support.process import Process, running
@@ -25,6 +26,11 @@ ANY_PORT = (
 )
 ELECTED = ("--role", "auto", "--join", "127.0.0.1:1", "--gossip-port", "0", "--raft-port", "0")
 """Flags of a node that is a cluster of one."""
+PATIENT = "--source-timeout=15"
+"""The flag of a node that does not replace a source because the machine is busy."""
+UNMEASURED = "--measure-bandwidth=false"
+"""The flag of a node whose link does not seem slow because the machine is busy."""
+_KEY = "--cluster-key-file"
 
 
 @dataclass(eq=False)
@@ -101,8 +107,18 @@ class Node:
 
     async def holders(self, digest: str) -> Any:
         """The holders of a blob that the node's tracker knows."""
-        return await http.get_json(
-            f"{self.tracker_url}/v1/holders/{digest}", namespace=self.namespace
+        url, options = f"{self.tracker_url}/v1/holders/{digest}", {}
+        if _KEY in self.argv:
+            keys = ClusterKeyFile(Path(self.argv[self.argv.index(_KEY) + 1])).keys
+            url = url.replace("http:", "https:")
+            options["ssl"] = node_identity(keys).ssl_context(server=False)
+        return await http.get_json(url, namespace=self.namespace, **options)
+
+    async def until_holders(self, digest: str, count: int) -> None:
+        """Wait until the node's tracker knows ``count`` holders of the whole blob."""
+        await until_value(
+            lambda: self.holders(digest),
+            lambda holders: [each["segments"] for each in holders] == [None] * count,
         )
 
     async def until_status(
@@ -193,7 +209,7 @@ async def eagle_node(
 def cluster_key(path: Path) -> tuple[str, str]:
     """Create a cluster key at ``path``; the flags of a node that has it."""
     create_key_file(path)
-    return "--cluster-key-file", str(path)
+    return _KEY, str(path)
 
 
 def _read_ports(path: Path) -> dict[str, int]:

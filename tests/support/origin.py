@@ -36,6 +36,8 @@ class Behaviour:
     """Close the connection after this many bytes of the body."""
     stall: int | None = None
     """Send this many bytes of the body, then nothing."""
+    resume: asyncio.Event | None = None
+    """Once it is set, a body that has stalled continues."""
     rate: int = 0
     """Bytes/s of the body; 0 is no limit."""
     wrong: bool = False
@@ -197,26 +199,29 @@ class Origin:
         await response.prepare(request)
         if request.method == "HEAD":
             return response
-        body = bytes(reversed(content)) if behaviour.wrong else content
-        end = min(
-            each for each in (behaviour.cut, behaviour.stall, stop - first) if each is not None
-        )
-        await self._write(response, memoryview(body)[first : first + end], behaviour.rate, exchange)
+        body = memoryview(content[::-1] if behaviour.wrong else content)[first:stop]
+        await self._write(response, body[: behaviour.cut][: behaviour.stall], behaviour, exchange)
         if behaviour.stall is not None:
-            await self.closing.wait()
-        if end < stop - first and request.transport is not None:
+            await (behaviour.resume or self.closing).wait()
+        if behaviour.resume:
+            await self._write(response, body[exchange.sent :], behaviour, exchange)
+        if exchange.sent < len(body) and request.transport is not None:
             request.transport.close()
         return response
 
     async def _write(
-        self, response: web.StreamResponse, body: memoryview, rate: int, exchange: Exchange
+        self,
+        response: web.StreamResponse,
+        body: memoryview,
+        behaviour: Behaviour,
+        exchange: Exchange,
     ) -> None:
         for start in range(0, len(body), _CHUNK):
             chunk = bytes(body[start : start + _CHUNK])
             await response.write(chunk)
             exchange.sent += len(chunk)
-            if rate:
-                await asyncio.sleep(len(chunk) / rate)
+            if behaviour.rate:
+                await asyncio.sleep(len(chunk) / behaviour.rate)
 
 
 def _media_type(path: str, content: bytes) -> str:

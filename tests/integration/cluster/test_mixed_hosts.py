@@ -56,7 +56,6 @@ HOSTS = (
 
 
 @pytest.mark.slow
-@pytest.mark.alone
 @pytest.mark.timeout(1200)
 async def test_ten_mixed_hosts_pull_an_image_together(tmp_path: Path) -> None:
     """The registry has a certificate of a private CA, and sends each blob once.

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import random
-import ssl
 from pathlib import Path
 
 import pytest
 from aiohttp import web
-from yarl import URL
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import digest_of
-from eagle_node.security.certificates import node_identity
-from eagle_node.security.cluster_key import ClusterKeyFile
 from tests.integration.download.builders import serving
 from tests.integration.lazy.reader import LazyReader
-from tests.support import MIB, http
+from tests.support import MIB
 from tests.support.layers import random_bytes
-from tests.support.node import Node, cluster_key
+from tests.support.node import PATIENT, Node, cluster_key
 from tests.support.origin import Origin
 from tests.support.pulls import announce, pull_blob, traffic, until_traffic
 from tests.support.site import Site, scripted_site
-from tests.support.waiting import until
 
 SIZE = 16 * MIB + 77
 PLACES = random.Random(3).sample(range(0, 15 * MIB, 300_000), 20)
@@ -34,34 +29,21 @@ DATA = random_bytes(SIZE)
 DIGEST = digest_of(DATA)
 
 
-async def start(
-    here: Site[Origin], *, holders: int, tls: ssl.SSLContext | None = None
-) -> list[Node]:
+async def start(here: Site[Origin], *, holders: int) -> list[Node]:
     """A seeder and other holders that the tracker knows, then a node that has nothing."""
     here.registry.add(DATA)
-    nodes = await here.nodes(*map(str, range(holders + 1)))
+    nodes = await here.nodes(*map(str, range(holders + 1)), flags=[PATIENT])
     for node in nodes[:holders]:
         await pull_blob(node, DIGEST)
-    url = URL(nodes[0].tracker_url).with_scheme("https" if tls else "http") / "v1/holders" / DIGEST
-
-    async def are_announced() -> bool:
-        async with http.client() as session, session.get(url, ssl=tls or True) as answer:
-            return [each["segments"] for each in await answer.json()] == [None] * holders
-
-    await until(are_announced, what="the tracker to know the holders")
+    await nodes[0].until_holders(DIGEST, holders)
     return nodes
 
 
-@pytest.mark.parametrize(
-    "has_key",
-    [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.alone)],
-)
+@pytest.mark.parametrize("has_key", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, has_key: bool) -> None:
     """The seeder and the registry send none of the bytes."""
-    flags = cluster_key(tmp_path / "key")
-    tls = node_identity(ClusterKeyFile(tmp_path / "key").keys).ssl_context(server=False)
-    async with scripted_site(tmp_path, *flags * has_key) as here:
-        seeder, holder, reader = await start(here, holders=2, tls=tls if has_key else None)
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key") if has_key else ()) as here:
+        seeder, holder, reader = await start(here, holders=2)
         uploaded = (await traffic(seeder))["peer_upload_bytes"]
         await LazyReader(reader, DATA).read(LENGTH, *PLACES)
         assert ASKED <= (await traffic(reader))["peer_download_bytes"] <= ASKED + EDGES

@@ -18,7 +18,7 @@ from eagle_node.common.values import Digest
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
 from tests.support.layers import random_bytes
-from tests.support.node import Node
+from tests.support.node import PATIENT, Node
 from tests.support.origin import Behaviour
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, refusal, traffic
 from tests.support.registry import Registry
@@ -36,8 +36,7 @@ Cluster = tuple[Site[Registry], Node, Node]
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A registry, a seeder, and a peer of it; each test has a blob of its own."""
-    directory = tmp_path_factory.mktemp("lazy")
-    async with site(directory) as made:
+    async with site(tmp_path_factory.mktemp("lazy"), PATIENT) as made:
         seeder, peer = await made.nodes("a", "b")
         yield made, seeder, peer
         assert "Traceback" not in peer.log() + seeder.log()
@@ -117,7 +116,7 @@ async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(here: Clust
 
 async def test_stalled_and_corrupt_ranges_do_not_affect_whole_reads(tmp_path: Path) -> None:
     """A range cannot be verified, but the whole blob is, including its ranges."""
-    async with pair(tmp_path) as two:
+    async with pair(tmp_path, "--source-timeout=3600", "--registry-timeout=3600") as two:
         origin, peer = two.origin, two.child
         digest = origin.add(content := random_bytes(24 * MIB))
         reader = LazyReader(peer, content)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
+from eagle_node.common.tasks import background, run_to_end
 from tests.support import http
 from tests.support.faults import Fault, Link, link
 from tests.support.node import Node
@@ -21,7 +23,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-SHORT = ("--tag-ttl", "0.001", "--authorization-ttl", "0.001", "--registry-timeout", "2")
+SHORT = ("--tag-ttl", "0.001", "--authorization-ttl", "0.001", "--registry-timeout", "4")
 
 
 @dataclass
@@ -117,13 +119,15 @@ async def test_only_the_first_requests_wait_for_a_silent_registry(here: Mirrors)
 
 
 async def test_pulls_succeed_while_the_registry_goes_up_and_down(here: Mirrors) -> None:
-    other = ScriptedImage(here.origin, "flapping")
-    flapping = asyncio.create_task(here.link.flap(1.0))
-    try:
+    async def flap() -> None:
+        for fault in cycle((Fault.DOWN, Fault.NONE)):
+            await run_to_end(here.link.set(fault), name="link")
+            await asyncio.sleep(1.0)
+
+    async with background(flap(), name="flap"):
+        other = ScriptedImage(here.origin, "flapping")
         errors = await here.until_pulled(other, here.cold, fresh=False)
         await here.image.pull(here.cold)
-    finally:
-        flapping.cancel()
     assert all(": 502, not 200" in each for each in errors), errors
     await here.heal()
 

@@ -121,8 +121,8 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(
             assert (await traffic(node))["peer_download_bytes"] == 0
             assert (await seeder.status())["cache"]["blobs"] == 0
             assert (await traffic(seeder))["registry_bytes"] < 2048  # the registry's refusals
-        assert wire.holds(digest)
-        assert not _leaked(_secrets(USER), wire.frames)
+        assert _leaked([digest], wire)
+        assert not _leaked(_secrets(USER), wire)
         assert node.log().count(WITHHELD) == 1
         assert "--cluster-key-file" in node.log()
 
@@ -138,7 +138,7 @@ async def test_without_a_key_the_seeder_fetches_public_blobs_anonymously(
         assert (await traffic(node))["registry_bytes"] == 0
         assert (await traffic(node))["peer_download_bytes"] >= layer.size
         assert await here.registry.blob_requests() == {layer.digest: 1}
-        assert not _leaked(_secrets(USER), wire.frames)
+        assert not _leaked(_secrets(USER), wire)
 
 
 @pytest.mark.slow
@@ -151,8 +151,8 @@ async def test_with_a_key_credentials_reach_the_seeder_encrypted(
         async with capture(here.net["seeder"], other=here.net["node"]) as wire:
             await pull_image(node, image, headers=RIGHT)
         assert (await traffic(node))["registry_bytes"] <= 2 * image.manifest.size + 4096
-        assert wire.frames
-        assert not _leaked([image.layers[0].digest, *_secrets(USER)], wire.frames)
+        assert wire
+        assert not _leaked([image.layers[0].digest, *_secrets(USER)], wire)
         assert WITHHELD not in node.log()
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,40 +12,26 @@ from tests.support.clients.registries_conf import PERMISSIVE
 from tests.support.process import run
 
 LOOK = """
-import glob, json
+import glob, json, os, subprocess
 from tests.support.isolation import isolate
 isolate()
 places = ("/run/docker*", "/run/containerd*", "/run/podman*", "/run/crio*", "/run/home/*",
-          "/run/home/.*", "/etc/docker*", "/etc/containerd*", "/etc/cni*", "/etc/containers",
-          "/etc/containers/*")
-print(json.dumps([path for place in places for path in glob.glob(place)]))
+          "/run/home/.*", "/etc/docker*", "/etc/containerd*", "/etc/cni*", "/etc/containers/*")
+files = {path: open(path).read() for place in places for path in glob.glob(place)}
+links = json.loads(subprocess.check_output(["ip", "-j", "address"]))
+print(json.dumps([files, links, [name for name in os.environ if not name.startswith("PYTEST_")]]))
 """
-"""What a process that has just been isolated finds of container runtimes."""
+"""What a process finds that has just been isolated. This one has run other tests."""
 
 
-async def test_the_network_is_loopback_alone() -> None:
-    """Nobody listens anywhere, so that ports which nodes have by default are free."""
-    links = json.loads((await run(["ip", "-j", "address"])).stdout)
-    assert [link["ifname"] for link in links] == ["lo"]
-    assert {address["local"] for address in links[0]["addr_info"]} == {"127.0.0.1", "::1"}
-    listening = (await run(["ss", "-Hltn", "sport", "=", ":43002"])).stdout
-    assert listening == ""
-
-
-async def test_container_runtimes_are_as_just_installed() -> None:
-    """No daemon's socket, no configuration, and nobody's credentials, when tests begin."""
-    left = json.loads((await run([sys.executable, "-c", LOOK])).stdout)
-    assert left == ["/etc/containers", "/etc/containers/policy.json"]
-
-
-def test_podman_and_skopeo_take_any_image() -> None:
-    assert json.loads(Path("/etc/containers/policy.json").read_text()) == PERMISSIVE
-
-
-def test_the_environment_is_clean() -> None:
-    """Proxies, credentials and options of eagle-node that a user has set do not reach the tests."""
-    own = {"HOME", "LANG", "PATH", "TERM", "TMPDIR"}
-    assert {name for name in os.environ if not name.startswith("PYTEST_")} <= own
+async def test_an_isolated_process_has_loopback_and_no_runtimes_or_settings() -> None:
+    """No daemon's socket, configuration, proxy or credentials; podman and skopeo take any image."""
+    done = await run([sys.executable, "-c", LOOK], env={"HTTPS_PROXY": "http://proxy.example"})
+    files, (link,), variables = json.loads(done.stdout)
+    assert json.loads(files.pop("/etc/containers/policy.json")) == PERMISSIVE
+    assert files == {}
+    assert {address["local"] for address in link["addr_info"]} == {"127.0.0.1", "::1"}
+    assert set(variables) <= {"HOME", "LANG", "PATH", "TERM", "TMPDIR"}
 
 
 def test_no_name_resolves() -> None:

@@ -17,9 +17,10 @@ import asyncio
 from pathlib import Path
 from tests.support.process import running
 async def main():
-    async with running(["sleep", "60"], log=Path("LOG")) as child:
+    async with running(["sh", "-c", "echo up; exec sleep 600"], log=Path("LOG")) as child:
+        await child.until_logged("up")
         print(child.pid, flush=True)
-        await child.wait(timeout=60)
+        await child.wait(timeout=600)
 asyncio.run(main())
 """
 
@@ -34,7 +35,7 @@ async def test_early_end_shows_the_log(tmp_path: Path) -> None:
 
 async def test_block_ends_the_whole_group(tmp_path: Path) -> None:
     """Children of the child that ignore SIGTERM are gone with it when it is killed."""
-    script = "trap '' TERM; sleep 60 & echo $!; wait; wait"
+    script = "trap '' TERM; sleep 600 & echo $!; wait; wait"
     async with running(["sh", "-c", script], log=tmp_path / "log", grace=0.2) as process:
         grandchild = int(await until(process.log))
     assert process.status == -signal.SIGKILL
@@ -54,5 +55,5 @@ def _is_gone(pid: int) -> bool:
     """Whether a process has ended, reaped or not (proc(5))."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return True

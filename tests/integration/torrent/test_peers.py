@@ -101,7 +101,7 @@ async def test_only_announces_of_this_host_are_answered(
 
 async def test_only_a_running_session_is_alive(local: Parts) -> None:
     """The kernel accepts connections for a stopped process, and refuses them for a dead one."""
-    assert await is_alive(peer(LOOPBACK, local.session.port))
+    assert await is_alive(peer(LOOPBACK, local.session.port), timeout_s=60)
     with socket.create_server((LOOPBACK, 0)) as frozen:
         other = peer(LOOPBACK, frozen.getsockname()[1])
         assert not await is_alive(other)

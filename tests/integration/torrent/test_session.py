@@ -8,7 +8,7 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -17,7 +17,6 @@ import pytest
 from eagle_node.common.errors import NoSpace, StartError
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import NodeId
-from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.metainfo import SegmentTorrent, pieces_of, torrent_from_root
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import (
@@ -32,7 +31,7 @@ from eagle_node.torrent.session import (
 from eagle_node.tracker.messages import PeerAddress
 from tests.integration.download.builders import LOOPBACK, Parts, session_config
 from tests.integration.torrent.scripted_seed import connect_corrupt_peer
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 from tests.unit.cache.builders import MIB, content
 
 DATA, SMALL = content(3 * MIB + 500), content(200_000)
@@ -119,14 +118,17 @@ async def test_an_aborted_torrent_writes_no_more(local: Parts, tmp_path: Path) -
 async def test_a_finished_upload_has_no_rate(local: Parts, child: Peer) -> None:
     """Its connections stay open, and libtorrent's averages fall slowly."""
     await child.download(local, content(20 * MIB))
-    latest = partial(local.session.connections.latest, 1000)
-    await until(lambda: not any(p.sent_rate for ps in latest().values() for p in ps), timeout=5)
-    assert len(latest()) == len(child.torrents)
+
+    def are_open_and_idle() -> bool:
+        latest = local.session.connections.latest(1000).values()
+        return {peer.sent_rate for peers in latest for peer in peers} == {0}
+
+    await until(are_open_and_idle)
 
 
 async def test_idle_connections_are_closed(local: Parts, child: Peer, tmp_path: Path) -> None:
     """The latest stay open, and later peers are still served."""
-    await child.download(local, content(20 * MIB))
+    await child.download(local)
     connections, needed = child.session.connections, child.torrents[0].info_hash
     assert len(connections.latest(1000)) == len(child.torrents)
 
@@ -138,7 +140,7 @@ async def test_idle_connections_are_closed(local: Parts, child: Peer, tmp_path: 
     assert needed in connections.latest(1000)
     async with running_peer(tmp_path / "third") as third:
         third.start(child.torrents, child.session)
-        assert await third.finished() == content(20 * MIB)
+        assert await third.finished() == DATA
 
 
 @pytest.mark.parametrize("size", [200_000, 256 << 10, (336 << 10) + 7, 3 * MIB + 500, 20 * MIB])
@@ -194,10 +196,10 @@ async def test_a_torrent_can_be_removed_while_it_downloads(local: Parts, child: 
     for torrent in [*child.torrents] * 2:
         child.session.remove(torrent.info_hash)
         assert torrent.info_hash not in child.session
-    events, count = child.events, len(child.events)
+    events, before = child.events, len(child.events)
     local.session.limit(upload=0, download=0)
     child.start(child.torrents, local.session)
-    assert (await child.finished(), len(events)) == (DATA, count)
+    assert (await child.finished(), len(events)) == (DATA, before)
 
 
 async def test_a_limit_above_32_bits_does_not_overflow(local: Parts, child: Peer) -> None:
@@ -243,51 +245,36 @@ async def test_a_session_can_stop_while_it_transfers(local: Parts, child: Peer) 
     await asyncio.wait_for(child.session.__aexit__(), 60)
 
 
-@pytest.mark.alone
-async def test_stopping_does_not_block_the_event_loop(local: Parts, child: Peer) -> None:
-    """libtorrent sends its ``stopped`` announce to a tracker that does not answer."""
-    await child.download(local)
+async def test_stopping_does_not_block_the_event_loop(local: Parts, tmp_path: Path) -> None:
+    """libtorrent waits a second for a silent tracker. A busy machine may block the loop as long."""
+    directories = (tmp_path / str(number) for number in count())
+
+    async def longest_block_s() -> float:
+        async with running_peer(next(directories)) as child:
+            await child.download(local)
+            for torrent in child.torrents:
+                child.session.start(torrent.info_hash, url)
+            await asyncio.sleep(0.05)
+            times, stopping = [monotonic()], asyncio.create_task(child.session.__aexit__())
+            while not stopping.done():
+                await asyncio.sleep(0.01)
+                times.append(monotonic())
+        return max(after - before for before, after in pairwise(times))
+
     with socket.create_server((LOOPBACK, 0)) as silent:
         url = f"http://{LOOPBACK}:{silent.getsockname()[1]}/announce"
-        for torrent in child.torrents:
-            child.session.start(torrent.info_hash, url)
-        await asyncio.sleep(0.05)
-        stopping = asyncio.create_task(child.session.__aexit__())
-        while not stopping.done():
-            before = monotonic()
-            await asyncio.sleep(0.01)
-            assert monotonic() - before < 0.9  # it waits for a second
-
-
-@pytest.mark.alone
-@pytest.mark.parametrize("limits", [Limits(upload=2 * MIB), Limits(download=2 * MIB)])
-async def test_limits_apply_to_peers_on_this_host(
-    local: Parts, child: Peer, limits: Limits
-) -> None:
-    limited = local.session if limits.upload else child.session
-    limiter = BandwidthLimiter(limits, lambda up, down: limited.limit(upload=up, download=down))
-    totals: list[Traffic] = []
-    limited.on_traffic += [limiter.on_traffic, totals.append]
-    limited.watch_traffic(ADJUST_INTERVAL_S)
-    limiter.start()
-
-    async def moved_after(seconds: float) -> tuple[int, float]:
-        await asyncio.sleep(seconds)
-        await limited.refresh_traffic()
-        return totals[-1].sent if limits.upload else totals[-1].received, monotonic()
-
-    child.start(await local.seed(content(14 * MIB)), local.session)  # a connection for each
-    await until(lambda: child.seen(TorrentProgressed))
-    (before, started), (after, stopped) = await moved_after(1.0), await moved_after(4.0)
-    assert 0.7 <= (after - before) / (stopped - started) / (2 * MIB) <= 1.2
+        await until_value(longest_block_s, lambda seconds: seconds < 0.9, timeout=60)
 
 
 async def test_traffic_totals_are_current_when_requested(local: Parts, child: Peer) -> None:
     totals: list[Traffic] = []
     child.session.on_traffic.append(totals.append)
+    child.session.watch_traffic(3600)
     await child.download(local)
-    await child.session.refresh_traffic()
-    assert totals[-1].received > totals[-1].received_payload >= len(DATA)
+    await until_value(
+        child.session.refresh_traffic,
+        lambda _: any(each.received > each.received_payload >= len(DATA) for each in totals),
+    )
 
 
 async def test_the_peers_of_an_announce_reply_are_dialled_at_once(

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -39,22 +39,6 @@ class Client(Protocol):
         """Pull ``registry/repository:tag``; the manifest's digest. Fails as `CommandFailed`.
 
         ``user`` is ``name:password`` at the registry.
-        """
-
-
-class ClientFactory(Protocol):
-    """Makes a client with empty storage in a directory."""
-
-    def __call__(
-        self,
-        directory: Path,
-        *routes: Route,
-        namespace: str | None = None,
-        env: Mapping[str, str] = OFFLINE,
-    ) -> AbstractAsyncContextManager[Client]:
-        """Run the client during the block.
-
-        ``env`` is added to its environment: proxies and trusted CAs (``SSL_CERT_FILE``).
         """
 
 
