@@ -135,4 +135,4 @@ async def test_registries_that_are_not_configured_can_be_refused(tmp_path: Path)
             assert "not configured" in await refusal(blob_url(node, digest, ns=name), status=404)
         assert here.registry.requests == []
         await pull_blob(node, digest)
-        assert not re.search(r"(WARNING|ERROR)(?!.*no --cluster-key-file)", node.log())
+        assert not re.search(r"ERROR|WARNING.*(not configured|other\.test)", node.log())

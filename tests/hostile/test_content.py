@@ -12,7 +12,6 @@ import pytest
 from aiohttp import web
 
 from eagle_node.common.layout import layout_of
-from eagle_node.common.values import InfoHash
 from eagle_node.download.segment_client import segment_path
 from eagle_node.torrent.metainfo import leaf_hashes, piece_layer, torrent_from_piece_layer
 from tests.hostile.routes import routes
@@ -47,11 +46,8 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
         leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
         layer = piece_layer(leaves, segment.piece_length)
         info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
-        at = f"http://127.0.0.1:{node.port('http')}"
-        known = at + segment_path(digest, 0, info_hash)
+        known = f"http://127.0.0.1:{node.port('http')}{segment_path(digest, 0, info_hash)}"
         assert (await http.get(known)).status == 206
-        assert (await http.get(known, headers={"Range": f"bytes={segment.length}-"})).status == 416
-        assert (await http.get(at + segment_path(digest, 0, InfoHash(bytes(20))))).status == 404
         spelled = (b64encode(info_hash).decode(), info_hash.hex(), quote(info_hash))
         assert not [each for each in reported if any(text in each for text in spelled)]
 

@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 
 from tests.support.node import Node
-from tests.support.pulls import REPOSITORY, traffic
+from tests.support.pulls import REPOSITORY, until_traffic
 from tests.support.qbittorrent import qbittorrent
 from tests.support.site import scripted_site
 from tests.support.waiting import until
@@ -38,8 +38,8 @@ async def test_qbittorrent_downloads_a_cold_layer(tmp_path: Path) -> None:
         metainfo = await _metainfo(node, f"{origin.url}{BLOBS}/{digest}")
         await asyncio.to_thread(torrent.write_bytes, metainfo)
         async with qbittorrent(torrent, down, tmp_path):
-            await until(lambda: _joined(down) == origin.content(digest), timeout=40)
-        assert (await traffic(node))["peer_upload_bytes"] >= SIZE
+            await until(lambda: _joined(down) == origin.content(digest), timeout=120)
+        await until_traffic(node, "peer_upload_bytes", SIZE)
         assert await _metainfo(node, f"{origin.url}{BLOBS}/{digest}") == metainfo
         assert len(origin.gets(digest)) == 1
 

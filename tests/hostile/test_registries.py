@@ -12,6 +12,7 @@ import pytest
 from eagle_node.common.values import digest_of
 from tests.support import http
 from tests.support.layers import random_bytes
+from tests.support.node import PATIENT
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.pulls import blob_url, refusal
 from tests.support.site import Pair, pair
@@ -38,10 +39,12 @@ async def second() -> AsyncIterator[Origin]:
 @pytest.fixture
 async def nodes(tmp_path: Path, second: Origin) -> AsyncIterator[Pair]:
     """Both registries have the blobs, and both nodes have pulled them from the first."""
-    async with pair(tmp_path, "--registry", f"two.test={second.url}") as nodes:
+    async with pair(tmp_path, "--registry", f"two.test={second.url}", PATIENT) as nodes:
         for origin, data in product((nodes.origin, second), BLOBS.values()):
             origin.add(data)
         await pull_all(nodes, NAME)
+        for node in (nodes.seeder, nodes.child):
+            await node.until_cached(len(BLOBS))
         yield nodes
 
 
@@ -61,8 +64,6 @@ async def test_a_second_registry_sends_a_shared_blob_once_for_all_nodes(
     nodes: Pair, second: Origin
 ) -> None:
     """The origin check needs one download. Nothing is stored twice."""
-    for node in (nodes.seeder, nodes.child):
-        await node.until_cached(len(BLOBS))
     for registry in ("two.test", "two.test", NAME):
         await pull_all(nodes, registry)
     for digest, data in BLOBS.items():

@@ -12,6 +12,6 @@ from tests.integration.download.builders import Parts, parts
 
 @pytest.fixture
 async def local(tmp_path: Path) -> AsyncIterator[Parts]:
-    """A cache, a BitTorrent session and downloads in this process. Idle downloads end soon."""
-    async with parts(tmp_path / "cache", linger_s=0.2) as running:
+    """A cache, a BitTorrent session and downloads in this process."""
+    async with parts(tmp_path / "cache") as running:
         yield running

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +17,7 @@ from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http
 from tests.support.images import files_image
-from tests.support.origin import Origin
+from tests.support.origin import Behaviour, Origin
 from tests.support.process import run
 from tests.support.pulls import blob_url, pull_blob, pull_image, traffic
 from tests.support.site import Site, scripted_site, site
@@ -70,7 +71,7 @@ async def test_an_image_is_served_on_a_full_disk_and_cached_later(disk: Path) ->
             await pull_image(node, image)
             await pull_image(node, image)
             assert "disk" in node.log()
-            assert (await node.status())["cache"]["blobs"] == cached
+            await node.until_cached(cached)
             (disk / "filler").write_bytes(b"")
 
 
@@ -109,11 +110,12 @@ async def test_a_child_with_a_full_disk_serves_without_caching(
 
 async def test_a_disk_that_fills_up_fails_one_request(here: Site[Origin], disk: Path) -> None:
     digest = here.registry.add_random(4 * MIB)
-    parent = await here.node("a", "--upload-limit", "2MB")
-    child = await here.node("disk/b", *parent.pins)
+    here.registry.script(digest, Behaviour(stall=MIB, resume=(resume := asyncio.Event())))
+    _, child = await here.nodes("a", "disk/b")
     async with http.client() as session, session.get(blob_url(child, digest)) as answer:
         await answer.content.readexactly(MIB // 4)
         fill(disk)
+        resume.set()
         with pytest.raises(ClientPayloadError):
             await answer.read()
     await pull_blob(child, digest)
@@ -127,10 +129,9 @@ async def test_a_child_replaces_a_parent_with_altered_files(
         digest, parent = here.registry.add_random(6 * MIB), await here.node("a")
         await pull_blob(parent, digest)
         await parent.until_cached(1)
+        directory = blob_directory(tmp_path / "a/data/cache", digest)
         for index in (0, 2):
-            with (
-                blob_directory(tmp_path / "a/data/cache", digest).segment(index).open("r+b") as file
-            ):
+            with directory.segment(index).open("r+b") as file:
                 file.seek(100_000)
                 file.write(bytes(1000))
         if restarted:

@@ -20,10 +20,7 @@ from tests.support.waiting import until, until_value
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 SIZE = 3 * MIB
-QUICK = (
-    *("--registry-timeout", "2", "--registry-retries", "1"),
-    *("--denial-ttl", "0.1", "--source-timeout", "1"),
-)
+QUICK = ("--registry-timeout=2", "--registry-retries=1", "--denial-ttl=0.1")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -37,6 +34,14 @@ async def _is_cut_off(node: Node, digest: str) -> None:
     """A pull ends short of its length, or with 502; never with a whole body."""
     with suppress(aiohttp.ClientPayloadError):
         await http.download(blob_url(node, digest), status=502)
+
+
+async def _repair(here: Pair, digest: str) -> None:
+    """The origin answers rightly, and both nodes serve the blob after their pauses."""
+    here.origin.always(digest, Behaviour())
+    for node in (here.child, here.seeder):
+        await until(partial(http.answers, blob_url(node, digest)))
+        await pull_blob(node, digest)
 
 
 async def test_wrong_bytes_reach_no_client_and_no_cache(here: Pair) -> None:
@@ -85,9 +90,7 @@ async def test_a_broken_origin_is_a_502(here: Pair, behaviour: Behaviour, reason
             await _is_cut_off(node, digest)
             assert reason in node.log()
     assert len(here.origin.gets(digest)) <= 12
-    here.origin.always(digest, Behaviour())
-    await until(lambda: http.answers(blob_url(here.child, digest)))
-    await pull_blob(here.child, digest)
+    await _repair(here, digest)
 
 
 async def test_a_body_that_never_comes_whole(here: Pair) -> None:
@@ -103,9 +106,9 @@ async def test_a_body_that_never_comes_whole(here: Pair) -> None:
 
 
 async def test_a_refusal_keeps_the_origins_status_and_headers(here: Pair) -> None:
-    """429 is the last: it holds for the whole registry."""
+    """While a node obeys a ``Retry-After``, it sends the remaining time, rounded up."""
     refusals = {401: {"WWW-Authenticate": 'Basic realm="r"'}, 403: {}, 404: {}}
-    for status, headers in (refusals | {429: {"Retry-After": "7"}}).items():
+    for status, headers in (refusals | {429: {"Retry-After": "1"}}).items():
         digest, tag = here.origin.add_random(SIZE, seed=status), f"tag-{status}"
         for name in (digest, tag):
             here.origin.always(name, Behaviour(status=status, headers=headers))
@@ -115,5 +118,4 @@ async def test_a_refusal_keeps_the_origins_status_and_headers(here: Pair) -> Non
                 assert answer.status == status
                 assert {key: answer.headers[key] for key in headers} == headers
         assert len(here.origin.gets(digest)) <= 4
-        here.origin.always(digest, Behaviour())
-        await until(partial(http.answers, blob_url(here.child, digest)))
+        await _repair(here, digest)

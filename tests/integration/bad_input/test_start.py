@@ -24,7 +24,7 @@ async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: 
     """The last line that a node prints that does not start."""
     argv = [*prefix, *EAGLE_NODE, "run", "--data-dir", str(data), "--advertise", "127.0.0.1"]
     with pytest.raises(CommandFailed, match=f"status {status}") as caught:
-        await run([*argv, *ANY_PORT, *flags], timeout=30)
+        await run([*argv, *ANY_PORT, *flags])
     lines = str(caught.value).splitlines()
     assert not any("Traceback" in line for line in lines)
     assert lines[-1].startswith("eagle-node: ")
@@ -92,6 +92,7 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
         digest = origin.add_random(3 << 20)
         async with eagle_node(tmp_path, *origin.flags) as node:
             await pull_blob(node, digest)
+            await node.until_cached(1)
             await node.terminate()
             for path in (tmp_path / "data" / "cache").glob("index.sqlite*"):
                 path.unlink()

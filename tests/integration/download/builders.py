@@ -120,7 +120,7 @@ class Parts:
         """Take a blob into the cache and offer it."""
         return [*await self.downloads.seeding.torrents_of(await ingest(self.cache, data))]
 
-    def segment_server(self, *, upload: int = 0, timeout_s: float = 60.0) -> web.Application:
+    def segment_server(self, *, upload: int = 0, timeout_s: float = 3600.0) -> web.Application:
         app, limit, traffic = web.Application(), RateLimit(upload), HttpTraffic(self.metrics)
         server = SegmentServer(self.downloads, upload=limit, traffic=traffic, timeout_s=timeout_s)
         server.add_to(app)
@@ -370,7 +370,8 @@ async def download_context(
     local: Parts, own: OwnNode, tracker: TrackerClient, config: Config, *, has_key: bool = False
 ) -> AsyncIterator[DownloadContext]:
     """For downloads from other nodes, on a node without logins."""
-    async with SeederClient() as rpc, segment_client() as http, LocalTracker() as local_tracker:
+    seeders = SeederClient(connect_timeout_s=60.0)
+    async with seeders as rpc, segment_client() as http, LocalTracker() as local_tracker:
         yield DownloadContext(
             own_node=own,
             session=local.session,

@@ -111,30 +111,21 @@ async def test_only_blobs_beyond_the_inline_limit_have_torrents(local: Parts, si
     assert len(local.session) == (size > INLINE_LIMIT)
 
 
-async def test_a_range_downloads_only_its_own_segments(local: Parts) -> None:
-    """A download without readers is suspended. The next range resumes it."""
-    source = Script(DATA)
-    download = await local.open(DATA, source, whole=False)
-    start, stop = SEGMENTS[1].start, SEGMENTS[1].stop
-    assert await local.read(DIGEST, start, start + 5) == DATA[start : start + 5]
-    assert source.written == [1]
-    await download.wait_finished()
-    assert not local.cache.partial_blobs()
-    again = Script(DATA)
-    download = await local.open(DATA, again, whole=False)
-    assert await local.read(DIGEST, 0, stop) == DATA[:stop]
-    assert again.written == [0]
-    await local.start(DATA, again)
-    await download.wait_finished()
-    assert await read_back(local.cache, DIGEST) == DATA
-
-
-async def test_an_open_reader_keeps_a_download_alive(local: Parts) -> None:
-    download = await local.open(DATA, Script(DATA), whole=False)
-    with closing(reader_of(local.cache, DIGEST)) as reader:
-        await asyncio.sleep(0.4)
-        assert not download.closing
-        assert await reader.read() == DATA
+async def test_a_range_downloads_only_its_own_segments(tmp_path: Path) -> None:
+    """A download without readers is suspended, and one with a reader is not. A range resumes it."""
+    source, again, start, stop = Script(DATA), Script(DATA), SEGMENTS[1].start, SEGMENTS[1].stop
+    async with parts(tmp_path, linger_s=0.05) as local:
+        download = await local.open(DATA, source, whole=False)
+        assert await local.read(DIGEST, start, start + 5) == DATA[start : start + 5]
+        await download.wait_finished()
+        assert (source.written, len(local.cache.partial_blobs())) == ([1], 0)
+        download = await local.open(DATA, again, whole=False)
+        with closing(reader_of(local.cache, DIGEST)) as reader:
+            assert await reader.read(ByteRange(0, stop)) == DATA[:stop]
+            await asyncio.sleep(0.2)
+            assert (again.written, download.closing) == ([0], False)
+            await local.finish(DATA, again)
+        assert await read_back(local.cache, DIGEST) == DATA
 
 
 async def test_a_request_during_the_suspension_starts_the_next_download(tmp_path: Path) -> None:

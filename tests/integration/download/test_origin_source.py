@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download, Source
 from eagle_node.download.origin_source import OriginFetch
 from tests.integration.download.builders import MemorySource, Parts, parts, refusal
-from tests.unit.cache.builders import MIB, bytes_on_disk, content, read_back
+from tests.unit.cache.builders import MIB, bytes_on_disk, content, read_back, reader_of
 
 SIZE = 20 * MIB + 9
 DATA = content(SIZE)
@@ -193,18 +195,18 @@ async def test_a_short_rate_limit_in_the_middle_is_waited_for(
     assert len(source.opened) == (3 if waits else 2)
 
 
-async def test_an_open_range_that_is_left_early_stops(local: Parts) -> None:
+async def test_an_open_range_that_is_left_early_stops(tmp_path: Path) -> None:
     """containerd asks for ``bytes=N-`` and drops the connection after its chunk."""
     source = MemorySource(DATA, hold_at=12 * MIB)
-    download = await opened(local, source, whole=False)
-    reading = asyncio.create_task(local.read(DIGEST, 10 * MIB, SIZE))
-    await source.until(sent=MIB)
-    reading.cancel()
-    await asyncio.wait([reading])
-    source.may_send.set()
-    await download.wait_finished()
-    assert source.sent <= 8 * MIB
-    assert source.live == 0
+    async with parts(tmp_path, linger_s=0.05) as local:
+        download = await opened(local, source, whole=False)
+        with closing(reader_of(local.cache, DIGEST)) as reader:
+            async with background(reader.read(ByteRange(10 * MIB, SIZE)), name="reading"):
+                await source.until(sent=MIB)
+        source.may_send.set()
+        await download.wait_finished()
+        assert source.sent <= 8 * MIB
+        assert source.live == 0
 
 
 async def test_a_full_cache_is_not_retried(local: Parts) -> None:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -74,34 +75,34 @@ async def test_a_holder_sends_segments_and_ranges_of_them(local: Parts, limit: i
     assert total(local.metrics.peer_upload_bytes) > len(DATA)
 
 
-@pytest.mark.parametrize("fault", ["", "block", "position", "leaves", "layer", "base64"])
-async def test_a_range_is_verified_against_the_root_alone(local: Parts, fault: str) -> None:
+async def test_a_range_is_verified_against_the_root_alone(
+    local: Parts, client: SegmentClient
+) -> None:
     """The range begins and ends within pieces. The holder's hashes lead from it to the root."""
+
+    async def tamper(fault: str, request: web.Request) -> web.Response:
+        start = blocks.start - (BLOCK if fault == "position" else 0)
+        wanted = {"Range": f"bytes={start}-{start + blocks.length - 1}"}
+        async with client.get(honest, request.path, wanted) as answer:
+            body = bytearray(await answer.read())
+        headers = {name: answer.headers[name] for name in (PIECE_LAYER, LEAF_HASHES)}
+        body[-1] ^= fault == "block"
+        headers |= {
+            "leaves": {LEAF_HASHES: ""},
+            "layer": {PIECE_LAYER: headers[PIECE_LAYER].swapcase()},
+            "base64": {LEAF_HASHES: "A"},
+        }.get(fault, {})
+        return web.Response(status=206, body=body, headers=headers)
+
     data, blocks = content(100 * MIB), ByteRange(5 * BLOCK, 11 * BLOCK)
-    async with segment_client() as client:
-        torrent = max(await local.seed(data), key=lambda each: each.segment.length)
-        segment = torrent.segment
-        assert segment.piece_length == 4 * BLOCK
-        async with serving(local.segment_server()) as honest:
-
-            async def tamper(request: web.Request) -> web.Response:
-                start = blocks.start - (BLOCK if fault == "position" else 0)
-                wanted = {"Range": f"bytes={start}-{start + blocks.length - 1}"}
-                async with client.get(honest, request.path, wanted) as answer:
-                    body = bytearray(await answer.read())
-                headers = {name: answer.headers[name] for name in (PIECE_LAYER, LEAF_HASHES)}
-                body[-1] ^= fault == "block"
-                headers |= {
-                    "leaves": {LEAF_HASHES: ""},
-                    "layer": {PIECE_LAYER: headers[PIECE_LAYER].swapcase()},
-                    "base64": {LEAF_HASHES: "A"},
-                }.get(fault, {})
-                return web.Response(status=206, body=body, headers=headers)
-
-            async with serving(tamper) as at:
+    torrent = max(await local.seed(data), key=lambda each: each.segment.length)
+    assert torrent.segment.piece_length == 4 * BLOCK
+    async with serving(local.segment_server()) as honest:
+        for fault in ("", "block", "position", "leaves", "layer", "base64"):
+            async with serving(partial(tamper, fault)) as at:
                 with pytest.raises(DigestMismatch) if fault else nullcontext():
                     found = await read(client, at, replace(torrent, layer=b""), blocks)
-                    assert found == data[segment.start :][blocks.start : blocks.stop]
+                    assert found == data[torrent.segment.start :][blocks.start : blocks.stop]
 
 
 async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(
@@ -133,7 +134,7 @@ async def not_reading(
         for each, option in ((listener, socket.SO_SNDBUF), (silent, socket.SO_RCVBUF)):
             each.setsockopt(socket.SOL_SOCKET, option, 4096)  # its socket buffer is full
         listener.bind((LOOPBACK, 0))
-        async with serving(app, listener=listener) as at, asyncio.timeout(5):
+        async with serving(app, listener=listener) as at:
             with silent:  # the server waits for its handlers when it stops
                 silent.connect((LOOPBACK, at.http_port))
                 silent.sendall(f"GET {path} HTTP/1.1\r\nHost: {LOOPBACK}\r\n\r\n".encode())

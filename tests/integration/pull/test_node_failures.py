@@ -12,7 +12,7 @@ from eagle_node.common.values import rendezvous
 from tests.support import MIB
 from tests.support.http import Download
 from tests.support.images import random_image
-from tests.support.node import Node
+from tests.support.node import PATIENT, UNMEASURED, Node
 from tests.support.origin import Behaviour
 from tests.support.pulls import pull_blob, traffic, until_traffic
 from tests.support.site import scripted_site, site
@@ -37,9 +37,8 @@ async def test_a_child_replaces_its_frozen_parent(tmp_path: Path, transport: str
     """It has the blob seconds later, without asking the registry."""
     image = random_image(tmp_path / "image", [SIZE])
     digest = image.layers[0].digest
-    async with site(tmp_path, f"--transport={transport}", image=image, hosts="abc") as here:
-        for host in here.net.hosts:
-            await here.net.shape(host.name, RATE)
+    flags = (f"--transport={transport}", PATIENT, UNMEASURED)
+    async with site(tmp_path, *flags, image=image, hosts="abc", rate=RATE) as here:
         _, *nodes = await here.nodes(*"abc")
         pulls = {node: asyncio.create_task(pull_blob(node, digest)) for node in nodes}
 
@@ -66,12 +65,12 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, end: Signals) -> None
     async with scripted_site(tmp_path) as here:
         first, second = (here.registry.add_random(SIZE, seed=seed) for seed in range(2))
         for digest in (first, second):
-            here.registry.script(digest, Behaviour(rate=4 * MIB))
+            here.registry.script(digest, Behaviour(stall=4 * MIB))
         tracker = f"--tracker={(await here.node('tracker')).tracker_url}"
         started = [await here.node(name, tracker, "--role=seeder") for name in ("s1", "s2")]
         seeders = {seeder.seeder_address: seeder for seeder in started}
         pins = [f"--seeder={address}" for address in seeders]
-        child = await here.node("child", tracker, *pins, "--source-timeout=2", "--role=proxy,peer")
+        child = await here.node("child", tracker, *pins, "--source-timeout=5", "--role=proxy,peer")
         owner, fallback = (seeders[each] for each in rendezvous(first, seeders))
 
         pull = await _begin_pull(child, first)
@@ -90,7 +89,7 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, end: Signals) -> None
 async def test_a_pull_outlives_the_node_with_every_role(tmp_path: Path) -> None:
     """No tracker names another parent then: the child fetches the rest from the registry."""
     async with scripted_site(tmp_path) as here:
-        first = await here.node("first", "--upload-limit", "4MiB")
+        first = await here.node("first", "--upload-limit", "1MiB")
         child = await here.node("child", *first.pins)
         pull = await _begin_pull(child, here.registry.add_random(SIZE))
         await first.kill()
@@ -114,15 +113,16 @@ async def test_a_pull_outlives_the_network_of_its_seeder(tmp_path: Path) -> None
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: end.name)
 async def test_a_pull_outlives_its_tracker(tmp_path: Path, end: Signals) -> None:
     """A node that starts while there is no tracker needs none: the seeder is its parent."""
-    async with scripted_site(tmp_path) as here:
+    async with scripted_site(tmp_path, PATIENT) as here:
         origin, tracker = here.registry, await here.node("tracker")
         first, second, third = (origin.add_random(6 * MIB, seed=seed) for seed in range(3))
-        origin.script(first, Behaviour(rate=4 * MIB))
+        origin.script(first, Behaviour(stall=2 * MIB, resume=(resume := asyncio.Event())))
         at = f"--tracker={tracker.tracker_url}"
         seeder = await here.node("a", "--role=seeder", at)
         child = await here.node("b", "--role=proxy,peer", f"--seeder={seeder.seeder_address}", at)
         pull = await _begin_pull(child, first, MIB)
         tracker.process.signal(end)
+        resume.set()
         await asyncio.wait_for(pull, 60)
         await pull_blob(child, second)
         assert (await traffic(child))["registry_bytes"] == 0

@@ -13,7 +13,7 @@ from eagle_node.common.values import digest_of
 from tests.support import KIB, MIB, http, write
 from tests.support.certificates import issue
 from tests.support.images import MANIFEST_TYPE, push, random_image
-from tests.support.node import eagle_node
+from tests.support.node import PATIENT, eagle_node
 from tests.support.origin import NAME, Behaviour
 from tests.support.pulls import (
     REPOSITORY,
@@ -28,14 +28,14 @@ from tests.support.registry import docker_registry, free_port
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import pair, scripted_site
 
-UNREAD = MIB // 2
-"""Bytes that may be lost with a connection: received, but not yet read."""
+UNREAD = 768 * KIB
+"""Bytes that may be lost with a connection: aiohttp's full buffer, and one more read."""
 NO_TAG_CACHE = ("--tag-ttl", "0.001")
 
 
 async def test_a_broken_connection_is_resumed_where_it_broke(tmp_path: Path) -> None:
     """Three breaks at odd places, for the seeder's own client; then three for its child."""
-    async with pair(tmp_path, "--registry-retries", "1") as here:
+    async with pair(tmp_path, "--registry-retries", "2", PATIENT) as here:
         own, shared = (here.origin.add_random(8 * MIB, seed=seed) for seed in range(2))
         here.origin.script(own, *(Behaviour(cut=cut) for cut in (MIB + 17, 2 * MIB + 5, 3)))
         await pull_blob(here.seeder, own)

@@ -11,29 +11,31 @@ import aiohttp
 import pytest
 
 from tests.support import MIB, http
-from tests.support.node import Node, eagle_node
-from tests.support.origin import Behaviour, scripted_origin
+from tests.support.node import PATIENT, Node, eagle_node
+from tests.support.origin import Behaviour, Origin, scripted_origin
 from tests.support.pulls import blob_url, pull_blob, refusal, traffic
+from tests.support.registry import free_port
 from tests.support.site import scripted_site
 from tests.support.waiting import until, until_value
 
 SIZE = 12 * MIB
-STORED = 5 * MIB
+HAD = STORED = 5 * MIB
 
 
-async def _crash_during_pull(node: Node, digest: str, size: int) -> int:
-    """Kill a node that has ``size`` bytes of whole segments, and start it; the bytes it had."""
+async def _crash_during_pull(node: Node, origin: Origin, digest: str) -> None:
+    """Kill a node that has `HAD` bytes of whole segments, and start it."""
 
     async def have_bytes() -> int:
         return sum(row["have_bytes"] for row in (await node.api("/v1/blobs"))["blobs"])
 
+    origin.script(digest, Behaviour(stall=HAD, resume=(resume := asyncio.Event())))
     pull = asyncio.create_task(pull_blob(node, digest))
-    have = await until_value(have_bytes, lambda count: count >= size)
+    await until_value(have_bytes, lambda count: count >= HAD)
     await node.kill()
-    with suppress(aiohttp.ClientError):
+    with pytest.raises(aiohttp.ClientError):
         await pull
+    resume.set()
     await node.start()
-    return have
 
 
 async def test_the_cache_survives_the_process(tmp_path: Path) -> None:
@@ -59,27 +61,23 @@ async def test_the_cache_survives_the_process(tmp_path: Path) -> None:
 
 
 async def test_a_killed_seeder_resumes_at_the_origin(tmp_path: Path) -> None:
-    """Segments that were whole are not fetched again, except those of the last half second."""
+    """Segments that were whole are not fetched again."""
     async with scripted_site(tmp_path) as here:
         node, digest = await here.node("a"), here.registry.add_random(SIZE)
-        here.registry.script(digest, Behaviour(rate=2 * MIB))
-        await _crash_during_pull(node, digest, 5 * MIB)
+        await _crash_during_pull(node, here.registry, digest)
         await pull_blob(node, digest)
-        assert (await traffic(node))["registry_bytes"] <= SIZE - MIB
-        resumed = here.registry.gets(digest)[-1]
-        assert resumed.first >= MIB
-        assert resumed.sent <= SIZE - MIB
+        assert (await traffic(node))["registry_bytes"] <= SIZE - HAD + MIB
+        assert here.registry.gets(digest)[-1].first >= HAD - MIB
 
 
 async def test_a_killed_peer_resumes_in_the_swarm(tmp_path: Path) -> None:
     """Peers send a restarted node what it had not; the origin sends nothing again."""
-    async with scripted_site(tmp_path) as here:
+    async with scripted_site(tmp_path, PATIENT) as here:
         (_, node), digest = await here.nodes("a", "b"), here.registry.add_random(SIZE)
-        here.registry.script(digest, Behaviour(rate=6 * MIB))
-        have = await _crash_during_pull(node, digest, 3 * MIB)
+        await _crash_during_pull(node, here.registry, digest)
         await pull_blob(node, digest)
         assert (await traffic(node))["registry_bytes"] == 0
-        assert (await traffic(node))["peer_download_bytes"] <= SIZE - have + MIB
+        assert (await traffic(node))["peer_download_bytes"] <= SIZE - HAD + MIB
         assert len(here.registry.gets(digest)) == 1
 
 
@@ -127,8 +125,8 @@ async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path, store: Pa
             await _until_stored(store, digest)
         await first.terminate()
 
-        fresh, child = await here.nodes("b", "c")
-        await asyncio.wait_for(pull_blob(child, kept), 8)  # less than the timeout for a seeder
+        fresh, child = await here.nodes("b", "c", flags=["--source-timeout=3600"])
+        await pull_blob(child, kept)
         assert (await traffic(fresh))["registry_bytes"] == 0
         await pull_blob(fresh, kept)
         assert len(origin.gets(kept)) == 1
@@ -140,8 +138,8 @@ async def test_the_store_bypasses_no_permission_in_an_outage(tmp_path: Path, sto
     """Only clients with a stale permission are served. Others get 502."""
     known, unknown = ({"Authorization": f"Basic {each}"} for each in ("cmVhZGVyOnB3", "eDp5"))
     flags = ("--authorization-ttl=0.001", f"--blob-store=file://{store}")
-    async with scripted_site(tmp_path, *flags) as here:
-        async with scripted_origin() as origin:
+    async with scripted_site(tmp_path) as here:
+        async with scripted_origin(port=free_port()) as origin:
             here.flags = (*origin.flags, *flags)
             node, digest = await here.node("a"), origin.add_random(STORED)
             await pull_blob(node, digest, headers=known)

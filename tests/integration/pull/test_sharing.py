@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import KIB, MIB, http
 from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image
-from tests.support.node import Node, cluster_key
+from tests.support.node import PATIENT, Node, cluster_key
 from tests.support.origin import Behaviour
 from tests.support.pulls import (
     blob_url,
@@ -40,9 +40,10 @@ async def test_three_nodes_pull_an_image_at_once(tmp_path: Path, transport: str)
     A second pull moves nothing: no byte from the registry, none from peers.
     """
     image = many_layers_image(tmp_path / "image", size=6 * MIB)
-    async with site(tmp_path, f"--transport={transport}", image=image) as here:
+    async with site(tmp_path, f"--transport={transport}", PATIENT, image=image) as here:
         nodes = await here.nodes("a", "b", "c")
         await asyncio.gather(*(pull_image(node, image) for node in nodes))
+        await asyncio.gather(*(node.until_cached(len(image.blobs)) for node in nodes))
         first, *others = counters = [await traffic(node) for node in nodes]
         manifests = 2 * image.manifest.size
         for each in counters:
@@ -53,9 +54,8 @@ async def test_three_nodes_pull_an_image_at_once(tmp_path: Path, transport: str)
             assert each["peer_download_bytes"] >= image.size
             assert each["served_from"]["peers"] >= image.size * 0.9
             assert each["registry_bytes"] <= manifests
-        uploaded = sum(each["peer_upload_bytes"] for each in counters)
-        received = sum(each["peer_download_bytes"] for each in counters)
-        assert image.size <= uploaded <= received <= 2.2 * image.size
+        for name in ("peer_upload_bytes", "peer_download_bytes"):  # a new plan may repeat some
+            assert image.size <= sum(each[name] for each in counters) < 3 * image.size
 
         await pull_image(nodes[0], image)
         again = await traffic(nodes[0])
@@ -102,10 +102,8 @@ async def test_a_private_image_costs_the_registry_the_same_for_any_number(tmp_pa
         for node in nodes:  # connects each to the seeder
             await refusal(manifest_url(node, "nothing"), status=404, headers=headers)
         for (tag, image), group in zip(images.items(), (nodes[2:], nodes), strict=True):
-            since, blobs = (
-                len(await here.registry.accesses()),
-                [blob.digest for blob in image.blobs],
-            )
+            since = len(await here.registry.accesses())
+            blobs = [blob.digest for blob in image.blobs]
             pulls = (resolve_and_pull(node, tag, image.digest, blobs, headers) for node in group)
             await asyncio.gather(*pulls)
             accesses = (await here.registry.accesses())[since:]

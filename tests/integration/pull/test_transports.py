@@ -21,20 +21,18 @@ from eagle_node.torrent.metainfo import leaf_hashes, make_torrent, piece_layer
 from tests.integration.download.builders import Answer, serving
 from tests.integration.torrent.scripted_seed import connect_corrupt_peer, scripted_seed
 from tests.support import KIB, MIB, http
+from tests.support.fleet import change_setting
 from tests.support.images import random_image
-from tests.support.node import Node, cluster_key
+from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key
 from tests.support.process import run
-from tests.support.pulls import announce, blob_url, pull_blob, traffic
-from tests.support.site import pair, scripted_site, site
-from tests.support.waiting import until_value
+from tests.support.pulls import announce, blob_url, pull_blob, traffic, until_traffic
+from tests.support.site import Pair, scripted_site, site
 
 SIZE = 3 * MIB
 GOOD = 16 * KIB
 """The first piece."""
-UNMEASURED = "--measure-bandwidth=false"
-READER = ("--log-level=debug", "--source-timeout=15", "--transport=bittorrent")
-"""Debug logs, and a timeout long enough that a busy machine causes no fallback. Even this
-transport uses HTTP for containerd's files."""
+READER = ("--log-level=debug", PATIENT, "--transport=bittorrent")
+"""Even this transport uses HTTP for containerd's files."""
 OVER_HTTP = "requested over HTTP from node"
 
 
@@ -45,15 +43,40 @@ def headers_of(data: bytes, segment: Segment) -> dict[str, str]:
 
 
 @asynccontextmanager
+async def seeded(directory: Path, size: int, *flags: str) -> AsyncIterator[tuple[Pair, Digest]]:
+    """A seeder that has a blob, and a child that takes its parents from the plan only.
+
+    If the plan is late, a node uses its seeder, unless it knows that seeder only by name.
+    """
+    async with scripted_site(directory, UNMEASURED, *flags) as here:
+        seeder, digest = await here.node("seeder"), here.registry.add_random(size)
+        by_name = f"--seeder=localhost:{seeder.port('seeder')}"
+        pins = ("--role=proxy,peer", by_name, f"--tracker={seeder.tracker_url}")
+        child = await here.node("child", *pins)
+        await pull_blob(seeder, digest)
+        await seeder.until_holders(digest, 1)
+        yield Pair(origin=here.registry, seeder=seeder, child=child), digest
+        assert "Traceback" not in seeder.log() + child.log()
+
+
+@asynccontextmanager
 async def scripted_parent(
-    seeder: Node, digest: Digest, size: int, answer: Answer
+    here: Pair, digest: Digest, answer: Answer, port: int = 1
 ) -> AsyncIterator[None]:
-    """A holder without BitTorrent, which the tracker prefers to the seeder."""
+    """A holder without BitTorrent, which the tracker prefers to the seeder.
+
+    If it is slow to answer a probe, the probe goes to ``port``.
+    """
     app = web.Application(handler_args={"handler_cancellation": True})
     app.router.add_get("/v1/segments/{digest}/{index}/{info_hash}", answer)
     async with serving(app) as at:
-        await announce(seeder, digest, size, port=1, http_port=at.http_port)
+        size = len(here.origin.content(digest))
+        await announce(here.seeder, digest, size, port=port, http_port=at.http_port)
         yield
+
+
+async def limit_upload(node: Node, rate: str) -> None:
+    assert (await change_setting(node, "upload-limit", rate))[0] == 200
 
 
 def failing(data: bytes, fault: str) -> Answer:
@@ -82,11 +105,8 @@ async def test_the_next_parent_continues_after_the_verified_pieces(
     tmp_path: Path, fault: str
 ) -> None:
     """The client gets one unbroken response, and the registry is not asked again."""
-    async with pair(tmp_path, UNMEASURED, "--source-timeout=1") as here:
-        digest = here.origin.add_random(SIZE)
-        await pull_blob(here.seeder, digest)
-        answer = failing(here.origin.content(digest), fault)
-        async with scripted_parent(here.seeder, digest, SIZE, answer):
+    async with seeded(tmp_path, SIZE, "--source-timeout=4") as (here, digest):
+        async with scripted_parent(here, digest, failing(here.origin.content(digest), fault)):
             await pull_blob(here.child, digest)
         assert (await traffic(here.seeder))["peer_upload_bytes"] == SIZE - GOOD
         assert here.origin.sent(digest) == SIZE
@@ -94,13 +114,11 @@ async def test_the_next_parent_continues_after_the_verified_pieces(
 
 
 async def test_a_client_that_has_a_piece_gets_the_rest_from_the_registry(tmp_path: Path) -> None:
-    """Its parent stalls within a segment, and the seeder dies."""
-    async with pair(tmp_path, UNMEASURED, "--source-timeout=2") as here:
-        digest = here.origin.add_random(SIZE)
+    """Its parent stalls within a segment. The seeder's limit lets nothing pass, and it dies."""
+    async with seeded(tmp_path, SIZE, "--upload-limit=1") as (here, digest):
         data = here.origin.content(digest)
-        await pull_blob(here.seeder, digest)
         async with (
-            scripted_parent(here.seeder, digest, SIZE, failing(data, "stalls")),
+            scripted_parent(here, digest, failing(data, "stalls")),
             http.client() as session,
             session.get(blob_url(here.child, digest)) as response,
         ):
@@ -125,11 +143,10 @@ async def test_a_segment_that_the_parent_gets_last_blocks_no_other(tmp_path: Pat
         body = data[segment.start : segment.stop]
         return web.Response(status=206, headers=headers_of(data, segment), body=body)
 
-    async with pair(tmp_path, UNMEASURED, "--source-timeout=20") as here:
-        digest = here.origin.add_random(size)
+    async with seeded(tmp_path, size, "--source-timeout=3600") as (here, digest):
         data, url = here.origin.content(digest), blob_url(here.child, digest)
-        await pull_blob(here.seeder, digest)
-        async with scripted_parent(here.seeder, digest, size, answer), http.client() as session:
+        alive = here.seeder.port("api")
+        async with scripted_parent(here, digest, answer, alive), http.client() as session:
             whole = asyncio.create_task(pull_blob(here.child, digest))
             await asked.wait()
             async with session.get(url, headers={"Range": "bytes=-100"}) as tail:
@@ -149,10 +166,8 @@ async def test_a_parent_that_always_waits_for_its_own_parent_is_replaced(tmp_pat
         await asyncio.Event().wait()
         raise web.HTTPNotFound
 
-    async with pair(tmp_path, UNMEASURED, "--source-timeout=1.5") as here:
-        digest = here.origin.add_random(size)
-        await pull_blob(here.seeder, digest)
-        async with scripted_parent(here.seeder, digest, size, answer):
+    async with seeded(tmp_path, size, "--source-timeout=2") as (here, digest):
+        async with scripted_parent(here, digest, answer):
             await pull_blob(here.child, digest)
         assert " from 127.0.0.1:1\n" in here.child.log()
         assert here.origin.sent(digest) == size
@@ -167,25 +182,25 @@ async def test_a_parent_with_a_blocked_http_port_sends_by_bittorrent(
     digest, key = image.layers[0].digest, cluster_key(tmp_path / "key") if has_key else ()
     flags = (UNMEASURED, "--source-timeout=20", *key)
     async with site(tmp_path, *flags, image=image, hosts=("a", "b", "c")) as here:
-        _, parent, child = await here.nodes("a", "b", "c")
+        seeder, parent, child = await here.nodes("a", "b", "c")
         await pull_blob(parent, digest)
+        await seeder.until_holders(digest, 2)
+        await limit_upload(seeder, "1")
         port = str(parent.port("http"))
         rule = ["ip", "rule", "add", "ipproto", "tcp", "sport", port, "blackhole"]
         await run(rule, namespace=parent.namespace)
         await pull_blob(child, digest)
         assert f"{parent.host}:{port} does not answer" in child.log()
-        assert (await traffic(parent))["peer_upload_bytes"] >= SIZE
+        await until_traffic(parent, "peer_upload_bytes", SIZE)
 
 
 async def test_a_parent_that_sends_corrupt_pieces_is_replaced(tmp_path: Path) -> None:
     """The tracker believes that it has everything; the registry is not asked again."""
     size = 8 * MIB
     async with (
-        pair(tmp_path) as here,
+        seeded(tmp_path, size) as (here, digest),
         scripted_seed(lambda _, __, length: bytes(length), pieces=16) as corrupt,
     ):
-        digest = here.origin.add_random(size)
-        await pull_blob(here.seeder, digest)
         await announce(here.seeder, digest, size, port=corrupt.address.port)
         await pull_blob(here.child, digest)
         assert corrupt.requests
@@ -198,7 +213,7 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_a_pull(tmp_pat
     size = 8 * MIB
     async with scripted_site(tmp_path) as here:
         digest = here.registry.add_random(size)
-        seeder = await here.node("seeder", "--upload-limit=4MB")  # slower than the corrupt peer
+        seeder = await here.node("seeder", "--upload-limit=1")
         reader = await here.node("reader", *seeder.pins, "--transport=bittorrent")
         await pull_blob(seeder, digest)
         data, known = here.registry.content(digest), blob_directory(tmp_path / "known", digest)
@@ -207,8 +222,10 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_a_pull(tmp_pat
             known.segment(segment.index).write_bytes(data[segment.start : segment.stop])
             torrent = make_torrent(known, segment)
             await here.enter(connect_corrupt_peer(torrent, "127.0.0.1", reader.torrent_port))
-        await pull_blob(reader, digest)
-        assert "sent a wrong piece" in reader.log()
+        pull = asyncio.create_task(pull_blob(reader, digest))
+        await reader.until_logged("sent a wrong piece")
+        await limit_upload(seeder, "4MB")  # slower than the corrupt peer
+        await pull
         assert size <= here.registry.sent(digest) <= 2 * size
 
 
@@ -242,17 +259,14 @@ async def test_the_seeder_replaces_a_holder_that_ends(tmp_path: Path, end: signa
     """The holder has the blob in containerd's files. The blob takes 5 s on these links."""
     image = random_image(tmp_path / "image", [12 * MIB])
     digest, data = image.layers[0].digest, image.content(image.layers[0]).read_bytes()
-    async with site(tmp_path, image=image, hosts=("a", "b", "c"), rate=20_000_000) as here:
+    async with site(tmp_path, UNMEASURED, image=image, hosts="abc", rate=20_000_000) as here:
         seeder = await here.node("a")
         store = _containerd_store(tmp_path / "root", digest, data)
         holder = await here.node("b", *seeder.pins, store)
         reader = await here.node("c", *seeder.pins, *READER)
         await holder.until_status(lambda status: status["containerd"]["blobs"] == 1)
         await pull_blob(seeder, digest)
-        await until_value(
-            lambda: seeder.holders(digest),
-            lambda holders: [each["segments"] for each in holders] == [None, None],
-        )
+        await seeder.until_holders(digest, 2)
         pull = asyncio.create_task(pull_blob(reader, digest))
         await reader.until_logged(f"{OVER_HTTP} {holder.host}")
         holder.process.signal(end)

@@ -99,12 +99,12 @@ async def test_idle_connections_are_closed_to_admit_requests() -> None:
 
 async def test_incomplete_requests_and_idle_connections_time_out() -> None:
     half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
-    async with serving(wait_s=0.3) as server:
+    async with serving(wait_s=3.0) as server:
         slow = await server.dial(GET % b"slow")
         used = await server.dial(GET % b"")
         assert await is_answered(used)
-        for sent in (b"", b"GET / HTTP/1.1\r\nA: ", half):
-            assert not await is_answered(await server.dial(sent))
+        incomplete = [await server.dial(sent) for sent in (b"", b"GET / HTTP/1.1\r\nA: ", half)]
+        assert not any([await is_answered(each) for each in incomplete])
         async with asyncio.timeout(20):
             await used[0].read()
         server.finish.set()
