@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from pathlib import Path
 from typing import Any
 
 import libtorrent as lt
@@ -45,6 +46,7 @@ from tests.integration.download.builders import (
     add_segment,
     blob_of,
     own_node,
+    parts,
 )
 from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, ORIGIN, content, ingest
@@ -354,13 +356,14 @@ async def test_a_url_that_is_not_a_blob_is_refused(seeder: Seeder, url: str) -> 
         await seeder.service.get_metainfo(url)
 
 
-async def test_segments_are_seeded_while_the_peers_call_is_open(seeder: Seeder) -> None:
-    async with aclosing(seeder.fetch(only_urgent=True, urgent_segments=(2,))) as replies:
-        await until_announced(replies, 1)
-        finished = seeder.local.downloads.running()[DIGEST].finished
-        await asyncio.wait([finished], timeout=0.6)
-        assert (finished.done(), len(seeder.local.session)) == (False, 1)
-    await asyncio.wait([finished])
+async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) -> None:
+    async with parts(tmp_path, linger_s=0.2) as local:
+        async with aclosing(Seeder(local).fetch(only_urgent=True, urgent_segments=(2,))) as replies:
+            await until_announced(replies, 1)
+            finished = local.downloads.running()[DIGEST].finished
+            await asyncio.wait([finished], timeout=0.6)
+            assert (finished.done(), len(local.session)) == (False, 1)
+        await asyncio.wait([finished])
 
 
 async def test_single_segments_are_fetched_alone_and_reused_for_the_blob(seeder: Seeder) -> None:
