@@ -51,7 +51,8 @@ class Route(Struct, frozen=True):
     """The handler, and the ``operationId``."""
     answer: type[Struct] | None
     """The type of the response; None if it is no document of `schema`."""
-    summary: str
+    summary: str = ""
+    """Empty: the docstring of ``answer``."""
     errors: tuple[int, ...] = ()
     """Statuses of problem documents, beside those of every route."""
     query: type[Struct] | None = None
@@ -70,16 +71,8 @@ class Route(Struct, frozen=True):
 PUBLIC_PATHS = ("/healthz", "/readyz")
 """They need no token."""
 ROUTES = (
-    Route(
-        "GET", "/healthz", "healthz", schema.Health, "Whether the process serves requests at all."
-    ),
-    Route(
-        "GET",
-        "/readyz",
-        "readyz",
-        schema.Readiness,
-        "Whether clients can be served; a 503 lists the reasons why not.",
-    ),
+    Route("GET", "/healthz", "healthz", schema.Health),
+    Route("GET", "/readyz", "readyz", schema.Readiness),
     Route(
         "GET",
         "/metrics",
@@ -89,26 +82,12 @@ ROUTES = (
         media_types=("text/plain", "application/openmetrics-text"),
     ),
     Route("GET", "/v1/openapi.json", "openapi", None, "This document."),
-    Route(
-        "GET", "/v1/status", "status", schema.Status, "The node, its cluster, traffic and cache."
-    ),
-    Route(
-        "GET",
-        "/v1/members",
-        "members",
-        schema.Members,
-        "The nodes of the cluster as this one sees them.",
-    ),
-    Route(
-        "GET",
-        "/v1/cluster",
-        "cluster",
-        schema.ClusterSummary,
-        "Traffic, cache and health of each node; those of others need a cluster key.",
-    ),
-    Route("GET", "/v1/transfers", "transfers", schema.Transfers, "Running downloads and uploads."),
-    Route("GET", "/v1/history", "history", schema.History, "Rates of the last minutes."),
-    Route("GET", "/v1/blobs", "blobs", schema.Blobs, "The blobs in the cache.", (400,), BlobQuery),
+    Route("GET", "/v1/status", "status", schema.Status),
+    Route("GET", "/v1/members", "members", schema.Members),
+    Route("GET", "/v1/cluster", "cluster", schema.ClusterSummary),
+    Route("GET", "/v1/transfers", "transfers", schema.Transfers),
+    Route("GET", "/v1/history", "history", schema.History),
+    Route("GET", "/v1/blobs", "blobs", schema.Blobs, errors=(400,), query=BlobQuery),
     Route(
         "POST",
         "/v1/blobs/{digest}/{action:pin|unpin|evict|verify}",
@@ -117,14 +96,7 @@ ROUTES = (
         "Pin, unpin, evict or verify a blob.",
         errors=(400, 404, 409),
     ),
-    Route(
-        "GET",
-        "/v1/images",
-        "images",
-        schema.Images,
-        "The images with cached blobs.",
-        query=ImageQuery,
-    ),
+    Route("GET", "/v1/images", "images", schema.Images, query=ImageQuery),
     Route(
         "POST",
         "/v1/images/{action:pin|unpin|evict}",
@@ -156,13 +128,7 @@ ROUTES = (
         query=EventQuery,
         media_types=("text/event-stream",),
     ),
-    Route(
-        "GET",
-        "/v1/settings",
-        "settings",
-        schema.Settings,
-        "The settings that can be changed at run time.",
-    ),
+    Route("GET", "/v1/settings", "settings", schema.Settings),
     Route(
         "POST",
         "/v1/settings",
@@ -172,13 +138,7 @@ ROUTES = (
         errors=(400, 404, 409),
         body=schema.SettingChange,
     ),
-    Route(
-        "GET",
-        "/v1/preheat",
-        "preheat_jobs",
-        schema.PreheatJobs,
-        "Preheat jobs of this node, newest first.",
-    ),
+    Route("GET", "/v1/preheat", "preheat_jobs", schema.PreheatJobs),
     Route(
         "POST",
         "/v1/preheat",
@@ -189,14 +149,7 @@ ROUTES = (
         body=schema.PreheatRequest,
         status=202,
     ),
-    Route(
-        "GET",
-        "/v1/preheat/{job:[0-9]{1,12}}",
-        "preheat_job",
-        schema.PreheatJob,
-        "One preheat job.",
-        errors=(404,),
-    ),
+    Route("GET", "/v1/preheat/{job:[0-9]{1,12}}", "preheat_job", schema.PreheatJob, errors=(404,)),
     Route(
         "POST",
         "/v1/preheat/{job:[0-9]{1,12}}/cancel",
@@ -267,14 +220,15 @@ def openapi_document() -> dict[str, Any]:
 
 def _operation(route: Route) -> dict[str, Any]:
     is_public, is_post = route.path in PUBLIC_PATHS, route.method == "POST"
-    responses = {str(route.status): _response(route.summary, route.answer, *route.media_types)}
+    summary = route.summary or str(route.answer.__doc__)
+    responses = {str(route.status): _response(summary, route.answer, *route.media_types)}
     errors = [403, 503, *route.errors, *([] if is_public else [401]), *([415] if is_post else [])]
     for status in sorted(errors):
         problem = _response(_ERRORS[status], schema.Problem, "application/problem+json")
         responses[str(status)] = problem
     operation: dict[str, Any] = {
         "operationId": route.name,
-        "summary": route.summary,
+        "summary": summary,
         "security": [{}] if is_public else [{}, {"token": []}],
         "parameters": _parameters(route),
         "responses": responses,

@@ -39,13 +39,13 @@ class Setting(Struct, frozen=True, kw_only=True):
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """``/v1/settings``."""
+    """The settings that can be changed at run time."""
 
     settings: tuple[Setting, ...]
 
 
 class SettingChange(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The body of ``POST /v1/settings``."""
+    """A new value for one setting."""
 
     key: str
     value: str
@@ -70,7 +70,7 @@ class BlobStatus(Struct, frozen=True, kw_only=True):
 
 
 class Blobs(Struct, frozen=True, kw_only=True):
-    """``/v1/blobs``: one page."""
+    """One page of the blobs in the cache."""
 
     blobs: tuple[BlobStatus, ...]
     total: Annotated[int, about("Blobs that match, on all pages.")] = 0
@@ -117,7 +117,7 @@ class MemberStatus(Struct, frozen=True, kw_only=True):
 
 
 class Members(Struct, frozen=True, kw_only=True):
-    """``/v1/members``."""
+    """The nodes of the cluster as this one sees them."""
 
     members: tuple[MemberStatus, ...]
 
@@ -273,7 +273,7 @@ class NodeProblem(Struct, frozen=True, kw_only=True):
 
 
 class Status(Struct, frozen=True, kw_only=True):
-    """``/v1/status``."""
+    """The node, its cluster, traffic and cache."""
 
     node: NodeStatus
     cluster: ClusterStatus
@@ -290,19 +290,18 @@ class Status(Struct, frozen=True, kw_only=True):
 
 
 class Health(Struct, frozen=True, kw_only=True):
-    """``/healthz``."""
+    """Whether the process serves requests at all."""
 
     healthy: bool
 
 
 class Readiness(Struct, frozen=True, kw_only=True):
-    """``/readyz``."""
+    """Whether clients can be served; a 503 lists the reasons why not."""
 
     ready: bool
     reasons: Annotated[tuple[str, ...], about("Why the node is not ready.")]
     problems: Annotated[
-        tuple[NodeProblem, ...],
-        about("Errors and warnings, with their remedies."),
+        tuple[NodeProblem, ...], about("Errors and warnings, with their remedies.")
     ] = ()
 
 
@@ -332,7 +331,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
 
 
 class ClusterSummary(Struct, frozen=True, kw_only=True):
-    """``/v1/cluster``: the summaries of all nodes."""
+    """Traffic, cache and health of each node; those of others need a cluster key."""
 
     nodes: tuple[NodeSummary, ...]
     error: Annotated[str, about("Why other nodes are missing; empty: no error.")] = ""
@@ -379,13 +378,13 @@ class TransferStatus(Struct, frozen=True, kw_only=True):
 
 
 class Transfers(Struct, frozen=True, kw_only=True):
-    """``/v1/transfers``, oldest first."""
+    """Running downloads and uploads, oldest first."""
 
     transfers: tuple[TransferStatus, ...]
 
 
 class PreheatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The body of ``POST /v1/preheat``."""
+    """The image and the nodes of a new preheat job."""
 
     image: Annotated[str, about("As `docker pull` takes it.")]
     nodes: Annotated[
@@ -410,7 +409,7 @@ class PreheatTarget(Struct, frozen=True, kw_only=True):
 
 
 class PreheatJob(Struct, frozen=True, kw_only=True):
-    """``/v1/preheat/{id}``."""
+    """One preheat job."""
 
     id: int
     image: str
@@ -429,7 +428,7 @@ class PreheatJob(Struct, frozen=True, kw_only=True):
 
 
 class PreheatJobs(Struct, frozen=True, kw_only=True):
-    """``/v1/preheat``, newest first."""
+    """Preheat jobs of this node, newest first."""
 
     jobs: tuple[PreheatJob, ...]
 
@@ -458,13 +457,13 @@ class ImageStatus(Struct, frozen=True, kw_only=True):
 
 
 class Images(Struct, frozen=True, kw_only=True):
-    """``/v1/images``: the latest first."""
+    """The images with cached blobs, the latest first."""
 
     images: tuple[ImageStatus, ...]
 
 
 class ImageRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The body of ``POST /v1/images/{action}``."""
+    """The image that an action applies to."""
 
     image: Annotated[str, about("As `docker pull` takes it.")]
 
@@ -478,7 +477,7 @@ class ImageAction(Struct, frozen=True, kw_only=True):
 
 
 class History(Struct, frozen=True, kw_only=True):
-    """``/v1/history``: bytes/s in intervals of equal length, oldest first; equally many of each."""
+    """Rates of the last minutes: bytes/s in equal intervals, oldest first; equally many of each."""
 
     interval_s: float
     from_registries: Annotated[tuple[int, ...], about("Received from registries.")]
