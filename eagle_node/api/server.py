@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 
 import msgspec
 from aiohttp import ClientError, ClientSession, ClientTimeout, hdrs, web
-from aiohttp.typedefs import Middleware
 from msgspec import Struct
 from yarl import URL
 
@@ -88,8 +87,7 @@ def build_api(
         "post_to_node": ask_node,
         "events": partial(_stream_events, events),
     }
-    app = web.Application(middlewares=[problems, _guard(token)], client_max_size=_MAX_BODY_BYTES)
-    add_request_ids(app)
+    app = json_app(partial(_authorize, token), _MAX_BODY_BYTES)
     for route in ROUTES:
         handler = handlers.get(route.name) or partial(_answer, route, getattr(node, route.name))
         app.router.add_route(route.method, route.path, handler)
@@ -185,8 +183,28 @@ _TOKEN_IN_PATH = re.compile(r"\A(/+t/+)[^/]+")
 """Matches ``/t/TOKEN/v1/notifications``. It is masked because senders log responses."""
 
 
+def json_app(
+    authorize: Callable[[web.Request], Awaitable[None]], max_body_bytes: int
+) -> web.Application:
+    """An application with request ids and problem documents. ``authorize`` raises `ApiError`."""
+
+    @web.middleware
+    async def admit(request: web.Request, handler: Handler) -> web.StreamResponse:
+        request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
+        await authorize(request)
+        return await handler(request)
+
+    async def add_request_id(_: web.Request, response: web.StreamResponse) -> None:
+        if name := request_id.get():
+            response.headers[REQUEST_ID_HEADER] = name
+
+    app = web.Application(middlewares=[_problems, admit], client_max_size=max_body_bytes)
+    app.on_response_prepare.append(add_request_id)
+    return app
+
+
 @web.middleware
-async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _problems(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn router errors and `EagleError` into problem documents."""
     try:
         return await handler(request)
@@ -244,27 +262,21 @@ def read_token(path: Path) -> str:
     return token
 
 
-def _guard(token: str | None) -> Middleware:
-    """Middleware that checks origin, content type and, unless it is None, ``token``."""
-
-    @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        names = () if token is None else None
-        if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
-            raise ApiError(f"{why} (--api-token-file)" if token is None else why, status=403)
-        if request.path not in PUBLIC_PATHS and not _is_authorized(request, token):
-            raise ApiError(
-                "this API needs its token: Authorization: Bearer TOKEN, with the one in the node's "
-                "--api-token-file",
-                status=401,
-                headers={hdrs.WWW_AUTHENTICATE: 'Bearer realm="eagle-node"'},
-            )
-        is_routed = request.match_info.http_exception is None
-        if is_routed and request.method == "POST" and request.content_type != "application/json":
-            raise ApiError("the body must be application/json", status=415)
-        return await handler(request)
-
-    return check
+async def _authorize(token: str | None, request: web.Request) -> None:
+    """Check origin, content type and, unless it is None, ``token``."""
+    names = () if token is None else None
+    if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
+        raise ApiError(f"{why} (--api-token-file)" if token is None else why, status=403)
+    if request.path not in PUBLIC_PATHS and not _is_authorized(request, token):
+        raise ApiError(
+            "this API needs its token: Authorization: Bearer TOKEN, with the one in the node's "
+            "--api-token-file",
+            status=401,
+            headers={hdrs.WWW_AUTHENTICATE: 'Bearer realm="eagle-node"'},
+        )
+    is_routed = request.match_info.http_exception is None
+    if is_routed and request.method == "POST" and request.content_type != "application/json":
+        raise ApiError("the body must be application/json", status=415)
 
 
 def _is_authorized(request: web.Request, token: str | None) -> bool:
@@ -273,22 +285,6 @@ def _is_authorized(request: web.Request, token: str | None) -> bool:
     scheme, _, shown = request.headers.get(hdrs.AUTHORIZATION, "").partition(" ")
     same = hmac.compare_digest(shown.strip().encode(errors="replace"), token.encode())
     return scheme.lower() == "bearer" and same
-
-
-def add_request_ids(app: web.Application) -> None:
-    """Set `request_id` for every request of ``app``, and return it in a response header."""
-
-    @web.middleware
-    async def set_id(request: web.Request, handler: Handler) -> web.StreamResponse:
-        request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
-        return await handler(request)
-
-    async def add_header(_: web.Request, response: web.StreamResponse) -> None:
-        if name := request_id.get():
-            response.headers[REQUEST_ID_HEADER] = name
-
-    app.middlewares.insert(0, set_id)
-    app.on_response_prepare.append(add_header)
 
 
 VIA = "eagle-node"

@@ -24,7 +24,7 @@ from aiohttp import hdrs, web
 from msgspec import Struct
 
 from eagle_node.api.schema import PreheatJob, PreheatRequest
-from eagle_node.api.server import ApiError, Handler, add_request_ids, problems
+from eagle_node.api.server import ApiError, json_app
 from eagle_node.common.errors import BadDigest, UsageError
 from eagle_node.common.http_server import csrf_error, is_json
 from eagle_node.common.net import parse_url, raw_url
@@ -228,13 +228,7 @@ class Webhooks:
         self._senders, self._unauthenticated = RateLimiter(monotonic), RateLimiter(monotonic)
 
     def app(self) -> web.Application:
-        @web.middleware
-        async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-            await self._authorize(request)
-            return await handler(request)
-
-        app = web.Application(middlewares=[problems, guard], client_max_size=_MAX_BODY)
-        add_request_ids(app)
+        app = json_app(self._authorize, _MAX_BODY)
         for prefix in ("", "/t/{token}"):
             for path in _HEALTH:
                 app.router.add_get(prefix + path, self._healthy)
@@ -245,7 +239,7 @@ class Webhooks:
             ):
                 app.router.add_post(prefix + path, partial(self._notified, parse))
             app.router.add_post(f"{prefix}/oapi/v1/jobs", self._dragonfly)
-            app.router.add_get(f"{prefix}/oapi/v1/jobs/{{job}}", self._dragonfly_job)
+            app.router.add_get(prefix + "/oapi/v1/jobs/{job:[0-9]{1,12}}", self._dragonfly_job)
         return app
 
     async def _authorize(self, request: web.Request) -> None:
@@ -274,10 +268,7 @@ class Webhooks:
         return web.json_response(render_dragonfly(job))
 
     async def _dragonfly_job(self, request: web.Request) -> web.Response:
-        text = request.match_info["job"]
-        if not (text.isascii() and text.isdigit()) or len(text) > 12:
-            raise ApiError(f"there is no preheat job {text[:40]!r}", status=404)
-        return web.json_response(render_dragonfly(self._jobs.job(int(text))))
+        return web.json_response(render_dragonfly(self._jobs.job(int(request.match_info["job"]))))
 
     async def _notified(
         self, parse: Callable[[bytes], list[PushEvent]], request: web.Request
