@@ -42,6 +42,7 @@ STALL_TIMEOUT_S = 1800.0
 MISSING_TIMEOUT_S = 60.0
 """A target fails if no tracker knows it for this long. A restart takes less."""
 _MAX_EMPTY_POLLS = 20
+"""A new job fails after so many polls in which no tracker lists a node."""
 _POLL_S = 1.0
 """The targets' reports are polled at this interval."""
 MAX_HISTORY = 200
@@ -336,9 +337,14 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:
         """The address of each selected node."""
-        for _ in range(_MAX_EMPTY_POLLS):  # at least this node will announce
-            if known := await self.tracker.nodes():
-                break
+        for left in reversed(range(_MAX_EMPTY_POLLS)):  # at least this node will announce
+            try:
+                if known := await self.tracker.nodes():
+                    break
+            except Unavailable as error:
+                if not left:
+                    raise
+                log.debug("preheat job %d: %s", job.id, error)
             await asyncio.sleep(_POLL_S)
         found = parse_selection(job.nodes).of(known, group=self.node().group, key=job.image)
         if not found:
