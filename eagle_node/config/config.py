@@ -377,7 +377,7 @@ class Config:
         default="8GiB",
     )
     announce_interval: float = option(
-        values.SECONDS, "Announce interval; a node that misses two is dropped", default="15"
+        values.SECONDS, "Minimum announce interval; a node that misses two is dropped", default="15"
     )
 
     roles: frozenset[Role] = frozenset(Role)
