@@ -4,7 +4,7 @@ It uses only the control API.
 
 ``app``         global keys, command palette, the base classes of pages; ``frame`` has the bars
 ``node_state``  a node's latest documents, kept current by polls and events
-``pages``       one file per page: its columns or panels, and its keys
+``pages``       the columns, panels and keys of each page
 ``widgets``     a table that draws visible rows only, and a widget for lines
 ``text``        styled lines, bars, charts, number formats; ``palette`` has the colours
 ``dialogs``     confirmation, input, details, help

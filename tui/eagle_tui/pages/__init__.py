@@ -1,15 +1,13 @@
-"""The pages, one file each."""
+"""The pages of the dashboard."""
 
 from __future__ import annotations
 
 from eagle_tui.app import Page
-from eagle_tui.pages.blobs import BlobsPage
+from eagle_tui.pages.cache import BlobsPage, ImagesPage
 from eagle_tui.pages.cluster import ClusterPage
 from eagle_tui.pages.events import EventsPage
-from eagle_tui.pages.images import ImagesPage
-from eagle_tui.pages.node import NodePage
+from eagle_tui.pages.node import NodePage, SettingsPage
 from eagle_tui.pages.preheat import PreheatPage
-from eagle_tui.pages.settings import SettingsPage
 from eagle_tui.pages.transfers import TransfersPage
 
 PAGES: dict[str, type[Page]] = {
