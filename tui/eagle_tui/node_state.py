@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from time import strftime
 
 from msgspec import Struct
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from eagle_node.api import schema
 from eagle_node.api.client import ApiClient, ApiRefused, labels
 from eagle_node.common.errors import EagleError
+from eagle_node.common.tasks import wait_for_event
 from eagle_tui import text
 
 MAX_EVENTS = 5000
@@ -101,6 +101,10 @@ class NodeState:
         """``value``, or a dash if the data is too old for rates and estimates."""
         return value if self.is_fresh else text.DASH
 
+    def rate(self, per_second: int | None) -> str:
+        """A rate as text, or a dash if the data is too old."""
+        return self.if_fresh(text.rate(per_second))
+
     def poll_now(self) -> None:
         """Skip the current pause, and fetch all wanted documents."""
         self._woken.set()
@@ -123,9 +127,7 @@ class NodeState:
                 pause_s = min(_MAX_PAUSE_S, max(pause_s, (self._clock() - begun) * _PAUSE_FACTOR))
             self.has_changed = True
             self.polls += 1
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._woken.wait()
+            await wait_for_event(self._woken, pause_s)
 
     async def fetch_status(self) -> None:
         """Raises `EagleError` if the node does not answer."""

@@ -191,8 +191,8 @@ def size(count: int | None) -> str:
     return DASH if count is None else format_size(count)
 
 
-def rate(per_second: int) -> str:
-    """``12.3 MiB/s``; a dash for 0."""
+def rate(per_second: int | None) -> str:
+    """``12.3 MiB/s``; a dash for 0 and None."""
     return f"{format_size(per_second)}/s" if per_second else DASH
 
 

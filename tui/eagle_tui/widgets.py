@@ -99,6 +99,15 @@ class Column(Generic[T]):
     """On a narrow screen, the column with the highest value is hidden first; 0: never."""
 
 
+def number_column(
+    title: str, cells: int, value: Callable[[T], Any], text: Callable[[Any], str], drop: int = 0
+) -> Column[T]:
+    """A column that shows each row's ``value`` as ``text``, and sorts by it. None counts as 0."""
+    return Column(
+        title, cells, lambda r, _: text(value(r)), lambda r: value(r) or 0, right=True, drop=drop
+    )
+
+
 def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], int]]:
     """The columns that fit into ``cells``, with their widths; each has a cell on both sides."""
     shown = list(columns)

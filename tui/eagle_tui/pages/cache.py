@@ -12,9 +12,9 @@ from eagle_node.api.schema import BlobStatus, ImageStatus
 from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.dialogs import Confirm, InputDialog
-from eagle_tui.pages.preheat import NODES_FIELD, start_job
+from eagle_tui.pages.preheat import NODES_FIELD, image_cell, start_job
 from eagle_tui.text import DASH, Line, Style, line
-from eagle_tui.widgets import Column, VirtualTable
+from eagle_tui.widgets import Column, VirtualTable, number_column
 
 
 def _pinned(row: BlobStatus | ImageStatus, _: int) -> Line:
@@ -51,9 +51,7 @@ class BlobsPage(SearchPage[BlobStatus]):
         columns: list[Column[BlobStatus]] = [
             Column("image", 24, self._image, lambda row: row.image, grows=3),
             Column("digest", 12, _digest, lambda row: row.digest, grows=1, max_cells=71),
-            Column(
-                "size", 10, lambda row, _: text.size(row.size), lambda row: row.size, right=True
-            ),
+            number_column("size", 10, lambda row: row.size, text.size),
             Column("state", 12, _state, grows=1, max_cells=24, drop=2),
             Column("pinned", 8, _pinned),
         ]
@@ -116,17 +114,9 @@ class BlobsPage(SearchPage[BlobStatus]):
         return line(text.image_name(image, cells - len(more)), Style.MUTED(more))
 
 
-def _image(row: ImageStatus, cells: int) -> str:
-    return text.image_name(row.image, cells)
-
-
 def _layers(row: ImageStatus, _: int) -> Line:
     style = Style.TEXT if row.have_layers == row.layers else Style.WARN
     return style(f"{row.have_layers}/{row.layers}")
-
-
-def _nodes(row: ImageStatus, _: int) -> str:
-    return DASH if row.nodes is None else f"{row.nodes:,}"
 
 
 def _last_pull(row: ImageStatus, _: int) -> Line:
@@ -139,10 +129,10 @@ def _recency(row: ImageStatus) -> float:
 
 
 _IMAGE_COLUMNS: list[Column[ImageStatus]] = [
-    Column("image", 24, _image, lambda row: row.image, grows=1),
+    Column("image", 24, image_cell, lambda row: row.image, grows=1),
     Column("layers", 7, _layers, lambda row: row.have_layers / max(1, row.layers), right=True),
-    Column("size", 9, lambda row, _: text.size(row.size), lambda row: row.size, right=True),
-    Column("nodes", 6, _nodes, lambda row: row.nodes or 0, right=True),
+    number_column("size", 9, lambda row: row.size, text.size),
+    number_column("nodes", 6, lambda row: row.nodes, lambda n: DASH if n is None else f"{n:,}"),
     Column("last pull", 13, _last_pull, _recency, right=True, drop=1),
     Column("pinned", 8, _pinned, lambda row: not row.pinned),
 ]

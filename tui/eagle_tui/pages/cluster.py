@@ -15,7 +15,7 @@ from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.node_state import NodeState
 from eagle_tui.text import DASH, Line, Style, fit, join, line, spread
-from eagle_tui.widgets import Canvas, Column, VirtualTable
+from eagle_tui.widgets import Canvas, Column, VirtualTable, number_column
 
 _STATES = {
     "alive": ("● ", Style.GOOD),
@@ -92,8 +92,8 @@ def _traffic(node: NodeState) -> Line:
     used, limit = sum(n.cache_used_bytes for n in nodes), sum(n.cache_limit_bytes for n in nodes)
     figures = [
         line(Style.STRONG(text.size(saved)), f", {text.percent(saved / served)}" if served else ""),
-        line(Style.MUTED("in "), text.rate(sum(n.in_rate for n in nodes))),
-        line(Style.MUTED("out "), text.rate(sum(n.out_rate for n in nodes))),
+        line(Style.MUTED("in "), node.rate(sum(n.in_rate for n in nodes))),
+        line(Style.MUTED("out "), node.rate(sum(n.out_rate for n in nodes))),
         line(Style.MUTED("cache "), text.percent(used / limit) if limit else text.size(used)),
     ]
     return join(figures, gap="   ")
@@ -118,14 +118,12 @@ def _common_problems(node: NodeState) -> Line:
 def _columns(node: NodeState) -> list[Column[MemberStatus]]:
     def state(member: MemberStatus, _: int) -> Line:
         glyph, style = _STATES.get(member.state, _UNKNOWN)
-        summary = node.summaries.get(member.id)
-        if member.state == "alive" and summary and _problems(summary):
-            glyph, style = "✖ " if summary.errors else "▲ ", Style.WARN
+        if member.state == "alive" and _problems(node, member):
+            glyph, style = "✖ " if node.summaries[member.id].errors else "▲ ", Style.WARN
         return line(style(glyph), member.state)
 
     def health(member: MemberStatus) -> tuple[object, ...]:
-        problems = _problems(summary) if (summary := node.summaries.get(member.id)) else 0
-        return _SEVERITY.get(member.state, 0), -problems, member.name, member.id
+        return _SEVERITY.get(member.state, 0), -_problems(node, member), member.name, member.id
 
     def name(member: MemberStatus, cells: int) -> Line:
         here, style = ("◆ ", Style.STRONG) if member.id == node.id else ("", Style.TEXT)
@@ -141,7 +139,9 @@ def _columns(node: NodeState) -> list[Column[MemberStatus]]:
         Column("node", 18, name, lambda m: (m.name, m.id), grows=3, max_cells=44),
         Column("address", 15, _address, _address_order, grows=1, max_cells=39, drop=3),
         *(_summary_columns(node) if len(node.summaries) > 1 else []),
-        Column("roles", 7, _roles, _role_order, grows=2, max_cells=26, drop=1),
+        Column(
+            "roles", 7, _roles, lambda m: (-len(m.roles), m.roles), grows=2, max_cells=26, drop=1
+        ),
         Column("zone", 11, _zone, lambda m: (m.zone, m.rack), grows=1, max_cells=20),
         Column("version", 9, _version, lambda member: member.version, drop=4),
         Column("since", 11, since, _recency, right=True, drop=5),
@@ -151,37 +151,23 @@ def _columns(node: NodeState) -> list[Column[MemberStatus]]:
 def _summary_columns(node: NodeState) -> list[Column[MemberStatus]]:
     """The columns of what the members report, which needs a cluster key."""
 
-    def column(
-        title: str,
-        cells: int,
-        value: Callable[[NodeSummary], float],
-        cell: Callable[[NodeSummary, int], Line | str],
-        **layout: Any,
-    ) -> Column[MemberStatus]:
-        found, missing = node.summaries, Style.FAINT(DASH)
-        return Column(
-            title,
-            cells,
-            lambda member, cells: cell(found[member.id], cells) if member.id in found else missing,
-            lambda member: value(found[member.id]) if member.id in found else -1,
-            **layout,
-        )
+    def reported(value: Callable[[NodeSummary], Any]) -> Callable[[MemberStatus], Any]:
+        return lambda member: value(found) if (found := node.summaries.get(member.id)) else None
+
+    def problem(member: MemberStatus, cells: int) -> Line:
+        """The subject of its first problem."""
+        if not (summary := node.summaries.get(member.id)) or not summary.subject:
+            return Style.FAINT(DASH)
+        kind, _, name = summary.subject.partition(" ")
+        return line(text.severity(summary.errors > 0), text.image_name(name or kind, cells - 2))
 
     return [
-        column("saved", 9, lambda n: n.served_from.saved, _saved, right=True),
-        column("in", 11, lambda n: n.in_rate, lambda n, _: text.rate(n.in_rate), right=True),
-        column("out", 11, lambda n: n.out_rate, lambda n, _: text.rate(n.out_rate), right=True),
-        column("cache", 6, lambda n: _cache_use(n) or 0, _cache, right=True, drop=1),
-        column("problem", 14, _problems, _problem, grows=6, drop=2),
+        number_column("saved", 9, reported(lambda each: each.served_from.saved), text.size),
+        number_column("in", 11, reported(lambda each: each.in_rate), node.rate),
+        number_column("out", 11, reported(lambda each: each.out_rate), node.rate),
+        number_column("cache", 6, reported(_cache_use), text.percent, drop=1),
+        Column("problem", 14, problem, lambda member: _problems(node, member), grows=6, drop=2),
     ]
-
-
-def _saved(summary: NodeSummary, _: int) -> str:
-    return text.size(summary.served_from.saved)
-
-
-def _cache(summary: NodeSummary, _: int) -> str:
-    return text.percent(_cache_use(summary))
 
 
 def _cache_use(summary: NodeSummary) -> float | None:
@@ -189,17 +175,10 @@ def _cache_use(summary: NodeSummary) -> float | None:
     return summary.cache_used_bytes / limit if limit else None
 
 
-def _problems(summary: NodeSummary) -> float:
+def _problems(node: NodeState, member: MemberStatus) -> float:
     """A sort key: one error outweighs all warnings."""
-    return summary.errors + summary.warnings / 1000
-
-
-def _problem(summary: NodeSummary, cells: int) -> Line:
-    """The subject of a node's first problem."""
-    if not summary.subject:
-        return Style.FAINT(DASH)
-    kind, _, name = summary.subject.partition(" ")
-    return line(text.severity(summary.errors > 0), text.image_name(name or kind, cells - 2))
+    summary = node.summaries.get(member.id)
+    return summary.errors + summary.warnings / 1000 if summary else 0
 
 
 def _address(member: MemberStatus, cells: int) -> Line:
@@ -218,10 +197,6 @@ def _roles(member: MemberStatus, cells: int) -> Line:
         style = Style.ACCENT if role in ("seeder", "tracker") else Style.MUTED
         shown.append(style(role if fits else _INITIALS.get(role, role[:1])))
     return join(shown, gap=" ")
-
-
-def _role_order(member: MemberStatus) -> tuple[int, tuple[str, ...]]:
-    return -len(member.roles), member.roles
 
 
 def _zone(member: MemberStatus, cells: int) -> Line:
@@ -288,7 +263,7 @@ class ClusterPage(SearchPage[MemberStatus]):
             served, full = summary.served_from, text.percent(_cache_use(summary))
             facts += [
                 ("saved", f"{text.size(served.saved)} of {text.size(served.total)}"),
-                ("rates", f"in {text.rate(summary.in_rate)}, out {text.rate(summary.out_rate)}"),
+                ("rates", f"in {node.rate(summary.in_rate)}, out {node.rate(summary.out_rate)}"),
                 ("cache", f"{text.size(summary.cache_used_bytes)}, {full} full"),
                 ("problem", summary.problem or "none"),
             ]

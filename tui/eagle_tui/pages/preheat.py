@@ -9,14 +9,14 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from eagle_node.api.client import with_id
-from eagle_node.api.schema import PreheatJob, PreheatTarget
+from eagle_node.api.schema import ImageStatus, PreheatJob, PreheatTarget
 from eagle_node.common.errors import UsageError
 from eagle_tui import text
 from eagle_tui.app import TablePage
 from eagle_tui.dialogs import Confirm, InputDialog
 from eagle_tui.node_state import NodeState
 from eagle_tui.text import DASH, Line, Style, fit, join, line, spread
-from eagle_tui.widgets import Canvas, Column, VirtualTable
+from eagle_tui.widgets import Canvas, Column, VirtualTable, number_column
 
 NODES_FIELD = ("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%")
 _STATES = {
@@ -39,13 +39,13 @@ async def start_job(node: NodeState, image: str, nodes: str, platform: str = "")
     return f"job {job.id}: {job.image} to {job.nodes}"
 
 
+def image_cell(row: ImageStatus | PreheatJob, cells: int) -> str:
+    return text.image_name(row.image, cells)
+
+
 def _marked(state: str, label: str) -> Line:
     glyph, style = _STATES.get(state, _UNKNOWN)
     return line(style(f"{glyph} "), label)
-
-
-def _image(job: PreheatJob, cells: int) -> str:
-    return text.image_name(job.image, cells)
 
 
 def _nodes(job: PreheatJob, _: int) -> Line:
@@ -68,10 +68,6 @@ def _share(job: PreheatJob, target: PreheatTarget) -> float:
     return min(1.0, target.have_bytes / job.size_bytes) if job.size_bytes else 0.0
 
 
-def _size(job: PreheatJob, _: int) -> Line:
-    return Style.MUTED(text.size(job.size_bytes or None))
-
-
 def _started(job: PreheatJob, _: int) -> Line:
     return Style.MUTED(job.created_at[:16].replace("T", " "))
 
@@ -79,10 +75,10 @@ def _started(job: PreheatJob, _: int) -> Line:
 COLUMNS: list[Column[PreheatJob]] = [
     Column("job", 5, lambda job, _: Style.MUTED(str(job.id)), lambda job: job.id, right=True),
     Column("state", 11, lambda job, _: _marked(job.state, job.state), lambda job: job.state),
-    Column("image", 20, _image, lambda job: job.image, grows=3),
+    Column("image", 20, image_cell, lambda job: job.image, grows=3),
     Column("nodes", 10, _nodes, lambda job: len(job.targets), grows=1, max_cells=24),
     Column("progress", 16, _progress, grows=2, max_cells=44),
-    Column("size", 10, _size, lambda job: job.size_bytes, right=True, drop=2),
+    number_column("size", 10, lambda job: job.size_bytes or None, text.size, drop=2),
     Column("started (UTC)", 16, _started, lambda job: job.created_at, drop=1),
 ]
 

@@ -15,7 +15,7 @@ from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.node_state import NodeState
 from eagle_tui.text import DASH, Line, Style, fit, join, line, spread, width
-from eagle_tui.widgets import Canvas, Column, VirtualTable, set_title
+from eagle_tui.widgets import Canvas, Column, VirtualTable, number_column, set_title
 
 _GLYPHS = {"waiting": Style.WARN("◌"), "verifying": Style.ACCENT("≈"), "sending": Style.GOOD("↑")}
 _LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
@@ -23,10 +23,10 @@ _LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
 
 def summary_line(node: NodeState, row: TransferStatus, cells: int) -> Line:
     """One line for the node page."""
-    rate = text.rate(row.upload_rate if row.state == "sending" else row.download_rate)
+    rate = node.rate(row.upload_rate if row.state == "sending" else row.download_rate)
     figures = [
         _progress(row, 22 if cells >= 90 else 14),
-        fit(line(node.if_fresh(rate)), 12, right=True),
+        fit(line(rate), 12, right=True),
         fit(_from(row, 9), 9) if cells >= 70 else (),
         fit(line(node.if_fresh(text.roughly(row.eta_s))), 9, right=True) if cells >= 60 else (),
     ]
@@ -39,7 +39,7 @@ def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Li
     side = max(18, min(44, (cells - 24) // 2))
 
     def peer(each: PeerRate, arrow: str) -> Line:
-        rate = Style.PEERS(f" {arrow} ") + Style.MUTED(node.if_fresh(text.rate(each.rate)))
+        rate = Style.PEERS(f" {arrow} ") + Style.MUTED(node.rate(each.rate))
         return line(node.name_of(each.node or each.address, max(8, side - width(rate) - 1)), rate)
 
     left = [peer(each, "↓") for each in row.sources]
@@ -109,10 +109,6 @@ def _progress(row: TransferStatus, cells: int) -> Line:
     return Style.MUTED(row.state) if share is None else text.progress(share, cells, _style(row))
 
 
-def _size(row: TransferStatus, _: int) -> Line:
-    return Style.MUTED(text.size(row.size))
-
-
 def _from(row: TransferStatus, _: int) -> Line:
     if row.state == "sending":
         return Style.CACHE("cache")
@@ -126,12 +122,6 @@ def _to(row: TransferStatus, _: int) -> Line:
 
 
 def _columns(node: NodeState) -> list[Column[TransferStatus]]:
-    def rate_in(row: TransferStatus, _: int) -> str:
-        return node.if_fresh(text.rate(row.download_rate))
-
-    def rate_out(row: TransferStatus, _: int) -> str:
-        return node.if_fresh(text.rate(row.upload_rate))
-
     def eta(row: TransferStatus, _: int) -> str:
         return node.if_fresh(text.roughly(row.eta_s))
 
@@ -140,9 +130,9 @@ def _columns(node: NodeState) -> list[Column[TransferStatus]]:
         Column("image", 20, _image, lambda row: (row.image, row.digest), grows=3, max_cells=70),
         Column("digest", 12, _digest, lambda row: row.digest, drop=6),
         Column("progress", 14, _progress, lambda row: _share(row) or 0, grows=2, max_cells=44),
-        Column("size", 10, _size, lambda row: row.size or 0, right=True, drop=4),
-        Column("in", 12, rate_in, lambda row: row.download_rate, right=True),
-        Column("out", 12, rate_out, lambda row: row.upload_rate, right=True, drop=2),
+        number_column("size", 10, lambda row: row.size, text.size, drop=4),
+        number_column("in", 12, lambda row: row.download_rate, node.rate),
+        number_column("out", 12, lambda row: row.upload_rate, node.rate, drop=2),
         Column("from", 9, _from, lambda row: len(row.sources), drop=3),
         Column("to", 9, _to, lambda row: len(row.receivers), drop=5),
         Column("ETA", 9, eta, lambda r: inf if r.eta_s is None else r.eta_s, right=True, drop=1),
@@ -183,7 +173,7 @@ class TransfersPage(SearchPage[TransferStatus]):
             ("digest", row.digest),
             ("state", row.state),
             ("complete", f"{received} ({text.percent(_share(row))})"),
-            ("in", f"{node.if_fresh(text.rate(row.download_rate))} from {source}"),
+            ("in", f"{node.rate(row.download_rate)} from {source}"),
             ("ETA", node.if_fresh(text.roughly(row.eta_s))),
             ("started", f"{text.span(row.age_s)} ago" if row.age_s else DASH),
             ("from", self._listed(row.sources) or source),
