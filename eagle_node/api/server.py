@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import hmac
+import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
-from aiohttp import ClientError, ClientSession, ClientTimeout, hdrs, web
+from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, hdrs, web
 from msgspec import Struct
 from yarl import URL
 
@@ -33,6 +34,7 @@ from eagle_node.common.net import error_text
 from eagle_node.common.text import MASK, register_secret, without_secrets
 from eagle_node.common.tracing import REQUEST_ID_HEADER, request_id, valid_request_id
 
+log = logging.getLogger(__name__)
 Q = TypeVar("Q", bound=Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _EVENT_STREAM = "text/event-stream"
@@ -334,16 +336,25 @@ class Forwarder:
                     allow_redirects=False,
                 ) as answer,
             ):
-                passed = {n: answer.headers[n] for n in _RESPONSE_HEADERS if n in answer.headers}
-                response = web.StreamResponse(status=answer.status, headers=passed)
-                await response.prepare(request)
-                left = MAX_RESPONSE_BYTES
-                async for chunk in answer.content.iter_any():
-                    left -= 0 if answer.content_type == _EVENT_STREAM else len(chunk)
-                    if left < 0:
-                        most = f"{MAX_RESPONSE_BYTES >> 20} MiB"
-                        raise errors.Unavailable(f"{to} answers more than {most}")
-                    await response.write(chunk)
-                return response
+                return await _relay(answer, request, to)
         except (ClientError, TimeoutError) as error:
             raise errors.NoAnswer(f"{to} does not answer: {error_text(error)}") from error
+
+
+async def _relay(answer: ClientResponse, request: web.Request, to: str) -> web.StreamResponse:
+    """Pass on the answer of ``to``. A broken or oversized body closes the caller's connection."""
+    passed = {n: answer.headers[n] for n in _RESPONSE_HEADERS if n in answer.headers}
+    response, left = web.StreamResponse(status=answer.status, headers=passed), MAX_RESPONSE_BYTES
+    with suppress(ClientError, TimeoutError):
+        await response.prepare(request)
+        async for chunk in answer.content.iter_any():
+            left -= 0 if answer.content_type == _EVENT_STREAM else len(chunk)
+            if left < 0:
+                log.warning("%s answers more than %d MiB", to, MAX_RESPONSE_BYTES >> 20)
+                break
+            await response.write(chunk)
+        else:
+            return response
+    if request.transport is not None:
+        request.transport.close()
+    return response
