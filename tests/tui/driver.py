@@ -12,9 +12,11 @@ from eagle_tui.pages import PAGES
 from eagle_tui.palette import DARK
 from eagle_tui.widgets import VirtualTable
 from textual.pilot import Pilot
+from textual.widget import Widget
 
 from eagle_node.api.client import ApiClient
 from tests.support.fake_node import EVENTS, FakeNode
+from tests.support.waiting import until
 
 
 class Driver:
@@ -42,15 +44,20 @@ class Driver:
 
     async def press(self, *keys: str) -> None:
         """Press keys, and wait until the screen shows what the dashboard knows."""
-        await self.pilot.press(*keys)
-        await self.pilot.pause()
+        for key in keys:
+            await self.pilot.press(key)
+            await self._draw()
+        await self._draw()
         self.app.show()
-        await self.pilot.pause()
+        for _ in range(3):  # the footer is composed after one frame, and has its size after two
+            await self._draw()
+
+    async def click(self, widget: Widget | str, offset: tuple[int, int] = (0, 0)) -> None:
+        await self.pilot.click(widget, offset)
+        await self.press()
 
     async def until(self, fact: Callable[[], object]) -> None:
-        async with asyncio.timeout(30):
-            while not fact():
-                await self.pilot.pause(0.01)
+        await until(fact)
         await self.press()
 
     async def shows(self, text: str) -> None:
@@ -58,13 +65,22 @@ class Driver:
 
     async def poll(self, *keys: str) -> None:
         """Press keys, then wait for a poll that has begun after them."""
-        await self.pilot.press(*keys)
-        node, wanted = self.app.node, self.app.node.polls + 2
-        async with asyncio.timeout(30):
-            while node.polls < wanted:
+
+        def has_polled() -> bool:
+            if node.polls < wanted:
                 node.poll_now()
-                await self.pilot.pause(0.01)
-        await self.press()
+            return node.polls >= wanted
+
+        await self.press(*keys)
+        node, wanted = self.app.node, self.app.node.polls + 2
+        await self.until(has_polled)
+
+    async def _draw(self) -> None:
+        """Handle all messages, then draw. Textual's pilot takes a busy machine for an idle app."""
+        loop: Any = asyncio.get_running_loop()
+        while loop._ready:  # noqa: ASYNC110, SLF001 - no public way
+            await asyncio.sleep(0)
+        await self.pilot.pause(0)
 
 
 @asynccontextmanager

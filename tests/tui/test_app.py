@@ -17,18 +17,12 @@ from tests.tui.driver import dashboard
 
 
 async def test_digits_brackets_tab_and_clicks_change_the_page() -> None:
-    steps = {
-        "3": "transfers",
-        "]": "images",
-        "tab": "blobs",
-        "[": "images",
-        "shift+tab": "transfers",
-    }
-    async with dashboard() as ui:
+    async with dashboard("3") as ui:
+        steps = {"]": "images", "tab": "blobs", "[": "images", "shift+tab": "transfers"}
         for key, page in steps.items():
-            await ui.pilot.press(key)
+            await ui.press(key)
             assert ui.app.page.id == page
-        await ui.pilot.click("#tabs", offset=(4, 0))
+        await ui.click("#tabs", (4, 0))
         assert ui.app.page.id == "node"
 
 
@@ -64,7 +58,7 @@ async def test_a_click_on_a_heading_sorts_and_a_second_one_reverses() -> None:
     async with dashboard("2") as ui:
         names = sorted(member.name for member in ui.node.members)
         for expected in (names, names[::-1]):
-            await ui.pilot.click(ui.table, offset=(13, 1))
+            await ui.click(ui.table, (13, 1))
             assert [row.name for row in ui.table.rows] == expected
 
 
@@ -215,7 +209,7 @@ async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
         await ui.press("enter", "ctrl+u", *"soon", "enter")
         await ui.shows("is not a size")
         await ui.press("c", "ctrl+u", *"3145728")
-        await ui.pilot.click(ui.app.screen.query(Button).last())
+        await ui.click(ui.app.screen.query(Button).last())
         await ui.until(lambda: "3145728" in ui.row)
         assert ui.node.changes == [("upload-limit", "3145728")]
         await ui.press("1")
@@ -267,14 +261,11 @@ async def test_details_replace_control_characters() -> None:
 
 async def test_the_command_palette_finds_members_and_their_actions() -> None:
     async with dashboard(node=FakeNode(members=200)) as ui:
-        await ui.pilot.press(*":0123")
-        await ui.shows("member eu-1-web-0123")
-        await ui.press("enter")
-        await ui.until(lambda: "eu-1-web-0123" in ui.row)
-        await ui.pilot.press(*":Descr")
-        await ui.until(lambda: "Cluster: Describe" in ui.text and "Page: Node" not in ui.text)
-        await ui.press("enter")
-        await ui.shows(node_id(123))
+        for query, shown in (("0123", "│▌● alive   eu-1-web-0123"), ("Descr", node_id(123))):
+            await ui.press(":", *query)
+            await ui.until(lambda: all(each.node is not ui.app.screen for each in ui.app.workers))
+            await ui.press("enter")
+            await ui.shows(shown)
 
 
 async def test_themes_are_toggled_and_chosen() -> None:
@@ -284,7 +275,7 @@ async def test_themes_are_toggled_and_chosen() -> None:
             assert ui.app.theme == name
         for ui.app.theme in list(palettes())[2::4]:
             await ui.shows("● connected")
-        await ui.pilot.press("ctrl+p", *"nord")
+        await ui.press("ctrl+p", *"nord")
         await ui.shows("Theme: nord")
 
 
@@ -309,6 +300,8 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
 async def test_a_lost_connection_is_shown_and_recovers() -> None:
     """Totals stay, rates and readiness do not."""
     async with dashboard(size=(120, 40)) as ui:
+        await ui.poll("2")
+        await ui.press("1")
         await ui.node.stop()
         await ui.poll()
         assert ui.app.node.lost_since
@@ -320,8 +313,11 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
         assert "● ready" not in ui.text
         assert re.findall(r"(\w+) [\d.]+ MiB/s", ui.text) == ["peak", "peak"]
         assert ui.text.count("MiB/s") == 2
-        await ui.press("3")
-        assert "B/s" not in ui.text
+        for keys in ("3", "2", "jjjd"):
+            await ui.press(*keys)
+            assert "B/s" not in ui.text
+        assert "in –, out –" in ui.text
+        await ui.press("escape")
         await ui.node.start()
         await ui.poll("1")
         assert "● connected" in ui.text

@@ -18,6 +18,7 @@ from tests.support.browser import admitted, page_shows, served, tab
 from tests.support.fake_node import FakeNode
 from tests.support.http import get
 from tests.support.process import CommandFailed, run
+from tests.support.waiting import until
 
 WEB = ("--web", "127.0.0.1:0")
 NOTICE = "document.getElementById('notice')"
@@ -39,7 +40,13 @@ async def test_only_the_token_opens_the_dashboard(tui: list[str], tmp_path: Path
         for path in ("/", "/?token=x", "/static/js/textual.js", "/ws"):
             assert (await get(url + path)).status == 403, path
         async with admitted(url, token) as (browser, page):
-            assert "<title>eagle-node on us-1-web-0002</title>" in page
+
+            async def has_title() -> bool:
+                """A slow node is named by its address."""
+                async with browser.get(url) as answer:
+                    return "<title>eagle-node on us-1-web-0002</title>" in await answer.text()
+
+            await until(has_title)
             assert f"{url.replace('http', 'ws')}/ws" in page
             assert "http://" not in page.replace(url, "")
             links = re.findall(r'(?:href=|src=|url\()"(?!data:)([^"]+)', page)
