@@ -12,17 +12,20 @@ import pytest
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
+from tests.integration.tracker.support import tracker
 from tests.support import http
 from tests.support.images import Image, many_layers_image
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
-from tests.support.pulls import REPOSITORY, pull_image, traffic
-from tests.support.registry import Registry
+from tests.support.pulls import REPOSITORY, pull_image
+from tests.support.registry import Registry, free_port
 from tests.support.site import Site, site
 from tests.support.waiting import until, until_value
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
+SLOW = ("--download-limit", "100KB")
+"""The image takes more than a minute."""
 
 
 @pytest.fixture
@@ -32,8 +35,8 @@ def image(tmp_path: Path) -> Image:
 
 @pytest.fixture
 async def here(tmp_path: Path, image: Image) -> AsyncIterator[Site[Registry]]:
-    """Nodes poll for preheat tasks every two seconds."""
-    async with site(tmp_path, "--announce-interval", "3", image=image) as made:
+    """Nodes ask for preheat tasks every four seconds, and expire after ten."""
+    async with site(tmp_path, "--announce-interval", "5", image=image) as made:
         yield made
 
 
@@ -45,6 +48,10 @@ async def has_bytes(node: Node) -> bool:
     """Whether bytes of a job have arrived."""
     jobs = (await node.api("/v1/preheat"))["jobs"]
     return any(target["have_bytes"] for job in jobs for target in job["targets"])
+
+
+def are_three_complete(holders: list[dict[str, object]]) -> bool:
+    return [each["segments"] for each in holders] == [None] * 3
 
 
 async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
@@ -59,19 +66,21 @@ async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
     assert (job.blobs, job.size_bytes) == (len(image.blobs), image.size)
     targets = [(each.state, each.have_bytes) for each in job.targets]
     assert targets == [("succeeded", image.size)] * 3
+    for layer in image.layers:  # a node caches the count, also one that is too low
+        await until_value(partial(nodes[0].holders, layer.digest), are_three_complete)
     async with ApiClient(nodes[2].api_url) as api:
         (row,) = (await until_value(api.images, lambda found: found.images[0].nodes == 3)).images
     assert (row.image, row.have_layers, row.layers, row.last_pulled_s) == (IMAGE, 4, 4, None)
     for node in nodes:
         await pull_image(node, image)
-        assert (await traffic(node))["served_from"]["cache"] >= image.size
+        await node.until_status(lambda now: now["traffic"]["served_from"]["cache"] >= image.size)
     assert await here.registry.blob_bytes() == {blob.digest: blob.size for blob in image.blobs}
     assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
 
 
 async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], image: Image) -> None:
     """A cancelled job does not. Ctrl-C ends the command, not the job."""
-    node, log = await here.node("a", "--download-limit", "1MB"), here.directory / "log"
+    node, log = await here.node("a", *SLOW), here.directory / "log"
     async with running(command(node, IMAGE), log=log, ready=partial(has_bytes, node)) as child:
         child.signal(signal.SIGINT)
         assert await until(lambda: child.status) == 130
@@ -92,7 +101,7 @@ async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], ima
 
 
 async def test_a_node_ignores_forged_reports_about_itself(here: Site[Registry]) -> None:
-    node = await here.node("a", "--download-limit", "1MB")
+    node = await here.node("a", *SLOW)
     async with ApiClient(node.api_url) as api:
         await api.preheat(IMAGE)
         await until(partial(has_bytes, node))
@@ -103,6 +112,17 @@ async def test_a_node_ignores_forged_reports_about_itself(here: Site[Registry]) 
         assert (await http.request("POST", url, json=claim)).status == 200
         job = await until_value(partial(api.preheat_job, 1), lambda now: now.targets != (target,))
         assert job.state == "running"
+
+
+async def test_a_new_job_waits_for_a_tracker(here: Site[Registry]) -> None:
+    port = free_port()
+    flags = ("--role", "proxy,peer,seeder", "--tracker", f"http://127.0.0.1:{port}")
+    node = await here.node("a", *flags, "--log-level", "debug")
+    async with ApiClient(node.api_url) as api:
+        await api.preheat(IMAGE)
+        await node.until_logged("preheat job 1: no tracker answers")
+        async with tracker(port=port):
+            await until_value(partial(api.preheat_job, 1), lambda job: job.targets)
 
 
 async def test_invalid_images_nodes_and_platforms_are_reported(here: Site[Registry]) -> None:

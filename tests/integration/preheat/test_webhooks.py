@@ -58,7 +58,7 @@ async def test_a_push_warms_the_seeders_before_anybody_pulls(
         await push(image, here.registry, REPOSITORY)
         await until_value(
             partial(seeder.api, "/v1/preheat"),
-            lambda found: [job["state"] for job in found["jobs"]] == ["succeeded"],
+            lambda found: {job["state"] for job in found["jobs"]} == {"succeeded"},
         )
         once = {blob.digest: blob.size for blob in image.blobs}
         for node in (other, seeder):

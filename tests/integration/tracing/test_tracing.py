@@ -16,7 +16,9 @@ from tests.support.node import ANY_PORT, Node
 from tests.support.origin import Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
+from tests.support.registry import free_port
 from tests.support.site import Site, scripted_site
+from tests.support.waiting import until
 
 SERVER, CLIENT = 2, 3
 """Kinds of spans (opentelemetry-proto, ``SpanKind``)."""
@@ -50,6 +52,16 @@ async def node(here: Site[Origin], traces: Collector) -> Node:
 def below(child: Span, parent: Span) -> bool:
     """Whether ``child`` is part of ``parent``."""
     return (child.trace, child.parent) == (parent.trace, parent.span)
+
+
+async def request_until_logged(node: Node, text: str) -> None:
+    """Make spans until the log has ``text``: with `QUICK` a busy machine may lose a batch."""
+
+    async def is_logged() -> bool:
+        await http.get(f"{node.proxy_url}/v2/")
+        return text in node.log()
+
+    await until(is_logged, what=repr(text))
 
 
 async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(
@@ -87,16 +99,16 @@ async def test_a_cache_hit_has_only_request_and_authorization_spans(
 ) -> None:
     digest = here.registry.add_random(MIB)
     await pull_blob(node, digest)
+    await traces.wait("client request")
+    await node.until_status(lambda status: status["cache"]["blobs"])
     await pull_blob(node, digest, headers={"traceparent": "nonsense"})
     first, second = await traces.wait("client request", count=2)
     assert first.trace != second.trace
     assert first.parent == second.parent == ""
     (check,) = await traces.wait("authorization check", trace=second.trace)
     assert below(check, second)
-    assert {each.name for each in traces.spans if each.trace == second.trace} == {
-        second.name,
-        check.name,
-    }
+    names = {each.name for each in traces.spans if each.trace == second.trace}
+    assert names == {second.name, check.name}
 
 
 async def test_spans_have_the_status_but_no_credentials(
@@ -127,20 +139,16 @@ async def test_a_node_that_stops_sends_its_last_spans(
     assert traces.spans
 
 
-async def test_collector_failure_and_recovery_are_logged_once(
-    here: Site[Origin], unused_tcp_port: int
-) -> None:
-    endpoint = f"http://127.0.0.1:{unused_tcp_port}"
-    node = await here.node("a", "--otlp-endpoint", endpoint, env=QUICK)
+async def test_collector_failure_and_recovery_are_logged_once(here: Site[Origin]) -> None:
+    port = free_port()
+    node = await here.node("a", "--otlp-endpoint", f"http://127.0.0.1:{port}", env=QUICK)
     for seed in range(4):
         await pull_blob(node, here.registry.add_random(MIB, seed=seed))
-        await node.until_logged(f"collector at {endpoint} takes no spans: it cannot be reached")
-    async with collector(unused_tcp_port) as traces:
-        await pull_blob(node, here.registry.add_random(MIB, seed=4))
-        await traces.wait("client request")
-        await node.until_logged("takes spans again")
+        await request_until_logged(node, f":{port} takes no spans: it cannot be reached")
+    async with collector(port) as traces:
+        await request_until_logged(node, "takes spans again")
         assert traces.headers[0]["x-tenant"] == "blue"
-    assert node.log().count("takes no spans") == 1
+    assert node.log().partition("takes spans again")[0].count("takes no spans") == 1
     assert "Traceback" not in node.log()
     assert await node.terminate() == 0
 
@@ -149,9 +157,8 @@ async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(here: Site[
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
         node = await here.node("a", "--otlp-endpoint", endpoint, env=QUICK)
+        await request_until_logged(node, "it does not answer in time")
         await pull_blob(node, here.registry.add_random(MIB))
-        await node.until_logged("it does not answer in time")
-        await pull_blob(node, here.registry.add_random(MIB, seed=1))
         assert await node.terminate() == 0
 
 

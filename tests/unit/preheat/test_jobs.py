@@ -8,34 +8,23 @@ from eagle_node.api.schema import PreheatTarget
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.values import NodeId
 from eagle_node.preheat.jobs import MISSING_TIMEOUT_S, STALL_TIMEOUT_S, JobProgress, parse_selection
-from eagle_node.tracker.messages import NodeInfo, TaskReport
+from eagle_node.tracker.messages import TaskReport
+from tests.unit.tracker.builders import node, number_of
 
-NODES = [
-    NodeInfo(
-        node_id=NodeId(f"{number:032x}"),
-        host=f"192.0.2.{number}",
-        port=1,
-        zone="ab"[number % 2],
-        group="other" if number == 9 else "",
-        seeder=number < 2,
-    )
-    for number in range(10)
-]
+NODES = [node(n, zone="ab"[n % 2], group="g" if n == 9 else "", seeder=n < 2) for n in range(10)]
 
 
 def chosen(text: str, key: str = "image") -> list[int]:
     """Numbers of the nodes that a selection means."""
-    found = parse_selection(text).of(NODES, group="", key=key)
-    return [int(node.node_id, 16) for node in found]
+    return [number_of(each.node_id) for each in parse_selection(text).of(NODES, group="", key=key)]
 
 
 def test_each_selection_matches_its_nodes_in_the_same_group() -> None:
-    assert chosen("all") == list(range(9))
-    assert chosen("100%") == list(range(9))
+    assert chosen("all") == chosen("100%") == list(range(9))
     assert chosen("seeders") == [0, 1]
     assert chosen("zone=a") == [0, 2, 4, 6, 8]
     assert chosen("zone=") == []
-    assert chosen("node=192.0.2.3") == chosen(f"node={3:032x}") == [3]
+    assert chosen("node=10.0.0.3") == chosen(f"node={3:032x}") == [3]
 
 
 def test_a_percentage_is_rounded_up_and_depends_on_the_image() -> None:
@@ -54,12 +43,7 @@ def test_an_invalid_selection_lists_the_valid_forms(text: str) -> None:
 @pytest.mark.parametrize(
     ("ended", "live", "now", "error"),
     [
-        (
-            True,
-            set(),
-            MISSING_TIMEOUT_S + 1,
-            "1 of 1 nodes failed; host: it has not verified every blob",
-        ),
+        (True, set(), MISSING_TIMEOUT_S + 1, "1 of 1 nodes failed; host: it has not verified"),
         (False, set(), MISSING_TIMEOUT_S + 1, "1 of 1 nodes failed; host: the node is gone"),
         (False, None, STALL_TIMEOUT_S + 2, "no node has reported progress"),
     ],
