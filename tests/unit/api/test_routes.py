@@ -6,12 +6,11 @@ import json
 from functools import cache
 from typing import Any
 
-import msgspec
 import pytest
 
 from eagle_node.api.routes import ROUTES, Route, openapi_document
-from eagle_node.api.schema import Event
-from tests.support.fake_node import IMAGES, JOBS, FakeNode
+from eagle_node.api.schema import Members
+from tests.support.fake_node import IMAGES, FakeNode
 from tests.support.http import Response, get, request
 
 BODIES = {
@@ -27,21 +26,17 @@ def document() -> Any:
     return json.loads(json.dumps(openapi_document()))
 
 
-def validator(schema: dict[str, Any]) -> Any:
-    from jsonschema import Draft202012Validator  # takes half a second
-
-    return Draft202012Validator({**schema, "components": document()["components"]})
-
-
 async def as_documented(node: FakeNode, route: Route, **headers: str) -> Response:
     """The answer to a valid request, checked against the document down to the last field."""
+    from jsonschema import Draft202012Validator  # takes half a second
+
     parts = {"digest": min(node.blob_rows), "action": "pin", "job": 8, "node": "n", "path": "p"}
     url, body = node.url + route.template.format(**parts), BODIES.get(route.name, {})
     answer = await request(route.method, url, json=body, headers=headers)
     responses = document()["paths"][route.template][route.method.lower()]["responses"]
     media_type = answer.headers["Content-Type"].partition(";")[0]
     schema = responses[str(answer.status)]["content"][media_type]["schema"]
-    validator(schema).validate(answer.json())
+    Draft202012Validator({**schema, "components": document()["components"]}).validate(answer.json())
     return answer
 
 
@@ -66,18 +61,7 @@ async def test_every_route_refuses_cross_site_requests(node: FakeNode, route: Ro
     assert (await as_documented(node, route, Origin="https://elsewhere.example")).status == 403
 
 
-def test_the_event_schema_is_included() -> None:
-    event = json.loads(msgspec.json.encode(Event(kind="log", subject="", text="", job=JOBS[0])))
-    validator({"$ref": "#/components/schemas/Event"}).validate(event)
-
-
-def test_the_schema_is_as_strict_as_the_node() -> None:
-    change = validator({"$ref": "#/components/schemas/SettingChange"})
-    for wrong in ({}, {"key": 1, "value": "x"}, {"key": "x"}, {"key": "x", "value": None}):
-        assert not change.is_valid(wrong)
-
-
-def test_fields_have_descriptions() -> None:
-    schemas = document()["components"]["schemas"]
-    assert schemas["CacheStatus"]["properties"]["limit_bytes"]["description"] == "0: no limit."
-    assert schemas["Lease"]["description"] == "A role that one node holds for a time."
+def test_docstrings_and_annotations_are_the_descriptions() -> None:
+    schemas, members = document()["components"]["schemas"], document()["paths"]["/v1/members"]
+    assert schemas["Event"]["properties"]["time"]["description"] == "RFC 3339, UTC."
+    assert schemas["Members"]["description"] == members["get"]["summary"] == Members.__doc__

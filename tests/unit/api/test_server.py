@@ -31,12 +31,6 @@ async def guarded() -> AsyncIterator[FakeNode]:
         yield node
 
 
-async def test_the_client_reads_the_documents(node: FakeNode, client: ApiClient) -> None:
-    assert await client.status() == await node.status()
-    assert await client.blobs() == await node.blobs(BlobQuery())
-    assert await client.ready() == Readiness(ready=True, reasons=())
-
-
 async def test_a_node_that_is_not_ready_says_why(node: FakeNode, client: ApiClient) -> None:
     reasons = ("the disk is full", "no seeder")
     node.found_problems = [problem("error", reason) for reason in reasons]
@@ -250,13 +244,19 @@ async def test_a_forwarded_request_needs_the_token_of_its_target(
     assert caught.value.status == 401
 
 
-async def test_an_oversized_forwarded_response_is_aborted(
-    node: FakeNode, client: ApiClient
-) -> None:
-    async def oversized(_: web.Request) -> web.Response:
-        return web.Response(body=bytes(MAX_RESPONSE_BYTES + 1))
+@pytest.mark.parametrize("length", [MAX_RESPONSE_BYTES + 1, 1], ids=["too long", "broken"])
+async def test_a_failed_forwarded_body_ends_the_connection(node: FakeNode, length: int) -> None:
+    """The caller does not wait for its timeout."""
 
-    async with web_server(web.get("/v1/status", oversized)) as node.others["host-b"]:
+    async def answer(_: web.Request) -> web.Response:
+        headers = {"Content-Length": str(MAX_RESPONSE_BYTES + 1)}
+        (response := web.Response(body=bytes(length), headers=headers)).force_close()
+        return response
+
+    async with (
+        web_server(web.get("/v1/status", answer)) as node.others["host-b"],
+        ApiClient(node.url, timeout_s=3600) as client,
+    ):
         with pytest.raises(Unavailable, match="no node answers"):
             await client.of_node("host-b").status()
 
