@@ -75,6 +75,10 @@ async def test_a_tracker_replaces_a_false_address_with_the_source_address(tmp_pa
             assert answer.status == 200
         holders = await http.get_json(f"{url}/holders/{DIGEST}", namespace=caller.namespace)
         assert {each["peer"]["host"] for each in holders} == {caller.address}
+        asked = {"node": sender | {"node_id": "f" * 32}, "digest": DIGEST, "size": 5}
+        await http.request("POST", f"{url}/plan", json=asked, namespace=caller.namespace)
+        nodes = await http.get_json(f"{url}/nodes", namespace=caller.namespace)
+        assert [each["host"] for each in nodes if each["node_id"] == "f" * 32] == [caller.address]
 
 
 async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_path: Path) -> None:

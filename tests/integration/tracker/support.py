@@ -12,8 +12,9 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import TrackerAddress
+from eagle_node.tracker.messages import Announcement, TrackerAddress
 from eagle_node.tracker.server import TrackerServer
+from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
 """The timeout of each call. A node's default is too short for a busy machine."""
@@ -33,6 +34,12 @@ class RunningTracker:
     def plans(self) -> int:
         """The plans that it has given."""
         return total(self.metrics.tracker_plans)
+
+    async def announce(self, *announcements: Announcement) -> None:
+        """Send announcements, and wait until they are written: a reply does not wait long."""
+        for each in announcements:
+            await self.client.announce(each)
+        await until(lambda: not total(self.metrics.tracker_queued))
 
     async def expire(self, now: float) -> None:
         self.now = now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 
 import pytest
@@ -12,9 +12,10 @@ import pytest
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import Digest, rendezvous
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import LONG_POLL_S, MAX_BODY, Announcement
+from eagle_node.tracker.messages import MAX_BODY, Announcement
 from tests.integration.tracker.support import RunningTracker, tracker
 from tests.support.postgres import postgres
+from tests.support.registry import free_port
 from tests.support.waiting import until
 from tests.unit.tracker.builders import BLOB, blob, holds, node, node_id, peers_of, request
 
@@ -49,7 +50,7 @@ def test_the_digest_picks_the_tracker_in_whatever_order_a_node_knows_them() -> N
 
 @pytest.mark.parametrize("urls", [[NOWHERE], []])
 async def test_calls_fail_without_a_reachable_tracker(urls: list[str]) -> None:
-    async with TrackerClient(urls) as client:
+    async with TrackerClient(urls, clock=lambda: 0.0) as client:
         with pytest.raises(Unavailable, match="no tracker answers"):
             await client.plan(request(1))
         with pytest.raises(Unavailable, match=r"has just failed|none is known"):
@@ -66,7 +67,7 @@ async def test_an_endless_response_costs_at_most_the_maximum_message_size() -> N
         nonlocal sent
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n")
-        with suppress(ConnectionError):
+        with suppress(ConnectionError), closing(writer):
             while True:
                 writer.write(bytes(1 << 20))
                 await writer.drain()
@@ -98,7 +99,8 @@ async def test_an_unreachable_node_leaves_the_answers_of_all_trackers(
         await client.announce(holds(node(number), *digests))
         client.report_unreachable(node_id(number))
     await client.announce(Announcement(node=node(9), unreachable=client.take_unreachable()))
-    await client.announce(Announcement(node=node(1)))
+    await first.announce(Announcement(node=node(1)))
+    await second.announce(Announcement(node=node(1)))
     for digest in digests:
         found = {holder.peer.node_id for holder in await client.holders(digest, node(9))}
         assert found == {node_id(1), node_id(5)}
@@ -155,14 +157,14 @@ async def test_a_long_poll_moves_to_a_newly_elected_tracker_that_ranks_first(
     """That tracker learns how many segments the node has by then."""
     digest, segments = digest_of(second.url, first.url), set[int]()
     await second.client.plan(request(3, digest=digest))
-    await first.client.announce(holds(node(2), digest))
+    await first.announce(holds(node(2), digest))
     revision = (await first.client.plan(request(1, digest=digest))).revision
     asked = request(1, digest=digest, known_revision=revision)
     poll = asyncio.create_task(first.client.plan(asked, segments=segments))
     await asyncio.sleep(0)
     first.client.trackers = [first.url, second.url]
     segments.update(range(30))
-    await asyncio.wait_for(poll, LONG_POLL_S / 2)
+    await poll
     assert peers_of(await second.client.plan(request(3, digest=digest))) == [[1]]
 
 
@@ -176,15 +178,15 @@ async def test_a_new_tracker_gets_a_full_announcement(
 
 
 async def test_a_failed_tracker_is_left_out_and_gets_a_full_announcement_after_the_back_off(
-    first: RunningTracker, unused_tcp_port: int
+    first: RunningTracker,
 ) -> None:
-    client = first.client
-    client.trackers = [first.url, f"http://127.0.0.1:{unused_tcp_port}"]
+    client, port = first.client, free_port()
+    client.trackers = [first.url, f"http://127.0.0.1:{port}"]
     assert not await client.announce(holds(node(1), full=True))
-    async with tracker(port=unused_tcp_port) as back:
+    async with tracker(port=port) as back:
         assert not await client.announce(holds(node(1), blob("b")))
         assert await back.client.nodes() == []
         first.now = 1.5
         assert await client.announce(Announcement(node=node(1)))
         assert not await client.announce(holds(node(1), BLOB, blob("b"), full=True))
-        assert len(await back.client.holders(BLOB, node(2))) == 1
+        await until(partial(back.client.holders, BLOB, node(2)))

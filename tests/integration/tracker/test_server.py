@@ -67,23 +67,20 @@ async def holders(server: RunningTracker, near: NodeInfo) -> list[int]:
 async def test_a_plan_lists_holders_and_earlier_downloaders(server: RunningTracker) -> None:
     assert await server.client.announce(holds(node(1)))
     assert not await server.client.announce(holds(node(1), full=True))
+    await server.announce(holds(node(1)))
     plans = [await server.client.plan(request(number)) for number in (2, 3)]
     assert list(map(peers_of, plans)) == [[[1]], [[2, 1]]]
     assert (plans[0].interval_s, server.client.interval_s(), server.plans) == (30.0, 30.0, 2)
 
 
 async def test_an_announcement_of_thousands_of_blobs_is_accepted(server: RunningTracker) -> None:
-    await server.client.announce(holds(node(1), *map(blob, map(str, range(5000))), BLOB, full=True))
+    await server.announce(holds(node(1), *map(blob, map(str, range(5000))), BLOB, full=True))
     assert peers_of(await server.client.plan(request(2))) == [[1]]
 
 
 async def test_the_live_holders_of_a_group_are_listed(server: RunningTracker) -> None:
-    for announcement in (
-        holds(node(1)),
-        holds(node(2), segments=NOTHING),
-        holds(node(3, group="g")),
-    ):
-        await server.client.announce(announcement)
+    await server.announce(holds(node(1)), holds(node(2), segments=NOTHING))
+    await server.announce(holds(node(3, group="g")))
     found = decode((await http.get(f"{server.url}/v1/holders/{BLOB}")).body, list[Holder])
     assert {number_of(each.peer.node_id): each.segments for each in found} == {1: None, 2: NOTHING}
     assert await holders(server, node(9, group="g")) == [3]
@@ -94,9 +91,8 @@ async def test_the_live_holders_of_a_group_are_listed(server: RunningTracker) ->
 async def test_holders_are_listed_by_rack_then_zone_with_seeders_last(
     server: RunningTracker,
 ) -> None:
-    await server.client.announce(Announcement(node=node(1)))
-    for each in (node(2, seeder=True), node(3, rack="r"), node(4), *nodes(range(9, 40), zone="b")):
-        await server.client.announce(holds(each))
+    others = node(2, seeder=True), node(3, rack="r"), node(4), *nodes(range(9, 40), zone="b")
+    await server.announce(Announcement(node=node(1)), *map(holds, others))
     found = await holders(server, node(1))
     assert (found[:3], len(found)) == ([4, 2, 3], 16)
 
@@ -104,7 +100,7 @@ async def test_holders_are_listed_by_rack_then_zone_with_seeders_last(
 async def test_a_restart_keeps_the_holdings_for_two_intervals(tmp_path: Path) -> None:
     holder = node(1, rack="r", upload_rate=5, seeder=True)
     async with tracker(tmp_path / "tracker.sqlite") as server:
-        await server.client.announce(holds(holder))
+        await server.announce(holds(holder))
     async with tracker(tmp_path / "tracker.sqlite") as server:
         assert await server.client.nodes() == [holder]
         assert await holders(server, node(2)) == [1]
@@ -119,7 +115,7 @@ async def test_nodes_expire_while_the_table_is_not_writable(
     """An expired node leaves the plans at once, and the table when writes work again."""
     trigger = "CREATE TRIGGER broken BEFORE DELETE ON node BEGIN SELECT RAISE(FAIL, 'broken'); END"
     async with tracker(path := tmp_path / "tracker.sqlite", interval_s=0.05) as server:
-        await server.client.announce(holds(node(1)))
+        await server.announce(holds(node(1)))
         with closing(sqlite3.connect(path, isolation_level=None)) as table:
             table.execute(trigger)
             server.now = 1.0
@@ -153,18 +149,8 @@ async def test_a_host_announces_a_limited_number_of_nodes(server: RunningTracker
         await server.client.plan(request(new))
 
 
-async def test_without_a_key_a_node_is_listed_where_it_calls_from(
-    server: RunningTracker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise a host could point the swarm at a third party."""
-    monkeypatch.setattr("eagle_node.tracker.server.is_loopback", lambda _: False)
-    await server.client.announce(holds(node(1)))
-    await server.client.plan(request(2))
-    assert await server.client.nodes() == nodes((1, 2), host="127.0.0.1")
-
-
 async def test_a_node_ignores_peers_that_it_may_not_dial(server: RunningTracker) -> None:
-    await server.client.announce(holds(node(1, host="127.0.0.1")))
+    await server.announce(holds(node(1, host="127.0.0.1")))
     assert await holders(server, node(2)) == []
     assert peers_of(await server.client.plan(request(2))) == [[]]
 
@@ -261,7 +247,7 @@ class Chain:
 @pytest.fixture
 async def chain(server: RunningTracker) -> AsyncIterator[Chain]:
     chain = Chain(server)
-    await server.service.announce(holds(SEEDER, segments=NOTHING))
+    await server.announce(holds(SEEDER, segments=NOTHING))
     for number in range(2, 6):
         chain.revisions[number] = (await server.service.plan(request(number))).revision
     yield chain
@@ -298,7 +284,7 @@ async def test_a_long_poll_returns_when_its_node_expires(chain: Chain) -> None:
 
 
 async def test_a_long_poll_ignores_changes_for_other_blobs(chain: Chain) -> None:
-    await chain.service.announce(holds(node(2), blob("other")))
+    await chain.server.announce(holds(node(2), blob("other")))
     poll = await chain.long_poll(3)
     assert await soon(chain.service.plan(request(3, digest=blob("other")))) == [[2, 1]]
     await chain.remove(2, "other")
@@ -313,6 +299,6 @@ async def test_a_request_without_the_current_revision_is_answered_at_once(chain:
 
 async def test_a_long_poll_returns_the_same_plan_before_the_client_times_out(chain: Chain) -> None:
     began, revision = time.monotonic(), chain.revisions[3]
-    async with TrackerClient([chain.server.url]) as client:
+    async with TrackerClient([chain.server.url], timeout_s=LONG_POLL_S - 1) as client:
         assert (await client.plan(request(3, known_revision=revision))).revision == revision
     assert time.monotonic() - began >= LONG_POLL_S

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
@@ -14,16 +15,21 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.values import Digest
 from eagle_node.tracker import tables
-from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of
+from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of, pack
 from eagle_node.tracker.postgres import PostgresEngine
-from eagle_node.tracker.storage import HolderStorage
+from eagle_node.tracker.state import Holding
+from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
 from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
 from tests.support.postgres import Postgres, postgres
 from tests.support.registry import free_port
 from tests.unit.tracker.builders import BLOB, NOTHING, blob, holds, node, node_id, number_of
+
+FULL = replace(holds(node(1), full=True), checksum=7)
+KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -53,10 +59,27 @@ async def table(engine: Engine) -> AsyncIterator[HolderStorage]:
         yield storage
 
 
+async def store(table: HolderStorage, *announcements: Announcement) -> None:
+    """Write each announcement before the next one."""
+    for each in announcements:
+        await table.apply(each)
+        await table.flush()
+
+
+async def look_up(table: HolderStorage, digest: Digest = BLOB) -> list[Holding]:
+    """Asks again while a busy machine misses the short timeout of PostgreSQL's look-ups."""
+    while True:
+        try:
+            return await table.holders(digest, node(0, zone="z0", rack="r0"))
+        except Unavailable as error:
+            if "no answer within" not in str(error):
+                raise
+
+
 async def holders(table: HolderStorage, digest: Digest = BLOB) -> dict[int, bytes | None]:
     """The holders of a blob by number, after the queue is written."""
     await table.flush()
-    return {number_of(row.node_id): row.segments for row in await table.holders(digest, node(0))}
+    return {number_of(row.node_id): row.segments for row in await look_up(table, digest)}
 
 
 async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
@@ -66,36 +89,27 @@ async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
     return (await engine.read(lambda connection: list(connection.execute(query))))[0]
 
 
-FULL = replace(holds(node(1), full=True), checksum=7)
-KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
-
-
 async def test_the_latest_segments_and_port_of_a_holding_are_stored(table: HolderStorage) -> None:
     """Also when nothing but the port has changed."""
     for segments, port in ((NOTHING, 0), (None, 0), (None, 61009), (None, 0)):
-        await table.apply(holds(node(1), segments=segments, port=port))
-        await table.flush()
-        (row,) = await table.holders(BLOB, node(2))
+        await store(table, holds(node(1), segments=segments, port=port))
+        (row,) = await look_up(table)
         assert (row.node_id, row.segments, row.port) == (node_id(1), segments, port)
     assert await holders(table, blob("other")) == {}
 
 
 async def test_only_nodes_with_all_blobs_of_an_image_are_counted(table: HolderStorage) -> None:
-    await table.apply(holds(node(1), blob("a"), blob("b")))
-    await table.apply(holds(node(2), blob("a"), blob("b"), blob("c")))
-    await table.apply(holds(node(3), blob("a")))
-    await table.apply(holds(node(3), blob("b"), segments=NOTHING))
-    await table.flush()
-    counts = [await table.count_holders(set(map(blob, names))) for names in ("a", "ab", "abc")]
-    assert counts == [3, 2, 1]
-    assert await table.count_holders({blob("nobody's")}) == 0
+    a, b, c, d = map(blob, "abcd")
+    await store(table, holds(node(1), a, b), holds(node(2), a, b, c), holds(node(3), a))
+    await store(table, holds(node(3), b, segments=NOTHING))
+    images = {a}, {a, b}, {a, b, c}, {d}
+    assert [await table.count_holders(each) for each in images] == [3, 2, 1, 0]
 
 
 async def test_forgetting_a_node_deletes_only_its_rows(
     table: HolderStorage, engine: Engine
 ) -> None:
-    await table.apply(holds(node(1), blob("a"), blob("b")))
-    await table.apply(holds(node(2), blob("b")))
+    await store(table, holds(node(1), blob("a"), blob("b")), holds(node(2), blob("b")))
     table.forget([node_id(1)])
     assert await counts(table, engine) == (1, 1)
     assert await holders(table, blob("b")) == {2: None}
@@ -137,19 +151,15 @@ async def test_trackers_that_share_a_database_agree(url: str) -> None:
 
 async def test_a_node_stays_while_it_calls_one_tracker(url: str) -> None:
     """If another tracker deletes it all the same, it is asked for a full announcement."""
-    async with (
-        HolderStorage(PostgresEngine(url)) as one,
-        HolderStorage(PostgresEngine(url)) as other,
-    ):
+    one, other = (HolderStorage(PostgresEngine(url)) for _ in range(2))
+    async with one, other:
         for order, left in (((one, other), {1: None}), ((other, one), {})):
             for table in order:
-                await table.apply(FULL)
-                await table.flush()
+                await store(table, FULL)
             one.forget([node_id(1)])
             await one.flush()
             assert await holders(other) == left
-        await other.apply(KEEPALIVE)
-        await other.flush()
+        await store(other, KEEPALIVE)
         assert await other.apply(KEEPALIVE)
 
 
@@ -166,14 +176,14 @@ async def test_database_errors_give_the_cause_but_no_password(server: Postgres) 
 
 
 async def test_missing_privileges_are_reported_each_time(server: Postgres, url: str) -> None:
-    async with HolderStorage(PostgresEngine(url)) as table:
-        await server.execute("CREATE ROLE guest LOGIN PASSWORD 'guest'")
-        guest = url.replace("postgres:secret", "guest:guest")
-        async with HolderStorage(PostgresEngine(guest)) as refused:
-            for _ in range(2):
-                with pytest.raises(Unavailable, match="permission denied"):
-                    await refused.load_nodes()
-        assert await table.load_nodes() == []
+    await server.execute("CREATE ROLE guest LOGIN PASSWORD 'guest'")
+    guest = url.replace("postgres:secret", "guest:guest")
+    async with HolderStorage(PostgresEngine(guest)) as refused:
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="permission denied"):
+                await refused.load_nodes()
+        async with HolderStorage(PostgresEngine(url)) as table:
+            assert await table.load_nodes() == []
 
 
 async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: str) -> None:
@@ -189,7 +199,7 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: s
                 await way.set(fault)
                 await table.apply(holds(node(1), blob(message)))
                 with pytest.raises(Unavailable, match=message):
-                    await table.holders(BLOB, node(2))
+                    await (look_up(table) if fault is Fault.DOWN else table.holders(BLOB, node(2)))
                 await way.set(Fault.NONE)
                 assert await holders(table, blob(message)) == {1: None}
 
@@ -200,9 +210,8 @@ async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderSto
     await asyncio.gather(*(table.apply(replace(FULL, node=each)) for each in nodes))
     moved = node(1, zone="z0", rack="r0")
     assert await table.apply(replace(KEEPALIVE, node=moved))
-    await table.apply(replace(FULL, node=moved))
-    await table.flush()
-    found = [number_of(row.node_id) for row in await table.holders(BLOB, nodes[0])]
+    await store(table, replace(FULL, node=moved))
+    found = [number_of(row.node_id) for row in await look_up(table)]
     assert found[:6] == [0, 1, 60, 120, 180, 240]
     assert all(number % 3 == 0 for number in found[6 : tables.MAX_NEAR])
     assert len(found) <= 2 * tables.MAX_NEAR
@@ -222,8 +231,7 @@ async def test_a_lost_change_is_noticed(table: HolderStorage) -> None:
 async def test_a_resync_restores_rows_that_the_checksum_hides(
     table: HolderStorage, engine: Engine
 ) -> None:
-    await table.apply(FULL)
-    await table.flush()
+    await store(table, FULL)
     await engine.write(lambda connection: list(connection.execute("DELETE FROM holding")))
     await table.apply(replace(FULL, resync=True))
     assert await holders(table) == {1: None}
@@ -231,21 +239,23 @@ async def test_a_resync_restores_rows_that_the_checksum_hides(
 
 async def test_a_move_is_remembered_through_a_restart(table: HolderStorage) -> None:
     moved = replace(KEEPALIVE, node=node(1, zone="b"))
-    for announcement in (FULL, moved):
-        await table.apply(announcement)
-        await table.flush()
+    await store(table, FULL, moved)
     await table.load_nodes()
     assert await table.apply(moved)
 
 
-async def test_a_full_queue_defers_announcements(
-    table: HolderStorage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node is asked again once there is room."""
-    monkeypatch.setattr("eagle_node.tracker.storage.MAX_QUEUED", 1)
-    await asyncio.gather(table.apply(replace(FULL, node=node(2))), table.apply(FULL))
-    assert await holders(table) == {2: None}
-    assert await table.apply(KEEPALIVE)
+async def test_a_full_queue_defers_announcements() -> None:
+    """The node is asked again once there is room. The queue is written only in the block."""
+    table, segments = HolderStorage(SqliteEngine(None)), pack([], segment_count(MAX_SIZE))
+    blobs = (HeldBlob(digest=BLOB, size=MAX_SIZE, segments=segments, port=n) for n in range(8192))
+    large = Announcement(node=node(2), blobs=tuple(blobs))
+    while table.queued < MAX_QUEUED:
+        await table.apply(large)
+    assert not await table.apply(FULL)
+    table.forget([node_id(2)])
+    async with table:
+        assert await holders(table) == {}
+        assert await table.apply(KEEPALIVE)
 
 
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
@@ -257,9 +267,16 @@ async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engi
     await table.apply(holds(node(1), digests[0], digests[-1], segments=NOTHING))
     assert await holders(table, digests[0]) == {1: NOTHING}
     assert await holders(table, digests[-1]) == {}
-    async with asyncio.timeout(5):  # a nested loop over the deleted rows takes longer
-        await table.apply(holds(node(1), *digests[:100], full=True))
-        assert await counts(table, engine) == (1, 100)
+    await table.apply(holds(node(1), *digests[:100], full=True))
+    assert await counts(table, engine) == (1, 100)
+
+
+async def test_postgresql_deletes_holdings_without_a_join(url: str) -> None:
+    """A nested loop over thousands of deleted rows takes seconds."""
+    query = f"EXPLAIN {tables.DROP_HOLDINGS}"
+    async with PostgresEngine(url) as engine:
+        steps = await engine.read(lambda each: each.execute_with(query, [(1,), (2,)], 0, 0))
+    assert not re.search("Join|Nested Loop", str(steps))
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,9 @@ from tests.unit.tracker.builders import node
 
 OWN, OTHER = node(1).node_id, node(2).node_id
 SERVED = ServedFrom(cache=3, peers=2, registry=1)
+TOTALS = Totals(
+    since="", served_from=SERVED, registry_bytes=1, peer_download_bytes=2, peer_upload_bytes=3
+)
 
 
 def summaries(
@@ -31,13 +34,7 @@ def summaries(
         node_id=node_id,
         tracker=client,
         cache=cache,
-        totals=lambda: Totals(
-            since="",
-            served_from=SERVED,
-            registry_bytes=1,
-            peer_download_bytes=2,
-            peer_upload_bytes=3,
-        ),
+        totals=lambda: TOTALS,
         history=lambda: History(
             interval_s=1.0,
             from_registries=(99, *[10] * 5),

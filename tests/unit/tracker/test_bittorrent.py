@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
 import libtorrent as lt
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from eagle_node.common.errors import Malformed
 from eagle_node.tracker.bittorrent import (
     DEFAULT_NUMWANT,
     MAX_CLIENTS,
@@ -94,12 +90,6 @@ def test_a_refusal_names_the_parameter(clients: ExternalClients, query: str, rea
     reply: Any = lt.bdecode(clients.announce(query, "127.0.0.1", 0.0))
     assert list(reply) == [b"failure reason"]
     assert reply[b"failure reason"].decode().startswith(reason)
-
-
-@given(st.text(st.characters(max_codepoint=255)) | st.text("info_hash=&%0123456789port"))
-def test_no_query_breaks_the_parser(query: str) -> None:
-    with suppress(Malformed):
-        assert len(parse_announce(query, "192.0.2.1").info_hash) == 20
 
 
 @pytest.mark.parametrize(

@@ -90,12 +90,8 @@ def holder(info: NodeInfo, *, is_busy: bool = False, segments: bytes | None = No
     ("members", "near", "far", "idle_in_zone"),
     [
         ([], [], [], []),
-        (
-            [holder(node(9)), holder(node(1), segments=b""), holder(node(2, seeder=True))],
-            [],
-            [],
-            [],
-        ),
+        ([holder(node(9)), holder(node(1), segments=b"")], [], [], []),
+        ([holder(node(2, seeder=True))], [], [], []),
         ([replace(holder(node(2, seeder=True)), has_joined=True)], [2], [], [2]),
         ([holder(node(1), is_busy=True), holder(node(2, zone="b"))], [2, 1], [2], []),
         ([holder(node(1, zone="c"), is_busy=True), holder(node(2, zone="b"))], [2, 1], [2, 1], []),

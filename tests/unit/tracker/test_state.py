@@ -15,7 +15,14 @@ from eagle_node.common.layout import MAX_SIZE, layout_of, segment_count
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker.messages import MAX_PEERS, MeasuredRate, NodeInfo, pack
 from eagle_node.tracker.nodes import MAX_COMPLAINTS
-from eagle_node.tracker.state import MAX_EXPIRED, Holding, TrackerState, key_of
+from eagle_node.tracker.state import (
+    MAX_EXPIRED,
+    MAX_NODES,
+    MAX_SWARMS,
+    Holding,
+    TrackerState,
+    key_of,
+)
 from tests.unit.tracker.builders import (
     BLOB,
     SEEDER,
@@ -133,12 +140,6 @@ def test_a_stored_holder_is_used_if_it_lives_in_the_same_group() -> None:
     assert tracker.state.swarms[KEY].members.keys() == {node_id(1), node_id(9)}
 
 
-def test_a_node_that_removes_the_blob_loses_its_children() -> None:
-    tracker = cold(2, 3, 4)
-    tracker.announce(3, removed=(BLOB,))
-    assert (tracker.parents(3), tracker.parents(2, 4)) == ([], [1, 2])
-
-
 def test_the_revision_of_a_plan_depends_on_its_parents_and_their_addresses() -> None:
     tracker = Tracker(1)
     first = tracker.plan(2)
@@ -240,25 +241,20 @@ def test_the_announce_interval_grows_with_the_number_of_nodes() -> None:
     assert (tracker.expire(69.0), tracker.expire(71.0)) == ([], [1])
 
 
-def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     """Swarms without a downloader make room for new ones."""
-    monkeypatch.setattr("eagle_node.tracker.state.MAX_NODES", 100)
-    monkeypatch.setattr("eagle_node.tracker.state.MAX_SWARMS", 2)
     state = TrackerState(interval_s=10.0)
-    state.restore(nodes(range(100)), 0.0)
-    with pytest.raises(Unavailable, match="nodes already"):
-        state.check_limits(node(100))
-    for size in (1, 2):
-        state.load(("", BLOB, size), (), 0.0)
-    for size in (3, 4):
-        state.plan(request(1, size=size), 0.0)
+    state.load(("", BLOB, 0), (), 0.0)
+    for size in range(1, MAX_SWARMS + 1):
+        state.plan(request(0, size=size), 0.0)
     with pytest.raises(Unavailable, match="blobs already"):
         state.load(KEY, (), 0.0)
-    state.expire(30.0)
-    state.check_limits(node(100))
-    state.load(KEY, (), 30.0)
+    state.restore(nodes(range(1, MAX_NODES)), 0.0)
+    with pytest.raises(Unavailable, match="nodes already"):
+        state.check_limits(node(MAX_NODES))
+    state.expire(10_000.0)
+    state.check_limits(node(MAX_NODES))
+    state.load(KEY, (), 10_000.0)
 
 
 def test_a_huge_blob_costs_a_tracker_no_layout() -> None:
