@@ -181,10 +181,11 @@ class DownloadManager:
         return monotonic() - (await self.authorize(blob, credentials)).age_s
 
     def has_same_origin(self, blob: BlobRef) -> bool:
-        """Whether the local copy of ``blob`` comes from the registry in its name."""
+        """Whether the download of ``blob``, else its cached copy, is from its registry."""
         origins, download = self._authorizations.origins(blob), self.downloads.get(blob.digest)
-        is_coming = download is not None and download.origin in origins
-        return is_coming or self._cache.came_from(blob.digest, origins)
+        if download is not None:  # its bytes are unverified, whatever an evicted copy came from
+            return download.origin in origins
+        return self._cache.came_from(blob.digest, origins)
 
     def origin_check(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
         """The origin check of a cached blob; None if the blob came from this registry.

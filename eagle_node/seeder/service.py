@@ -143,8 +143,6 @@ class SeederService(Struct, frozen=True, kw_only=True):
         await self.manager.authorize(blob, credentials)
         self._require_origin(blob)
         if (download := self._downloads.get(blob.digest)) is not None:
-            if download.origin != blob.origin(blob.registry):  # its bytes are not verified yet
-                raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
             torrents: Sequence[SegmentTorrent] = [*download.seeded.values()]
         else:
             torrents = await self._downloads.seeding.torrents_of(blob.digest)
@@ -152,9 +150,9 @@ class SeederService(Struct, frozen=True, kw_only=True):
         return RootsReply(roots=roots, node_id=self.own_node.node_id)
 
     def _require_origin(self, blob: BlobRef) -> None:
-        """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""
+        """Raise `UnverifiedOrigin` unless the copy here comes from the origin of ``blob``."""
         if not self.manager.has_same_origin(blob):
-            raise UnverifiedOrigin(f"{blob} is cached, but from another origin")
+            raise UnverifiedOrigin(f"{blob} is here, but from another registry")
 
     @contextmanager
     def _origin_check(
