@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from eagle_node.api.events import EventLog
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
 from eagle_node.app.images import traffic_status
-from eagle_node.app.parts import Parts, complete_bytes
+from eagle_node.app.parts import Parts
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, Digest, InfoHash
@@ -250,7 +250,7 @@ def _received_bytes(download: Download) -> int:
     """Bytes received, including those of incomplete segments."""
     blob = download.partial_blob
     pieces = sum(each.verified for each in download.partial_segments.values())
-    return min(blob.layout.size, complete_bytes(blob) + blob.unfinished + pieces)
+    return min(blob.layout.size, blob.have_bytes + blob.unfinished + pieces)
 
 
 def _peers_of(connections: Connections, info_hashes: Iterable[InfoHash]) -> list[PeerConnection]:

@@ -22,7 +22,7 @@ from eagle_node.api.server import ApiError
 from eagle_node.app.activity import PullReports, TransferRates
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
-from eagle_node.app.parts import Parts, complete_bytes
+from eagle_node.app.parts import Parts
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cluster.lease_store import ROLE_COUNTS
@@ -226,7 +226,7 @@ class NodeControl:
         return schema.BlobStatus(
             digest=digest,
             size=size,
-            have_bytes=complete_bytes(partial) if partial else size,
+            have_bytes=partial.have_bytes if partial else size,
             image=self._parts.images.name(digest),
             images=self._parts.images.names(digest),
             pinned=self._cache.is_pinned(digest),

@@ -17,7 +17,6 @@ from eagle_node.api.events import EventLog, log_events
 from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
@@ -321,7 +320,7 @@ class Parts:
         if digest in self.cache:
             return self.cache.size(digest)
         partial_blob = self.cache.partial_blobs().get(digest)
-        return 0 if partial_blob is None else complete_bytes(partial_blob)
+        return 0 if partial_blob is None else partial_blob.have_bytes
 
     def seeders_for(self, repository: str) -> Sequence[Address]:
         """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
@@ -343,8 +342,3 @@ class Parts:
         before, self._counted = self._counted, now
         self.metrics.peer_download_bytes.inc(max(0, now.received_payload - before.received_payload))
         self.metrics.peer_upload_bytes.inc(max(0, now.sent_payload - before.sent_payload))
-
-
-def complete_bytes(blob: PartialBlob) -> int:
-    """The size of a partial blob's complete segments."""
-    return sum(blob.layout.segments[index].length for index in blob.have)

@@ -258,6 +258,11 @@ class PartialBlob:
         return len(self.have) == len(self.layout.segments)
 
     @property
+    def have_bytes(self) -> int:
+        """Bytes of the complete segments."""
+        return self._length_of(self.have)
+
+    @property
     def unfinished(self) -> int:
         """Bytes on disk that belong to incomplete segments."""
         return sum(self._written.values()) + self.ranges.total
