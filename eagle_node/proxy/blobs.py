@@ -1,7 +1,7 @@
 """GET and HEAD of blobs: ranges, conditions, and bytes to the client's socket.
 
 The kernel copies files to the socket (sendfile). On intercepted connections bytes must be
-encrypted, so they go through memory.
+encrypted, so they go through memory. The other handlers share the functions that read a request.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from aiohttp import hdrs, web
 from msgspec import Struct
 
 from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
+from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.http_server import send_slice
 from eagle_node.common.metrics import Metrics
@@ -31,9 +32,9 @@ from eagle_node.common.ranges import (
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager
-from eagle_node.proxy.connections import credentials_of
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
+from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.names import BlobRef, oci_error
 
 log = logging.getLogger(__name__)
@@ -198,6 +199,23 @@ def _closing_after_error(
         progress.error = str(error)
         if request.transport is not None:
             request.transport.close()
+
+
+def client_location(request: web.BaseRequest) -> NamedBy:
+    """Whether the client runs on this host or on another one."""
+    return NamedBy.peer(request.get_extra_info("peername"))
+
+
+def credentials_of(request: web.BaseRequest) -> Credentials:
+    return client_credentials(request.headers.get(hdrs.AUTHORIZATION))
+
+
+def may_push(request: web.BaseRequest) -> bool:
+    """Whether the request may be the existence check of a push, which must not be cached.
+
+    containerd sends ``ns`` to mirrors, and uses mirrors only for pulls.
+    """
+    return request.method == hdrs.METH_HEAD and "ns" not in request.query
 
 
 def none_match_fails(request: web.BaseRequest, digest: Digest) -> bool:

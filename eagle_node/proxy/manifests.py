@@ -15,16 +15,18 @@ from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.tracing import note
 from eagle_node.common.values import BoundedDict, Digest
-from eagle_node.proxy.blobs import API_VERSION, Forward, head_response, none_match_fails
-from eagle_node.proxy.connections import credentials_of, may_push
+from eagle_node.proxy.blobs import (
+    API_VERSION,
+    Forward,
+    credentials_of,
+    head_response,
+    may_push,
+    none_match_fails,
+)
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.images import (
-    BlobDescriptor,
-    ManifestContent,
-    manifest_content,
-)
+from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache, ManifestQuery
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import Manifest

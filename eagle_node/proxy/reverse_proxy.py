@@ -18,8 +18,7 @@ from yarl import URL
 
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.metrics import Metrics
-from eagle_node.proxy.blobs import API_VERSION
-from eagle_node.proxy.connections import client_location, credentials_of
+from eagle_node.proxy.blobs import API_VERSION, client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
@@ -43,15 +42,10 @@ class ReverseProxy(Struct, frozen=True):
         registry, query = route.registry, request.rel_url.raw_query_string
         if route.kind == "upload":
             query = with_mount_source(query, partial(repository_of, registry))
-        await _send_continue(request)
+        path, body = f"{route.path}?{query}" if query else route.path, await _body(request)
+        credentials, named_by = credentials_of(request), client_location(request)
         async with self.registry_client.forward(
-            request.method,
-            registry,
-            f"{route.path}?{query}" if query else route.path,
-            request.headers,
-            _chunks(request) if request.body_exists else None,
-            credentials_of(request),
-            named_by=client_location(request.transport),
+            request.method, registry, path, request.headers, body, credentials, named_by=named_by
         ) as received:
             if received.status == 401 and _cannot_log_in(request, route):
                 raise Denied("the registry answered 401", status=401, code="UNAUTHORIZED")
@@ -63,10 +57,9 @@ class ReverseProxy(Struct, frozen=True):
         """Forward a request to ``url``. An ``intercepted`` host is reached at its base URL."""
         if intercepted is not None:
             url = URL(to_registry(intercepted.base, url.raw_path_qs), encoded=True)
-        body = _chunks(request) if request.body_exists else None
-        await _send_continue(request)
+        body = await _body(request)
         async with self.registry_client.forward_url(
-            request.method, url, request.headers, body, named_by=client_location(request.transport)
+            request.method, url, request.headers, body, named_by=client_location(request)
         ) as received:
             if intercepted is not None:
                 base, origin = intercepted.base, intercepted.origin
@@ -120,10 +113,13 @@ def _cannot_log_in(request: web.BaseRequest, route: Route) -> bool:
     return not has_credentials and "ns" not in request.query and len(request.path) > len(route.path)
 
 
-async def _send_continue(request: web.BaseRequest) -> None:
-    """Answer ``Expect: 100-continue`` (RFC 9110 section 10.1.1)."""
-    if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue" and request.body_exists:
+async def _body(request: web.BaseRequest) -> AsyncIterator[bytes] | None:
+    """The body, if there is one. Answers ``Expect: 100-continue`` (RFC 9110 section 10.1.1)."""
+    if not request.body_exists:
+        return None
+    if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    return _chunks(request)
 
 
 async def _chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:

@@ -35,8 +35,14 @@ from eagle_node.common.tracing import (
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.proxy import files
-from eagle_node.proxy.blobs import API_VERSION, BlobHandler, head_response
-from eagle_node.proxy.connections import ProtocolDetector, client_location, credentials_of, may_push
+from eagle_node.proxy.blobs import (
+    API_VERSION,
+    BlobHandler,
+    client_location,
+    credentials_of,
+    head_response,
+    may_push,
+)
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import UrlRules, requested_url
 from eagle_node.proxy.manifests import ManifestHandler
@@ -62,6 +68,8 @@ log = logging.getLogger(__name__)
 _CLIENT_GONE = 499
 """nginx's status for a request whose client closed the connection."""
 _BACKLOG = 1024
+_CONNECT = b"CONNECT "
+_MAX_HEAD_SIZE = 16 << 10
 _FILE_SHARE = 4
 """Client connections may use the open-file limit divided by this."""
 _SHUTDOWN_S = 3.0
@@ -108,19 +116,14 @@ class Proxy:
             handler_cancellation=True,
             auto_decompress=False,  # request bodies are forwarded with their Content-Encoding
         )
-        self._connect = ConnectHandler(
-            config,
-            self._metrics,
-            self._http,
-            targets=targets,
-            proxy_to=registry_client.endpoints.proxy_to,
-        )
+        proxy_to = registry_client.endpoints.proxy_to
+        self._connect = ConnectHandler(config, self._metrics, self._http, targets, proxy_to)
         self._resources = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         await self._connect.check()
         listening = await asyncio.get_running_loop().create_server(
-            partial(ProtocolDetector, self._http, self._connect.begin, self._connections),
+            partial(_ProtocolDetector, self._http, self._connect, self._connections),
             sock=self._listener,
             backlog=_BACKLOG,
         )
@@ -176,11 +179,8 @@ class Proxy:
             raise
         finally:
             self._metrics.requests.labels(kind, str(status)).inc()
-            seconds = monotonic() - started
-            log.debug(
-                "%s %s: %d for %s in %.1f s",
-                *(request.method, request.path, status, request.remote, seconds),
-            )
+            text, seconds = "%s %s: %d for %s in %.1f s", monotonic() - started
+            log.debug(text, request.method, request.path, status, request.remote, seconds)
             note({"eagle.kind": kind, "http.response.status_code": status})
 
     def _dispatch(self, request: web.BaseRequest) -> tuple[str, Awaitable[web.StreamResponse]]:
@@ -204,7 +204,7 @@ class Proxy:
             path,
             request.query,
             default_registry=self._config.default_registry,
-            named_by=client_location(request.transport),
+            named_by=client_location(request),
         )
         return route.kind, self._mirror(request, route)
 
@@ -236,7 +236,7 @@ class Proxy:
         registry = self._rules.registry_at(url) if intercepted is None else intercepted.registry
         if registry is None:
             return await forward()
-        named_by = client_location(request.transport)
+        named_by = client_location(request)
         match self._rules.route_at(registry, request.method, url, named_by):
             case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                 try:
@@ -254,7 +254,7 @@ class Proxy:
         return response
 
     async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
-        named_by = client_location(request.transport)
+        named_by = client_location(request)
         file, url = files.parse_url(request.query, request.headers, self._config.registry, named_by)
         if request.method == hdrs.METH_POST:
             return await self._resolver.handle(request, file)
@@ -283,6 +283,38 @@ class Proxy:
                         forget(BlobRef(repository, parse_digest(digest)), credentials)
             case BlobRef() as blob:
                 forget(blob, credentials)
+
+
+class _ProtocolDetector(asyncio.Protocol):
+    """Reads the start of a connection, then hands it to ``http``, or a ``CONNECT`` to ``connect``.
+
+    aiohttp cannot give a connection back once it has read from it.
+    """
+
+    def __init__(self, http: _Server, connect: ConnectHandler, connections: Connections) -> None:
+        self._http = http
+        self._connect = connect
+        self._connections = connections
+        self._received = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")
+        self._connections.opened(self, str(peer[0]) if peer else "", self._transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if not _CONNECT.startswith(self._received[: len(_CONNECT)]):
+            self._connections.closed(self)
+            self._transport.set_protocol(http := self._http())
+            http.connection_made(self._transport)
+            http.data_received(self._received)
+        elif b"\r\n\r\n" in self._received or len(self._received) > _MAX_HEAD_SIZE:
+            self._connections.closed(self)
+            self._connect.begin(self._transport, self._received)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self._connections.closed(self)
 
 
 class _Server(HttpServer):

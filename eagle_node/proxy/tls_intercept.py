@@ -19,13 +19,7 @@ from http import HTTPStatus
 from msgspec import Struct
 from yarl import URL
 
-from eagle_node.common.dial import (
-    ConnectTimeout,
-    DialPolicy,
-    NamedBy,
-    Resolver,
-    dial,
-)
+from eagle_node.common.dial import ConnectTimeout, DialPolicy, NamedBy, Resolver, dial
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, is_loopback
@@ -39,7 +33,7 @@ from eagle_node.config.values import (
     parse_pattern,
     parse_target,
 )
-from eagle_node.proxy.connections import ProtocolDetector, Tunnel, client_location
+from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
 from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
 from eagle_node.registry.names import BadName, oci_error, parse_registry
 from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
@@ -136,9 +130,8 @@ class InterceptPolicy:
 
 def _registry_name(target: Address) -> str | None:
     """The name in image references of the registry at ``target``."""
-    host = f"[{target.host}]" if ":" in target.host else target.host
     try:
-        return parse_registry(host if target.port == HTTPS_PORT else f"{host}:{target.port}")
+        return parse_registry(str(target).removesuffix(f":{HTTPS_PORT}"))
     except BadName:
         return None
 
@@ -164,7 +157,6 @@ class ConnectHandler:
         config: Config,
         metrics: Metrics,
         make_http: Callable[[InterceptedHost], asyncio.Protocol],
-        *,
         targets: DialPolicy,
         proxy_to: Callable[[URL], OutboundProxy | None],
         hello_s: float = _HELLO_S,
@@ -191,11 +183,12 @@ class ConnectHandler:
     async def aclose(self) -> None:
         await self._tasks.cancel()
 
-    def begin(self, client: ProtocolDetector, head: bytes) -> None:
-        """Serve a ``CONNECT`` in the background."""
-        self._tasks.spawn(self._serve(client, head), name="connect")
+    def begin(self, transport: asyncio.Transport, received: bytes) -> None:
+        """Serve a ``CONNECT`` in the background. ``received`` starts with its head."""
+        head, end, rest = received.partition(b"\r\n\r\n")
+        self._tasks.spawn(self._serve(ConnectClient(transport, rest), head + end), name="connect")
 
-    async def _serve(self, client: ProtocolDetector, head: bytes) -> None:
+    async def _serve(self, client: ConnectClient, head: bytes) -> None:
         try:
             await self._connect(client, parse_head(head))
         except EagleError as error:
@@ -204,7 +197,7 @@ class ConnectHandler:
             client.transport.abort()
             raise
 
-    async def _connect(self, client: ProtocolDetector, target: Address) -> None:
+    async def _connect(self, client: ConnectClient, target: Address) -> None:
         if len(self._tasks) > _MAX_CONNECTIONS:
             raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
         is_listed = self._policy.is_listed(target)
@@ -244,7 +237,7 @@ class ConnectHandler:
             return None
 
     async def _intercept(
-        self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, first: bytes
+        self, client: ConnectClient, target: Address, context: ssl.SSLContext, first: bytes
     ) -> None:
         if (hello := await self._read_hello(client, target, context, first)) is None:
             return
@@ -261,7 +254,7 @@ class ConnectHandler:
             self._warned.pop(target, None)
 
     async def _read_hello(
-        self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, received: bytes
+        self, client: ConnectClient, target: Address, context: ssl.SSLContext, received: bytes
     ) -> bytes | None:
         """Read and check the ClientHello. If it times out or is refused, disconnect: None.
 
@@ -287,9 +280,7 @@ class ConnectHandler:
         client.transport.abort()
         return None
 
-    async def _tunnel_non_tls(
-        self, client: ProtocolDetector, target: Address, first: bytes
-    ) -> None:
+    async def _tunnel_non_tls(self, client: ConnectClient, target: Address, first: bytes) -> None:
         """Tunnel a connection that is not TLS. The client already has the 200 response."""
         try:
             if not self._policy.may_tunnel_listed:
@@ -301,10 +292,10 @@ class ConnectHandler:
         else:
             await self._tunnel(client, server, first)
 
-    async def _dial(self, client: ProtocolDetector, target: Address) -> socket.socket:
+    async def _dial(self, client: ConnectClient, target: Address) -> socket.socket:
         """Connect to ``target``, if this client may reach it or the configuration names it."""
-        is_configured = self._policy.is_configured(target)
-        named_by = NamedBy.THIS_HOST if is_configured else client_location(client.transport)
+        location = NamedBy.peer(client.transport.get_extra_info("peername"))
+        named_by = NamedBy.THIS_HOST if self._policy.is_configured(target) else location
         targets, resolver = self._targets, self._resolver
         proxy = self._proxy_to(URL.build(scheme="https", host=target.host, port=target.port))
         if proxy is None:
@@ -312,12 +303,12 @@ class ConnectHandler:
         targets.check_named(target, named_by)
         return await connect_through(proxy, target, targets=targets, resolver=resolver)
 
-    async def _tunnel(self, client: ProtocolDetector, server: socket.socket, first: bytes) -> None:
+    async def _tunnel(self, client: ConnectClient, server: socket.socket, first: bytes) -> None:
         if client.is_lost:
             server.close()
             return
         self._metrics.connects.labels("tunnelled").inc()
-        await Tunnel(self._metrics).run(client.transport, server, first)
+        await run_tunnel(client.transport, server, first, self._metrics)
 
     def _record_failure(self, error: EagleError) -> HTTPStatus:
         """Log and count an error. Returns the status of its response."""

@@ -227,3 +227,11 @@ def reset(writer: asyncio.StreamWriter) -> None:
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     writer.transport.abort()
+
+
+async def socket_pair() -> tuple[socket.socket, asyncio.Transport]:
+    """A client's socket, and the proxy's end of its connection."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client, (other, _) = socket.create_connection(listener.getsockname()), listener.accept()
+    made = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=other)
+    return client, made[0]

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import ssl
-from contextlib import closing, suppress
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +16,11 @@ from hypothesis import strategies as st
 from yarl import URL
 
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, TunnelPolicy, parse_pattern, parse_target
-from eagle_node.proxy.connections import ProtocolDetector
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, parse_head
 from eagle_node.registry.names import BadName
 from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
@@ -41,6 +38,7 @@ from tests.unit.proxy.builders import (
     oci_error,
     read_response,
     reset,
+    socket_pair,
 )
 
 HTTPS = RegistryConfig(name="one.test", url="https://10.0.0.5:5000/harbor/")
@@ -317,11 +315,10 @@ async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path
         config = Config(intercept_host=(parse_pattern(target),), data_dir=tmp_path)
         options: Any = {"targets": DialPolicy(), "proxy_to": lambda _: None, "hello_s": 0.05}
         handler = ConnectHandler(config, Metrics(), lambda _: asyncio.Protocol(), **options)
-        detector = partial(ProtocolDetector, asyncio.Protocol, handler.begin, Connections(8))
-        with closing(await asyncio.get_running_loop().create_server(detector, "127.0.0.1")) as at:
-            reader, writer = await asyncio.open_connection(*at.sockets[0].getsockname())
-            writer.write(head("CONNECT", target))
-            assert (await reader.read()).endswith(b"established\r\n\r\n220 hello\r\n")
+        client, transport = await socket_pair()
+        handler.begin(transport, head("CONNECT", target))
+        reader, writer = await asyncio.open_connection(sock=client)
+        assert (await reader.read()).endswith(b"established\r\n\r\n220 hello\r\n")
         writer.close()
         await handler.aclose()
 

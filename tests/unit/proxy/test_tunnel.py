@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics, by_label
-from eagle_node.proxy.connections import ProtocolDetector, Tunnel
+from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
 from tests.unit.cache.builders import MIB, content
 from tests.unit.proxy.builders import (
     RunningProxy,
@@ -24,6 +23,7 @@ from tests.unit.proxy.builders import (
     proxying,
     read_response,
     reset,
+    socket_pair,
 )
 
 PING = head("GET", "/v2/")
@@ -48,14 +48,11 @@ async def test_connect_must_come_first_on_a_connection(proxy: RunningProxy) -> N
 
 
 async def test_refusing_a_disconnected_client_raises_no_error() -> None:
-    detectors: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
-    made = ProtocolDetector(asyncio.Protocol, lambda d, _: detectors.put_nowait(d), Connections(8))
-    async with await asyncio.get_running_loop().create_server(lambda: made, "127.0.0.1") as server:
-        with socket.create_connection(server.sockets[0].getsockname()) as client:
-            client.sendall(head("CONNECT", "example.com:443"))
-            await detectors.get()
-        made.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
-        assert made.transport.is_closing()
+    client, transport = await socket_pair()
+    refused = ConnectClient(transport, b"")
+    client.close()
+    refused.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
+    assert transport.is_closing()
 
 
 async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: RunningProxy) -> None:
@@ -117,13 +114,11 @@ async def test_a_slow_reader_slows_the_sender(proxy: RunningProxy) -> None:
 
 
 async def test_an_idle_tunnel_is_closed() -> None:
-    (client, at_client), (server, at_server) = socket.socketpair(), socket.socketpair()
+    (client, transport), (server, at_server) = await socket_pair(), socket.socketpair()
     with client, server:
-        transport, _ = await asyncio.get_running_loop().create_connection(
-            asyncio.Protocol, sock=at_client
-        )
-        await Tunnel(Metrics(), idle_s=0.05).run(transport, at_server, b"")
-        assert [await asyncio.to_thread(end.recv, 1) for end in (client, server)] == [b"", b""]
+        await run_tunnel(transport, at_server, b"", Metrics(), idle_s=0.05)
+        assert await asyncio.to_thread(server.recv, 1) == b""
+        assert transport.is_closing()
 
 
 async def test_a_proxy_that_stops_resets_its_tunnels(tmp_path: Path) -> None:

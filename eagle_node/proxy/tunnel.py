@@ -1,29 +1,17 @@
-"""A client's connection: who the client is, whether it starts with ``CONNECT``, and tunnels.
-
-aiohttp cannot give a connection back once it has read from it. So the first eight bytes are read
-here. Unless they start a ``CONNECT``, aiohttp takes the connection over.
-"""
+"""A client's connection after its ``CONNECT``: refused, handed over, or tunnelled to a server."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import struct
-from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 from typing import cast
 
-from aiohttp import hdrs, web
-
-from eagle_node.common.dial import NamedBy
-from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import monotonic
-from eagle_node.registry.credentials import Credentials, client_credentials
 
-_CONNECT = b"CONNECT "
-_MAX_HEAD_SIZE = 16 << 10
 _LINGER_S = 2.0
 """Time for a refused client to read the response and close the connection."""
 _IDLE_S = 900.0
@@ -37,71 +25,24 @@ _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 
 
-def client_location(transport: asyncio.Transport | None) -> NamedBy:
-    """Whether the client runs on this host or on another one."""
-    return NamedBy.peer(None if transport is None else transport.get_extra_info("peername"))
+class ConnectClient(asyncio.Protocol):
+    """The connection of a ``CONNECT`` whose head has been read. It reads only in `receive`."""
 
-
-def credentials_of(request: web.BaseRequest) -> Credentials:
-    return client_credentials(request.headers.get(hdrs.AUTHORIZATION))
-
-
-def may_push(request: web.BaseRequest) -> bool:
-    """Whether the request may be the existence check of a push, which must not be cached.
-
-    containerd sends ``ns`` to mirrors, and uses mirrors only for pulls.
-    """
-    return request.method == hdrs.METH_HEAD and "ns" not in request.query
-
-
-class ProtocolDetector(asyncio.Protocol):
-    """Reads a new connection until its protocol is known.
-
-    ``on_connect`` gets the head of a ``CONNECT``, with reading paused.
-    """
-
-    transport: asyncio.Transport
-
-    def __init__(
-        self,
-        make_http: Callable[[], asyncio.Protocol],
-        on_connect: Callable[[ProtocolDetector, bytes], None],
-        connections: Connections,
-    ) -> None:
-        self._make_http = make_http
-        self._on_connect = on_connect
-        self._connections = connections
-        self._received = b""
-        self._has_head = False
+    def __init__(self, transport: asyncio.Transport, received: bytes) -> None:
+        self.transport = transport
+        self._received = received
         self._changed = asyncio.Event()
         self.is_lost = False
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
-        peer = self.transport.get_extra_info("peername")
-        self._connections.opened(self, str(peer[0]) if peer else "", self.transport.abort)
+        transport.pause_reading()
+        transport.set_protocol(self)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if self._has_head:
-            self.transport.pause_reading()
-            self._changed.set()
-        elif not _CONNECT.startswith(self._received[: len(_CONNECT)]):
-            self._connections.closed(self)
-            http = self._make_http()
-            self.transport.set_protocol(http)
-            http.connection_made(self.transport)
-            http.data_received(self.take())
-        elif b"\r\n\r\n" in self._received or len(self._received) > _MAX_HEAD_SIZE:
-            head, end, self._received = self._received.partition(b"\r\n\r\n")
-            self._has_head = True
-            self.transport.pause_reading()
-            self._connections.closed(self)
-            self._on_connect(self, head + end)
+        self.transport.pause_reading()
+        self._changed.set()
 
     def connection_lost(self, _: Exception | None) -> None:
         self.is_lost = True
-        self._connections.closed(self)
         self._changed.set()
 
     def take(self) -> bytes:
@@ -161,38 +102,37 @@ class _LingeringClose(asyncio.Protocol):
         self._timer.cancel()
 
 
-class Tunnel:
-    """Copies between a client's connection and a server's, in both directions."""
+async def run_tunnel(
+    client: asyncio.Transport,
+    server: socket.socket,
+    first: bytes,
+    metrics: Metrics,
+    idle_s: float = _IDLE_S,
+) -> None:
+    """Copy in both directions until both connections are closed. ``first`` came from ``client``.
 
-    def __init__(self, metrics: Metrics, *, idle_s: float = _IDLE_S) -> None:
-        self._idle_s = idle_s
-        self._client, self._server = _TunnelEnd(metrics, "client"), _TunnelEnd(metrics, "server")
-        self._client.other, self._server.other = self._server, self._client
-
-    async def run(self, client: asyncio.Transport, server: socket.socket, first: bytes) -> None:
-        """Returns when both connections are closed. If it is idle or cancelled, both are reset.
-
-        ``first`` was already read from ``client``, whose reading is paused.
-        """
-        ends = (self._client, self._server)
-        client.set_protocol(self._client)
-        self._client.connection_made(client)
-        try:
-            await asyncio.get_running_loop().create_connection(lambda: self._server, sock=server)
-            if self._client.transport is None:
+    If the tunnel is idle or cancelled, both connections are reset.
+    """
+    ends = to_client, to_server = _TunnelEnd(metrics, "client"), _TunnelEnd(metrics, "server")
+    to_client.other, to_server.other = to_server, to_client
+    client.set_protocol(to_client)
+    to_client.connection_made(client)
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: to_server, sock=server)
+        if to_client.transport is None:
+            return
+        if first:
+            to_client.data_received(first)
+        if not to_server.is_full:
+            client.resume_reading()
+        while open_ends := [end.lost for end in ends if not end.lost.done()]:
+            left_s = max(end.active_at for end in ends) + idle_s - monotonic()
+            if left_s <= 0:
                 return
-            if first:
-                self._client.data_received(first)
-            if not self._server.is_full:
-                client.resume_reading()
-            while open_ends := [end.lost for end in ends if not end.lost.done()]:
-                left_s = max(end.active_at for end in ends) + self._idle_s - monotonic()
-                if left_s <= 0:
-                    return
-                await asyncio.wait(open_ends, timeout=left_s)
-        finally:
-            for end in ends:
-                end.reset()
+            await asyncio.wait(open_ends, timeout=left_s)
+    finally:
+        for end in ends:
+            end.reset()
 
 
 class _TunnelEnd(asyncio.Protocol):
