@@ -162,6 +162,20 @@ def _add_api(parser: Parser) -> None:
     parser.add("--api-token-file", "PATH", help_text)
 
 
+def _between(
+    parse: Callable[[str], float], low: float, high: float, expected: str
+) -> Callable[[str], float]:
+    """The type of an argument that is a number from ``low`` to ``high``."""
+
+    def parse_in_range(text: str) -> float:
+        with suppress(ValueError):
+            if low <= (number := parse(text)) <= high:
+                return number
+        raise argparse.ArgumentTypeError(f"{text!r} is not {expected}")
+
+    return parse_in_range
+
+
 def _run(parser: Parser) -> None:
     parser.usage = "%(prog)s [--config FILE] [OPTION ...]"
     _add_config(parser, "none")
@@ -183,7 +197,8 @@ def _doctor(parser: Parser) -> None:
 def _status(parser: Parser) -> None:
     parser.add_switch("--json", "Print JSON; with --watch one line each time")
     help_text = "Repeat until Ctrl-C (default: every second)"
-    parser.add("--watch", "SECONDS", help_text, nargs="?", type=_interval, const=1.0)
+    interval = _between(float, 0.1, 3600, "an interval; write 0.1 to 3600 seconds")
+    parser.add("--watch", "SECONDS", help_text, nargs="?", type=interval, const=1.0)
     parser.add_switch("--cluster", "Show all nodes of the cluster")
     _add_node(parser)
     _add_api(parser)
@@ -248,14 +263,17 @@ def _preheat(parser: Parser) -> None:
     parser.add("--platform", "OS/ARCH", help_text, default="")
     parser.add_switch("--detach", "Start the job and do not wait")
     parser.add_switch("--list", "List the jobs")
-    parser.add("--cancel", "JOB", "Cancel a job", type=_job)
+    job = _between(int, 0, sys.maxsize, "a job; see eagle-node preheat --list")
+    parser.add("--cancel", "JOB", "Cancel a job", type=job)
     parser.add_json()
     _add_api(parser)
 
 
 def _demo(parser: Parser) -> None:
-    parser.add("--nodes", "N", "Number of nodes (default: 3)", type=_node_count, default=3)
-    parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=_size, default="48M")
+    count = _between(int, 1, 50, "a number of nodes; write 1 to 50")
+    size = _between(parse_size, 1 << 20, 4 << 30, "a size for the demo; write 1M to 4G")
+    parser.add("--nodes", "N", "Number of nodes (default: 3)", type=count, default=3)
+    parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=size, default="48M")
     parser.add_switch("--keep", "Keep the data and debug logs of the nodes")
     parser.add_json()
 
@@ -342,35 +360,6 @@ COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
     "help": ("main.show_help", _help),
 }
 """For each command: the module and function that run it, and what adds its arguments."""
-
-
-def _interval(text: str) -> float:
-    with suppress(ValueError):
-        if 0.1 <= float(text) <= 3600:
-            return float(text)
-    raise argparse.ArgumentTypeError(f"{text!r} is not an interval; write 0.1 to 3600 seconds")
-
-
-def _job(text: str) -> int:
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a job; see eagle-node preheat --list")
-    return int(text)
-
-
-def _node_count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= 50:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of nodes; write 1 to 50")
-    return int(text)
-
-
-def _size(text: str) -> int:
-    try:
-        size = parse_size(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    if not 1 << 20 <= size <= 4 << 30:
-        raise argparse.ArgumentTypeError(f"{text!r} is out of range; write 1M to 4G")
-    return size
 
 
 def completion(arguments: argparse.Namespace) -> None:

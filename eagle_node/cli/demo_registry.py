@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import tarfile
@@ -13,7 +12,6 @@ from pathlib import Path
 
 from aiohttp import web
 
-from eagle_node.common.ranges import Unsatisfiable, content_range, resolve_range
 from eagle_node.common.values import Digest, digest_of
 
 REPOSITORY = "demo/image"
@@ -23,7 +21,6 @@ _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
 _SHARES = (0.45, 0.25, 0.15, 0.1, 0.05)
 """The size of each layer, as a fraction of the image."""
-_CHUNK = 256 * 1024
 
 
 class DemoRegistry:
@@ -34,7 +31,7 @@ class DemoRegistry:
         self.sizes: dict[Digest, int] = {}
         """Bytes of each layer and of the config."""
         self.sent: Counter[Digest] = Counter()
-        """Bytes sent of each blob."""
+        """Bytes of each blob that were requested."""
         layers = [
             self._add(_write_layer(directory / f"layer-{number}", int(size * share)), _LAYER_TYPE)
             for number, share in enumerate(_SHARES)
@@ -82,23 +79,9 @@ class DemoRegistry:
         digest = Digest(request.match_info["digest"])
         if (size := self.sizes.get(digest)) is None:
             return _unknown("BLOB_UNKNOWN")
-        try:
-            part = resolve_range(request.headers.get("Range"), size)
-        except Unsatisfiable:
-            return web.Response(status=416, headers={"Content-Range": f"bytes */{size}"})
-        start, stop = (part.start, part.stop) if part else (0, size)
-        headers = {"Accept-Ranges": "bytes", "Docker-Content-Digest": digest}
-        headers |= {"Content-Range": content_range(part, size)} if part else {}
-        response = web.StreamResponse(status=206 if part else 200, headers=headers)
-        response.content_type, response.content_length = "application/octet-stream", stop - start
-        await response.prepare(request)
-        with self._paths[digest].open("rb") as file:
-            file.seek(start)
-            while request.method == "GET" and file.tell() < stop:
-                chunk = await asyncio.to_thread(file.read, min(_CHUNK, stop - file.tell()))
-                await response.write(chunk)
-                self.sent[digest] += len(chunk)
-        return response
+        if request.method == "GET":
+            self.sent[digest] += len(range(size)[request.http_range])
+        return web.FileResponse(self._paths[digest], headers={"Docker-Content-Digest": digest})
 
 
 def _write_layer(path: Path, size: int) -> Path:

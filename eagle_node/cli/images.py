@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import to_builtins
 
@@ -22,6 +22,7 @@ from eagle_node.registry.images import split_image
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
+T = TypeVar("T")
 _POLL_S = 0.5
 _MAX_FAILED_POLLS = 60
 """Consecutive failed polls to tolerate: a job continues after its node restarts."""
@@ -61,24 +62,25 @@ async def _list(arguments: argparse.Namespace) -> None:
 async def _act(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
         act = api.act_on_image_everywhere if arguments.all_nodes else api.act_on_image
-        try:
-            done = await act(arguments.image, arguments.action)
-        except ApiRefused as error:
-            raise _refusal(error) from error
+        done = await _accepted(act(arguments.image, arguments.action))
     if arguments.json:
         print_json(done)
     else:
         print(f"{done.image}: {done.text}")
 
 
-def _refusal(error: ApiRefused) -> EagleError:
-    """The node's reason. It names the flag instead of the field of the request."""
-    dashes = "--" if error.detail.startswith(("nodes:", "platform:")) else ""
-    return UsageError(dashes + error.detail) if error.status == 400 else EagleError(error.detail)
+async def _accepted(request: Awaitable[T]) -> T:
+    """The node's answer. Its refusal names the flag instead of the field of the request."""
+    try:
+        return await request
+    except ApiRefused as error:
+        dashes = "--" if error.detail.startswith(("nodes:", "platform:")) else ""
+        raise (UsageError if error.status == 400 else EagleError)(dashes + error.detail) from error
 
 
 def table(rows: Sequence[tuple[ImageStatus, str]]) -> RenderableType:
     """A table like ``crictl images``. Each row has a node name with ``--all-nodes``, else ""."""
+    from eagle_tui.text import roughly
     from rich.table import Column
 
     has_nodes = any(node for _, node in rows)
@@ -93,19 +95,9 @@ def table(rows: Sequence[tuple[ImageStatus, str]]) -> RenderableType:
         sizes = (f"{row.have_layers}/{row.layers}", format_size(row.size))
         holders = "-" if row.nodes is None else f"{row.nodes:,}"
         cells = (node, *sizes) if has_nodes else (*sizes, holders)
-        pinned = "yes" if row.pinned else ""
-        made.add_row(*split_image(row.image), *cells, _ago(row.last_pulled_s), pinned)
+        pulled = "-" if row.last_pulled_s is None else f"{roughly(row.last_pulled_s)} ago"
+        made.add_row(*split_image(row.image), *cells, pulled, "yes" if row.pinned else "")
     return made
-
-
-def _ago(seconds: float | None) -> str:
-    """An age in its largest unit."""
-    if seconds is None:
-        return "-"
-    for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{int(seconds // size)} {unit} ago"
-    return f"{int(seconds)} s ago"
 
 
 def preheat(arguments: argparse.Namespace) -> Exit | None:
@@ -126,10 +118,8 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
-        try:
-            job = await api.preheat(arguments.image, nodes=nodes, platform=arguments.platform)
-        except ApiRefused as error:
-            raise _refusal(error) from error
+        request = api.preheat(arguments.image, nodes=nodes, platform=arguments.platform)
+        job = await _accepted(request)
         try:
             if not arguments.detach:
                 job = await _follow(api, job, names, quiet=arguments.json)
@@ -178,10 +168,8 @@ async def _list_jobs(arguments: argparse.Namespace) -> None:
 
 async def _cancel(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
-        try:
-            _print_job(await api.cancel_preheat(arguments.cancel), {}, as_json=arguments.json)
-        except ApiRefused as error:
-            raise EagleError(error.detail) from error
+        job = await _accepted(api.cancel_preheat(arguments.cancel))
+    _print_job(job, {}, as_json=arguments.json)
 
 
 def _print_job(job: PreheatJob, names: Mapping[str, str], *, as_json: bool) -> None:

@@ -62,10 +62,11 @@ async def until_signal(
     *,
     on_sigterm: Exit,
     stopping: Callable[[], None] = lambda: None,
+    debounce_s: float = _SIGNAL_DEBOUNCE_S,
 ) -> Exit:
     """Run ``work`` until it ends or SIGTERM or SIGINT cancels it. Returns the exit code.
 
-    The first signal calls ``stopping``. After a second, another one kills the process.
+    The first signal calls ``stopping``. After ``debounce_s``, another one kills the process.
     """
     codes = {signal.SIGTERM: on_sigterm, signal.SIGINT: Exit.INTERRUPTED}
     loop = asyncio.get_running_loop()
@@ -76,8 +77,8 @@ async def until_signal(
     def stop(number: signal.Signals) -> None:
         nonlocal again
         if not received:
-            again = time.monotonic() + _SIGNAL_DEBOUNCE_S
-            loop.call_later(_SIGNAL_DEBOUNCE_S, restore)
+            again = time.monotonic() + debounce_s
+            loop.call_later(debounce_s, restore)
             task.cancel()
             stopping()
         received.append(number)

@@ -46,13 +46,6 @@ _TIMEOUT_S = 60.0
 """For one pull: a runtime that cannot reach the registry gives up after its own time."""
 _MAX_REGISTRIES = 8
 """Registries that are tested per runtime."""
-_MANIFESTS = ", ".join(
-    f"application/vnd.{kind}+json"
-    for kind in (
-        *("oci.image.index.v1", "oci.image.manifest.v1"),
-        *("docker.distribution.manifest.list.v2", "docker.distribution.manifest.v2"),
-    )
-)
 _NO_IMAGE = "eagle-node/no-such-image:latest"
 """Requested if the host has no image of a registry: a 404 proves that it is reachable."""
 
@@ -221,7 +214,7 @@ class _RuntimeCheck:
         if self._containerd and not self._socket.exists():
             raise NotRunning(f"containerd does not listen at {self._socket}")
         try:
-            await pull_image(self._socket, reference, timeout_s=_TIMEOUT_S)
+            await _call_cri(self._socket, "PullImage", reference)
             await _call_cri(self._socket, "RemoveImage", reference)
             return "CRI"
         except NotRunning:
@@ -274,13 +267,15 @@ async def check_upstream(
 
     ``upstreams`` are the runtime's registry settings, for the remedy.
     """
-    repository, _, tag = image.rpartition(":")
+    from eagle_node.registry.responses import MANIFESTS
+
+    (repository, _, tag), accept = image.rpartition(":"), ", ".join(MANIFESTS)
     path, message = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}", ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
-        status, _ = await _request("HEAD", path)
+        status, _ = await _request("HEAD", path, accept=accept)
         if status not in (200, 401, 404):
-            status, body = await _request("GET", path)
+            status, body = await _request("GET", path, accept=accept)
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
     except (NotRunning, ValueError, AttributeError) as failure:
@@ -325,17 +320,20 @@ async def _served_tags(url: str) -> list[object]:
 
 
 async def _request(
-    method: str, url: str, unix: Path | None = None, timeout_s: float = _TIMEOUT_S
+    method: str,
+    url: str,
+    unix: Path | None = None,
+    accept: str = "*/*",
+    timeout_s: float = _TIMEOUT_S,
 ) -> tuple[int, str]:
     """Status and body of an HTTP response; `NotRunning` if there is none."""
     import aiohttp
 
     connector = aiohttp.UnixConnector(str(unix)) if unix else None
-    headers = {} if unix else {"Accept": _MANIFESTS}
     try:
         async with (
             asyncio.timeout(timeout_s),
-            aiohttp.ClientSession(connector=connector, headers=headers) as session,
+            aiohttp.ClientSession(connector=connector, headers={"Accept": accept}) as session,
             session.request(method, url) as response,
         ):
             return response.status, await response.text(errors="replace")
@@ -373,14 +371,7 @@ def listener_started(path: Path) -> float | None:
     return time.time() - age
 
 
-async def pull_image(socket: Path, reference: str, *, timeout_s: float) -> None:
-    """Pull an image as a kubelet does."""
-    await _call_cri(socket, "PullImage", reference, timeout_s)
-
-
-async def _call_cri(
-    socket: Path, method: str, image: str = "", timeout_s: float = _TIMEOUT_S
-) -> bytes:
+async def _call_cri(socket: Path, method: str, image: str = "") -> bytes:
     """Call CRI's image service. Raises `NotRunning` without CRI, else `PullFailed`."""
     import grpc
     from google.protobuf.wrappers_pb2 import BytesValue, StringValue
@@ -389,7 +380,7 @@ async def _call_cri(
     async with grpc.aio.insecure_channel(f"unix://{socket}") as channel:
         call = channel.unary_unary(f"/runtime.v1.ImageService/{method}")
         try:
-            return bytes(await call(request, timeout=timeout_s))
+            return bytes(await call(request, timeout=_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
                 raise NotRunning(f"{socket}: {error.details()}") from error

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import grpc.aio
 import pytest
 
 from tests.integration.runtimes.host import containerd_config, host
@@ -19,29 +18,6 @@ from tests.support.tokens import token_site
 
 PROXIED, MIRRORED, TOKEN = "registry.test", "mirrored.test", "token.test"
 """No DNS knows them. The first is reached by HTTPS_PROXY, the others by the mirror."""
-_PULL = "/runtime.v1.ImageService/PullImage"
-
-
-async def pull_with_secret(socket: Path, reference: str, user: str) -> None:
-    """The kubelet's call (CRI ``runtime.v1``). ``user`` is ``name:password``, or empty."""
-    image_spec = _field(1, reference.encode())
-    name, _, password = user.partition(":")
-    auth = _field(1, name.encode()) + _field(2, password.encode())
-    request = _field(1, image_spec) + (_field(2, auth) if user else b"")
-    async with grpc.aio.insecure_channel(f"unix://{socket}") as channel:
-        try:
-            await channel.unary_unary(_PULL)(request, timeout=300)
-        except grpc.aio.AioRpcError as error:
-            raise CommandFailed(f"CRI cannot pull {reference}: {error.details()}") from error
-
-
-def _field(number: int, content: bytes) -> bytes:
-    """A length-delimited field (protobuf, "Encoding")."""
-    size, varint = len(content), b""
-    while size > 0x7F:
-        varint += bytes([size & 0x7F | 0x80])
-        size >>= 7
-    return bytes([number << 3 | 2]) + varint + bytes([size]) + content
 
 
 async def test_a_pull_secret_reaches_the_registry(tmp_path: Path) -> None:
@@ -52,7 +28,7 @@ async def test_a_pull_secret_reaches_the_registry(tmp_path: Path) -> None:
     images = {tag: files_image(tmp_path / tag, [200 * KIB], seed=tag) for tag in "abcd"}
 
     async def pull(name: str, tag: str, secret: str = USER.login) -> None:
-        await pull_with_secret(machine.containerd_socket, f"{name}/{REPOSITORY}:{tag}", secret)
+        await machine.kubelet_pull(f"{name}/{REPOSITORY}:{tag}", secret)
 
     async def assert_refused(name: str, tag: str) -> None:
         for secret in ("", "mallory:guess"):

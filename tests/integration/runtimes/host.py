@@ -7,11 +7,10 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import grpc.aio
 import pytest
 
-from eagle_node.runtimes.check import pull_image
 from tests.support import write
-from tests.support.clients.containerd import Containerd
 from tests.support.clients.dockerd import Dockerd
 from tests.support.clients.registries_conf import write_policy
 from tests.support.clients.route import OFFLINE, short_directory
@@ -89,21 +88,36 @@ class Host:
 
     @asynccontextmanager
     async def containerd(self) -> AsyncIterator[Process]:
-        """Its containerd, with CRI."""
-        client = Containerd(self.directory, self.containerd_socket, None, {})
+        """Its containerd. CRI, unless it is off, starts after the socket is open."""
+
+        async def is_ready() -> bool:
+            return (await self._cri("ListImages")).partition(":")[0] in ("", "UNIMPLEMENTED")
+
         async with running(
             ["containerd", "--config", "/etc/containerd/config.toml"],
             etc=self.etc,
             log=self.directory / "containerd.log",
             namespace=self.namespace,
             env=self.env,
-            ready=client.is_up,
+            ready=is_ready,
         ) as process:
             yield process
 
-    async def kubelet_pull(self, reference: str) -> None:
-        """Have its containerd pull as a kubelet does, which is what reads ``config_path``."""
-        await pull_image(self.containerd_socket, reference, timeout_s=120.0)
+    async def kubelet_pull(self, reference: str, user: str = "") -> None:
+        """Pull through CRI, which reads ``config_path``. ``user`` is ``name:password``."""
+        name, _, password = user.encode().partition(b":")
+        auth = _field(2, _field(1, name) + _field(2, password)) if user else b""
+        if error := await self._cri("PullImage", _field(1, _field(1, reference.encode())) + auth):
+            raise CommandFailed(f"CRI cannot pull {reference}: {error}")
+
+    async def _cri(self, method: str, request: bytes = b"") -> str:
+        """Call the image service of ``runtime.v1``. Returns its error, if any."""
+        async with grpc.aio.insecure_channel(f"unix://{self.containerd_socket}") as channel:
+            try:
+                await channel.unary_unary(f"/runtime.v1.ImageService/{method}")(request)
+            except grpc.aio.AioRpcError as error:
+                return f"{error.code().name}: {error.details()}"
+        return ""
 
     @asynccontextmanager
     async def dockerd(self, env: Mapping[str, str]) -> AsyncIterator[tuple[Process, Dockerd]]:
@@ -144,3 +158,12 @@ async def host(directory: Path, *, namespace: str | None = None) -> AsyncIterato
 def containerd_config(made: Host) -> str:
     """A configuration with CRI, on state of its own, as an administrator could have written it."""
     return CONTAINERD.format(directory=made.directory, socket=made.containerd_socket)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    """A length-delimited field (protobuf, "Encoding")."""
+    size, varint = len(content), b""
+    while size > 0x7F:
+        varint += bytes([size & 0x7F | 0x80])
+        size >>= 7
+    return bytes([number << 3 | 2]) + varint + bytes([size]) + content
