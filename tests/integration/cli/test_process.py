@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import write
 from tests.support.node import EAGLE_NODE, eagle_node
 from tests.support.process import CommandFailed, run, running
 from tests.support.waiting import until
@@ -48,19 +49,18 @@ async def test_the_demo_succeeds() -> None:
 
 
 async def test_ctrl_c_stops_the_demos_nodes_and_removes_their_files(tmp_path: Path) -> None:
-    def node_pids() -> list[int]:
-        texts = [path.read_text() for path in tmp_path.glob("*/node-*/data/lock")]
-        return [int(text) for text in texts if text]
-
+    """The first node prints its process id and hangs, so the demo cannot end before the signal."""
+    hang = "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"
+    env = {"TMPDIR": str(tmp_path), "PYTHONPATH": str(tmp_path)}
+    write(tmp_path / "sitecustomize.py", hang)
     argv = [*EAGLE_NODE, "demo", "--size", "1M"]
-    async with running(argv, log=tmp_path / "log", env={"TMPDIR": str(tmp_path)}) as process:
-        pids = await until(node_pids, what="the demo's first node")
+    async with running(argv, log=tmp_path / "log", env=env) as process:
+        pid = await until(lambda: "".join(map(Path.read_text, tmp_path.glob("*/*/node.log"))))
         process.signal(signal.SIGINT)
         assert await process.wait() == 130
-    assert os.listdir(tmp_path) == ["log"]
-    for pid in pids:
-        with pytest.raises(ProcessLookupError):
-            os.kill(pid, 0)
+    assert not any(name.startswith("eagle-node") for name in os.listdir(tmp_path))
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(pid), 0)
 
 
 async def test_a_full_disk_behind_standard_output_is_one_line(tmp_path: Path) -> None:

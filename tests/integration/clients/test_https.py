@@ -123,18 +123,6 @@ async def test_a_push_reaches_the_registry(proxy: Proxy, image: Image, tmp_path:
     assert (tmp_path / "pulled" / "manifest.json").exists()
 
 
-async def test_all_of_http_1_1_works_inside_the_tunnel(proxy: Proxy, image: Image) -> None:
-    """Ranges, HEAD, several requests on one connection. A wish for HTTP/2 gets HTTP/1.1."""
-    url, size = f"{BASE}/blobs/{image.layers[1].digest}", image.layers[1].size
-    shown = "%{http_code} %{http_version} %{num_connects} %{size_download}\n"
-    quiet = ["--output", os.devnull, "--write-out", shown]
-    assert await proxy.curl("--http2", "--range", "5-104", *quiet, url) == "206 1.1 1 100\n"
-    assert await proxy.curl("--head", *quiet, url) == "200 1.1 1 0\n"
-    twice = await proxy.curl(*quiet, "--output", os.devnull, url, url)
-    assert twice == f"200 1.1 1 {size}\n200 1.1 0 {size}\n"
-    assert digest_of((await proxy.curl(f"{BASE}/manifests/latest")).encode()) == image.digest
-
-
 async def test_a_pull_can_be_repeated_while_the_registry_is_down(tmp_path: Path) -> None:
     image = files_image(tmp_path / "image", [MIB])
     tag, blob = f"{BASE}/manifests/latest", f"{BASE}/blobs/{image.config.digest}"

@@ -145,23 +145,14 @@ async def test_an_index_is_served_with_all_of_its_manifests(here: Cluster, docke
 
 
 async def test_artifacts_are_content_like_any_other(here: Cluster) -> None:
-    """Helm charts and files that ORAS has pushed: unknown types, tiny configs."""
+    """Signatures, Helm charts and files that ORAS has pushed: unknown types, tiny configs."""
+    await round_trip(here, referring(image("first"), b"signature"))
     helm = "application/vnd.cncf.helm"
     for size in (100_000, 1_700_000):
         content = (f"{helm}.chart.content.v1.tar+gzip", b"\x1f\x8b" + bytes(size))
         layers = (content, (f"{helm}.chart.provenance.v1.prov", b"signed"), ("text/plain", b""))
         chart = artifact(f"{helm}.chart.v1", f"{helm}.config.v1+json", *layers)
         await round_trip(here, chart, f"chart-{size}")
-
-
-async def test_referrers_are_found_as_the_registry_lists_them(here: Cluster) -> None:
-    """By the API where there is one, else (as with this registry) by the fallback tag."""
-    subject = image("first")
-    digest, signature = digest_of(subject.body), referring(subject, b"signature")
-    await round_trip(here, signature)
-    assert (await here.agree(f"{REPOSITORY}/referrers/{digest}")).status == 404
-    listing = index(OCI_INDEX, descriptor(OCI_MANIFEST, signature.body))
-    await round_trip(here, listing, digest.replace(":", "-"))
 
 
 @pytest.mark.parametrize("stored", [DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST])

@@ -24,7 +24,7 @@ from tests.support.node import cluster_key
 from tests.support.postgres import postgres
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, pull_blob, pull_image, traffic
-from tests.support.registry import docker_registry, free_port
+from tests.support.registry import docker_registry
 from tests.support.site import Site, site
 from tests.support.waiting import until
 
@@ -100,7 +100,7 @@ async def test_a_large_site_pulls_without_its_stores(tmp_path: Path, outage_s: i
             "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379": f"127.0.0.1:{relays[0].port}",
             "eagle@10.0.0.4/eagle": f"postgres:secret@127.0.0.1:{relays[1].port}/postgres",
         }
-        ports = [str(free_port()) for _ in range(3)]
+        ports = ("7941", "7942", "7943")  # each test process has a network of its own
         flags = [configured("large-site/server.toml", tmp_path, key | stores)]
         flags += [f"--join=127.0.0.1:{port}" for port in ports]
         servers = await asyncio.gather(*(here.node(p, "--gossip-port", p, *flags) for p in ports))

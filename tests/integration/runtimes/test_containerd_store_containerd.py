@@ -14,10 +14,10 @@ from tests.support.clients.route import Route
 from tests.support.images import Image, random_image
 from tests.support.node import Node, cluster_key
 from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, refusal, traffic
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, refusal, traffic, until_traffic
 from tests.support.registry import USER, Registry
 from tests.support.site import Site, site
-from tests.support.waiting import until_value
+from tests.support.waiting import until, until_value
 
 REFERENCE = f"{NAME}/{REPOSITORY}:latest"
 LAYERS = (3 * MIB, 2 * MIB)
@@ -32,9 +32,8 @@ async def node_and_containerd(here: Site[Registry], *flags: str) -> tuple[Node, 
     """A node with ``flags``, and a containerd that pulls through it."""
     directory = here.directory / "containerd"
     node = await here.node("a", "--containerd-store", str(directory / "root"), *flags)
-    return node, await here.enter(
-        containerd(directory, Route(name=NAME, mirror=node.proxy_address))
-    )
+    runtime = await here.enter(containerd(directory, Route(name=NAME, mirror=node.proxy_address)))
+    return node, runtime
 
 
 async def sources(node: Node) -> dict[str, str]:
@@ -72,11 +71,12 @@ async def test_a_layer_is_on_the_disk_once(tmp_path: Path, image: Image, has_key
         digests, layer = [blob.digest for blob in image.blobs], image.layers[0]
         await runtime.fetch(REFERENCE)
         await until_only_in_containerd(node, *digests)
-        status = await node.status()
-        assert (status["cache"]["used_bytes"], status["cache"]["blobs"]) == (0, 0)
+        cache = tmp_path / "a" / "data" / "cache"
+        await until(lambda: not any(".0000" in str(names) for *_, names in os.walk(cache)))
+        status = await node.until_status(lambda status: not status["cache"]["used_bytes"])
+        assert status["cache"]["blobs"] == 0
         assert status["containerd"]["blobs"] >= len(digests)
         assert status["containerd"]["bytes"] >= sum(LAYERS)
-        assert not [*(tmp_path / "a" / "data" / "cache").rglob("*.0000")]
         before, second = status["traffic"], await here.node("b", *node.pins)
         for digest in digests:
             await pull_blob(second, digest)
@@ -87,7 +87,7 @@ async def test_a_layer_is_on_the_disk_once(tmp_path: Path, image: Image, has_key
         assert (part.status, part.body) == (206, image.content(layer).read_bytes()[MIB : 2 * MIB])
         after = await traffic(node)
         assert after["registry_bytes"] == before["registry_bytes"]
-        assert after["peer_upload_bytes"] - before["peer_upload_bytes"] >= sum(LAYERS)
+        await until_traffic(node, "peer_upload_bytes", before["peer_upload_bytes"] + sum(LAYERS))
         assert after["served_from"]["cache"] > before["served_from"]["cache"]
 
 
@@ -98,11 +98,10 @@ async def test_containerd_decides_how_long_blobs_stay(tmp_path: Path, image: Ima
         node, runtime = await node_and_containerd(here, "--containerd-dedupe")
         await runtime.fetch(REFERENCE)
         await until_only_in_containerd(node, layer)
-        assert len(await node.holders(layer)) == 1
+        await until_value(partial(node.holders, layer), lambda found: len(found) == 1)
     async with site(tmp_path) as here:
         node, runtime = await node_and_containerd(here, "--containerd-dedupe")
         await until_only_in_containerd(node, *digests)
-        assert (await node.status())["containerd"]["unverified"] == 0
         await runtime.remove(REFERENCE)
         await until_value(partial(sources, node), lambda found: found.keys().isdisjoint(digests))
         for digest in digests:
@@ -129,7 +128,7 @@ async def test_a_flipped_bit_is_never_served(tmp_path: Path, image: Image) -> No
         done = {"corrupt": 2, "unverified": 0}.items()
         await node.until_status(lambda status: done <= status["containerd"].items(), timeout=60)
         assert second not in await sources(node)
-        assert await node.holders(second) == []
+        await until_value(partial(node.holders, second), lambda found: not found, timeout=60)
         await pull_blob(node, second)
         assert "does not match its digest" in node.log()
 

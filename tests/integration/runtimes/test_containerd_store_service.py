@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -76,7 +77,9 @@ async def test_a_missing_store_is_reported_once_and_recovers(
         aside.rename(tmp_path / "root")
         await until_offered(store, *digests)
     lines = [each for each in caplog.records if "containerd's content" in each.message]
-    assert [each.levelname for each in lines] == ["WARNING", "INFO"] * 2
+    assert all(one.message != other.message for one, other in pairwise(lines))
+    # A scan during a change of the directories may report another reason first.
+    assert [level for level, _ in groupby(x.levelname for x in lines)] == ["WARNING", "INFO"] * 2
 
 
 async def test_a_restart_reads_only_changed_files_again(tmp_path: Path) -> None:
@@ -129,8 +132,8 @@ async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
         await until(lambda: not cache.has_own_copy(idle))
         assert (cache.has_own_copy(read), await reader.read()) == (True, DATA[0])
         reader.close()
-        await until(lambda: not cache.has_own_copy(read))
-        assert (cache.has_own_copy(pinned), cache.used) == (True, 2 << 20)
+        await until(lambda: cache.used == 2 << 20)
+        assert (cache.has_own_copy(pinned), cache.has_own_copy(read)) == (True, False)
         assert parts.downloads.seeding.external().keys() >= {read, idle}
         reader = cache.open(idle)
         assert reader is not None

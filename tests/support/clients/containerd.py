@@ -86,10 +86,6 @@ class Containerd:
         """Write ``hosts.toml`` for the registry ``name``. It takes effect at once."""
         write(self._hosts / name / "hosts.toml", text)
 
-    async def labels(self) -> str:
-        """All content with its labels, as ``ctr content ls`` prints them."""
-        return await self._ctr("content", "ls")
-
     async def run(self, reference: str) -> None:
         """Run the command of a pulled image in a container to its end; fails unless status 0."""
         await self._ctr("run", "--rm", "--snapshotter", SNAPSHOTTER, reference, self._socket.stem)

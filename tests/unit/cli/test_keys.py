@@ -23,16 +23,11 @@ def saved_ca() -> local_ca.LocalCa:
     return authority
 
 
-def test_generate_makes_a_private_file_and_prints_only_the_id(cli: Cli) -> None:
-    out = cli("keys generate key")
-    assert out == f"key: new key {load_key_file(KEY).key_id()}; copy the file to every node\n"
-    assert stat.S_IMODE(KEY.stat().st_mode) == 0o600
-
-
-def test_the_key_in_use_is_listed_first(cli: Cli) -> None:
-    cli("keys generate key --json")
-    document = json.loads(cli("keys add key --json"))
+def test_a_new_key_file_is_private_and_only_ids_are_printed(cli: Cli) -> None:
+    out, document = cli("keys generate key"), json.loads(cli("keys add key --json"))
     one, two = (key.key_id() for key in load_key_file(KEY).ring())
+    assert out == f"key: new key {one}; copy the file to every node\n"
+    assert stat.S_IMODE(KEY.stat().st_mode) == 0o600
     assert cli("keys list key") == f"{one}  in use\n{two}  accepted\n"
     listed = [{"id": one, "state": "in use"}, {"id": two, "state": "accepted"}]
     assert document == {"file": "key", "keys": listed}

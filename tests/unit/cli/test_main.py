@@ -63,6 +63,8 @@ def test_help_of_run_names_every_option(cli: Cli) -> None:
         ("run extra", "unknown argument extra"),
         ("run --upload-limit 5Q", "--upload-limit: '5Q' is not a size; write it like"),
         ("run --config /nonexistent.toml", "cannot read configuration file /nonexistent"),
+        ("status --watch nan", "write 0.1 to 3600 seconds"),
+        ("preheat --cancel x", "'x' is not a job"),
         ("demo --nodes 0", "write 1 to 50"),
         ("demo --size 1K", "write 1M to 4G"),
         ("demo --size big", "is not a size"),

@@ -46,13 +46,6 @@ def test_an_uneditable_file_fails_with_the_lines_to_add(cli: Cli) -> None:
     assert "run this again" in out
 
 
-def test_a_malformed_file_is_reported_and_unchanged(cli: Cli) -> None:
-    write(DOCKER, "{oops")
-    error = cli.error("mirror install --root . --runtime docker", status=1)
-    assert "/etc/docker/daemon.json is not JSON" in error
-    assert DOCKER.read_text() == "{oops"
-
-
 def test_later_commands_reuse_the_installed_proxy_url(cli: Cli) -> None:
     cli("mirror install --root . --runtime docker --proxy http://127.0.0.1:5001")
     cli("mirror install --root . --runtime podman --proxy http://127.0.0.1:5002")

@@ -19,25 +19,31 @@ import pytest
 from eagle_node.cli.run import JsonLines, ServiceManager, TextLines
 from eagle_node.common.tracing import request_id
 from tests.support.process import running
-from tests.support.waiting import until
 
 TIME = "2026-01-02T03:04:05.678Z"
 PROGRAM = """\
-import asyncio, sys
+import asyncio, signal, sys
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
 
+number, debounce_s = map(int, sys.argv[1:])
+
 async def work():
-    print("working", flush=True)
     try:
+        signal.raise_signal(number)
         await asyncio.Event().wait()
     finally:
         print("stopping", flush=True)
-        await asyncio.sleep(float(sys.argv[1]))
+        await asyncio.sleep(0.01)
+        signal.raise_signal(number)
+        await asyncio.sleep(0.01)
         print("stopped", flush=True)
 
-sys.exit(asyncio.run(until_signal(work(), on_sigterm=Exit.OK)))
+status = asyncio.run(until_signal(work(), on_sigterm=Exit.OK, debounce_s=debounce_s))
+signal.raise_signal(number)
+sys.exit(status)
 """
+"""It gets a signal while it works, while it stops, and before it exits."""
 
 
 def record(message: str, *args: object, **more: object) -> logging.LogRecord:
@@ -74,30 +80,21 @@ def test_log_lines_have_no_secrets(formatter: logging.Formatter) -> None:
     assert "http://***@host" in formatter.format(record("GET %s", "http://user:sesame@host"))
 
 
-@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
-@pytest.mark.parametrize("stop_s", ["0", "0.2"])
-async def test_a_duplicated_signal_counts_once(
-    number: signal.Signals, status: int, stop_s: str, tmp_path: Path
+@pytest.mark.parametrize(
+    ("number", "debounce_s", "status", "output"),
+    [
+        (signal.SIGTERM, 3600, 0, "stopping stopped"),
+        (signal.SIGINT, 3600, 130, "stopping stopped"),
+        (signal.SIGTERM, 0, -signal.SIGTERM, "stopping"),
+    ],
+)
+async def test_a_duplicated_signal_counts_once_and_a_later_one_kills(
+    tmp_path: Path, number: int, debounce_s: int, status: int, output: str
 ) -> None:
     """The single executable's loader forwards the signal of its process group."""
-    async with running([sys.executable, "-c", PROGRAM, stop_s], log=tmp_path / "log") as process:
-        await process.until_logged("working", timeout=60)
-        for _ in range(3):
-            process.signal(number)
-        assert await process.wait() == status
-        assert "stopped" in process.log()
-
-
-async def test_a_later_signal_kills_a_hanging_process(tmp_path: Path) -> None:
-    def has_ended() -> bool:
-        process.signal(signal.SIGTERM)
-        return process.status is not None
-
-    async with running([sys.executable, "-c", PROGRAM, "3600"], log=tmp_path / "log") as process:
-        await process.until_logged("working", timeout=60)
-        await until(has_ended, timeout=60, interval=0.1)
-        assert process.status == -signal.SIGTERM
-        assert process.log().split() == ["working", "stopping"]
+    argv = [sys.executable, "-c", PROGRAM, str(number), str(debounce_s)]
+    async with running(argv, log=tmp_path / "log") as process:
+        assert (await process.wait(), process.log().split()) == (status, output.split())
 
 
 @pytest.fixture

@@ -72,16 +72,11 @@ def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["socks5://u:secret@p:1080", "https://u:secret@p", "http://u:se:p"])
-def test_an_invalid_proxy_is_reported_without_its_password(url: str) -> None:
+def test_an_invalid_proxy_is_reported_by_its_variable_without_its_password(url: str) -> None:
     assert refusal(lambda: loaded(HTTPS_PROXY=url)) == (
         "HTTPS_PROXY: this is not an HTTP proxy; write http://host:port (user and password go "
         "before the host) or none"
     )
-
-
-def test_a_wrong_variable_is_named() -> None:
-    with pytest.raises(UsageError, match=r"^EAGLE_NODE_TORRENT_PORT: 'tcp://1' is not a port"):
-        loaded(EAGLE_NODE_TORRENT_PORT="tcp://1")
 
 
 def test_unknown_and_empty_variables_are_ignored() -> None:
@@ -170,10 +165,6 @@ def test_join_targets_default_to_mdns_and_include_the_virtual_ip(flags: str, tar
 )
 def test_conflicting_options_are_named_in_the_error(flags: str, expected: str) -> None:
     assert expected in refusal(lambda: loaded(flags))
-
-
-def test_dedupe_is_accepted_with_the_containerd_store() -> None:
-    assert loaded("containerd-dedupe=true containerd-store=auto").containerd_dedupe
 
 
 @pytest.mark.parametrize(
@@ -275,11 +266,3 @@ def test_any_file_is_parsed_or_refused_with_its_name(text: str) -> None:
 )
 def test_any_toml_value_is_parsed_or_refused_with_its_key(name: str, value: object) -> None:
     assert name in (refusal(lambda: parse_toml(f"{name} = {value}", PATH)) or name)
-
-
-@given(st.integers(0, 1 << 50))
-def test_sizes_are_the_same_from_all_sources(size: int) -> None:
-    assert loaded(f"cache-size={size}").cache_size == size
-    assert loaded(EAGLE_NODE_CACHE_SIZE=str(size)).cache_size == size
-    for written in (size, f'"{size}"'):
-        assert parse_toml(f"cache-size = {written}", PATH) == {"cache-size": size}

@@ -17,7 +17,7 @@ from tests.support import ROOT, write
 EPOCH = 1_700_000_000
 
 
-def test_every_runtime_pin_is_a_component() -> None:
+def test_every_runtime_pin_is_a_component_of_a_closed_graph() -> None:
     """Name, version, package URL and hashes of all that an artefact holds, and who needs it."""
     pins = runtime_pins(ROOT)
     document = describe("1.2", "Apache-2.0", pins, {"aiohttp": "Apache-2.0"}, epoch=EPOCH)
@@ -30,17 +30,10 @@ def test_every_runtime_pin_is_a_component() -> None:
     needs = {each["ref"]: each["dependsOn"] for each in document["dependencies"]}
     assert aiohttp["bom-ref"] in needs["pkg:pypi/eagle-node@1.2"]
     assert components["multidict"]["bom-ref"] in needs[aiohttp["bom-ref"]]
-
-
-def test_every_reference_is_to_a_component() -> None:
-    """The graph is closed, and has the fields that CycloneDX 1.6 requires."""
-    document = describe("1.2", None, runtime_pins(ROOT), {}, epoch=EPOCH)
     assert (document["bomFormat"], document["specVersion"]) == ("CycloneDX", "1.6")
     assert document["metadata"]["timestamp"] == "2023-11-14T22:13:20Z"
-    known = {each["bom-ref"] for each in document["components"]}
-    known.add(document["metadata"]["component"]["bom-ref"])
-    for each in document["dependencies"]:
-        assert {each["ref"], *each["dependsOn"]} <= known
+    known = {each["bom-ref"] for each in (*components.values(), document["metadata"]["component"])}
+    assert known >= {*needs, *(ref for refs in needs.values() for ref in refs)}
 
 
 def test_the_serial_number_follows_from_the_content() -> None:

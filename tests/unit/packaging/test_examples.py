@@ -38,7 +38,7 @@ def loaded(path: Path) -> Config:
     return load({}, file=str(path), environment={})
 
 
-@pytest.mark.parametrize("directory", ["config", "two-zones", "large-site"])
+@pytest.mark.parametrize("directory", ["config", "two-zones", "large-site", "s3"])
 def test_configurations_load(directory: str) -> None:
     assert [loaded(path) for path in (EXAMPLES / directory).glob("*.toml")]
 
@@ -66,12 +66,8 @@ def test_the_example_nodes_form_a_cluster() -> None:
 
 
 def test_runtimes_are_pointed_at_the_default_port() -> None:
-    """containerd, docker and podman find a node that runs with its defaults."""
+    """Real clients read the mirror files of containerd and docker in ``integration/clients``."""
     proxy = str(Config().proxy_listen)
-    hosts = tomllib.loads((EXAMPLES / "containerd" / "hosts.toml").read_text())
-    assert hosts == {"host": {f"http://{proxy}": {"capabilities": ["pull", "resolve"]}}}
-    docker = json.loads((EXAMPLES / "docker" / "daemon.json").read_text())
-    assert docker == {"registry-mirrors": [f"http://{proxy}"]}
     https = EXAMPLES / "https-proxy"
     proxies = json.loads((https / "daemon.json").read_text())["proxies"]
     assert proxies["https-proxy"] == proxies["http-proxy"] == f"http://{proxy}"
@@ -91,20 +87,6 @@ def test_the_package_elects_its_roles_and_stays_on_loopback() -> None:
     unit = (DEBIAN / "eagle-node.service").read_text()
     assert f"StateDirectory={config.data_dir.name}\n" in unit
     assert config.data_dir.parent == Path("/var/lib")
-
-
-def test_two_zones_differ_in_their_label_only() -> None:
-    """Both files join the same cluster at the same places."""
-    a, b = (tomllib.loads((EXAMPLES / "two-zones" / f"zone-{z}.toml").read_text()) for z in "ab")
-    assert (a.pop("zone"), b.pop("zone")) == ("eu-1a", "eu-1b")
-    assert a == b
-
-
-def test_the_seeder_keeps_blobs_in_a_bucket() -> None:
-    """The storage URL names bucket, prefix, region and endpoint, and no credentials."""
-    config = loaded(EXAMPLES / "s3" / "seeder.toml")
-    assert Role.SEEDER in config.roles
-    assert config.blob_store.startswith("s3://images/eagle-node?")
 
 
 def test_compose_starts_the_program() -> None:

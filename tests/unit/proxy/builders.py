@@ -38,6 +38,7 @@ from eagle_node.rpc.messages import ResolveFileReply
 from tests.integration.registry.builders import at, client_for
 from tests.support.http import Response
 from tests.support.origin import NAME, Handler, Origin, scripted_origin
+from tests.support.waiting import until
 from tests.unit.cache.builders import make_cache
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -127,6 +128,11 @@ class RunningProxy:
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 200 Connection established\r\n\r\n"
         return reader, writer
 
+    async def until_disconnected(self, kind: str) -> None:
+        """Wait until a request of this kind is counted as closed by its client."""
+        value_of, labels = self.metrics.registry.get_sample_value, {"kind": kind, "status": "499"}
+        await until(lambda: value_of("eagle_proxy_requests_total", labels))
+
     async def refusal(self, request: bytes) -> tuple[int, str]:
         """The status and reason of a refused ``CONNECT``. The reason is in the status line too."""
         reader, _ = await self.send(request)
@@ -151,7 +157,7 @@ async def proxying(
         config = Config(**{"registry": (at(origin),), "data_dir": directory, **options})
         client = await enter(client_for(config=config))
         metrics, pulled = Metrics(), list[ImagePull]()
-        pulls = Pulls(metrics, pulled.append, idle_s=0.2)
+        pulls = Pulls(metrics, pulled.append, idle_s=3600)
         manager = ScriptedManager(cache := await enter(make_cache(directory / "cache")))
         authorizations = AuthorizationCache(client, config)
         manifests = ManifestCache(authorizations, await enter(ManifestStore(None)))

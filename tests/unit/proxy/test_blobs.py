@@ -89,7 +89,7 @@ async def test_ranges_that_merge_into_one_are_a_206_of_exactly_these_bytes(
 async def test_several_ranges_are_one_multipart_response_with_a_content_length(
     cached: RunningProxy,
 ) -> None:
-    answer = await cached.get(PATH, Range=f"bytes=0-1, {MIB - 5}-{MIB + 4}, -3")
+    answer = await cached.get(PATH, Range=f"bytes=0-1, {MIB - 5}-{MIB + 4}, -3", If_Range=ETAG)
     assert answer.parts() == [
         (f"bytes 0-1/{SIZE}", DATA[:2]),
         (f"bytes {MIB - 5}-{MIB + 4}/{SIZE}", DATA[MIB - 5 : MIB + 5]),
@@ -134,10 +134,6 @@ async def test_a_malformed_range_or_another_etag_gets_the_whole_blob(
     """RFC 9110 14.2. ``If-Range`` is a strong comparison (13.1.5)."""
     answer = await cached.get(PATH, **headers)
     assert (answer.status, answer.body) == (200, DATA)
-
-
-async def test_a_matching_if_range_gets_the_range(cached: RunningProxy) -> None:
-    assert (await cached.get(PATH, Range="bytes=1-2", If_Range=ETAG)).body == DATA[1:3]
 
 
 @pytest.mark.parametrize("etags", [ETAG, f"W/{ETAG}", f'"other", {ETAG}', "*"])
@@ -266,8 +262,7 @@ async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(proxy: Ru
     _, writer = await proxy.send(head("GET", PATH))
     await until(lambda: proxy.manager.opened)
     writer.close()
-    value_of = proxy.metrics.registry.get_sample_value
-    await until(lambda: value_of("eagle_proxy_requests_total", {"kind": "blob", "status": "499"}))
+    await proxy.until_disconnected("blob")
 
 
 @pytest.mark.parametrize(

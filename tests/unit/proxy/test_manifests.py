@@ -21,8 +21,14 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import Repository
 from tests.support.origin import NAME
-from tests.support.waiting import until
-from tests.unit.proxy.builders import RunningProxy, Start, manifest_path, oci_error
+from tests.unit.proxy.builders import (
+    RunningProxy,
+    Start,
+    head,
+    manifest_path,
+    oci_error,
+    read_response,
+)
 from tests.unit.registry.source import Source
 
 TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -75,7 +81,7 @@ async def test_head_and_get_have_type_length_and_digest(
         assert answer.headers["Docker-Content-Digest"] == digest
 
 
-async def test_a_digest_is_asked_for_once_unless_the_client_says_no_cache(
+async def test_a_digest_is_asked_for_once_per_client_unless_it_says_no_cache(
     proxy: RunningProxy,
 ) -> None:
     assert [(await proxy.get(BY_DIGEST)).body for _ in range(2)] == [BODY, BODY]
@@ -83,10 +89,6 @@ async def test_a_digest_is_asked_for_once_unless_the_client_says_no_cache(
     assert len(proxy.origin.requests) == 1
     assert (await proxy.get(BY_DIGEST, Cache_Control="no-cache")).body == BODY
     assert len(proxy.origin.requests) == 2
-
-
-async def test_a_stored_manifest_needs_a_permission_for_each_client(proxy: RunningProxy) -> None:
-    assert (await proxy.get(BY_DIGEST)).body == BODY
     assert oci_error(await proxy.get(BY_DIGEST, Authorization="Basic wrong")) == (403, "DENIED")
 
 
@@ -99,12 +101,13 @@ async def test_concurrent_requests_for_a_tag_share_one_that_survives_a_disconnec
     proxy: RunningProxy, registry: Registry
 ) -> None:
     registry.may_answer.clear()
-    first, *others = [asyncio.create_task(proxy.get(BY_TAG)) for _ in range(10)]
-    await until(lambda: proxy.origin.requests)
-    await asyncio.sleep(0.05)
-    first.cancel()
+    request = head("GET", BY_TAG, "Authorization: Basic right")
+    (_, first), *others = [await proxy.send(request) for _ in range(10)]
+    await proxy.get("/v2/")  # the proxy has read the earlier requests by now
+    first.close()
+    await proxy.until_disconnected("manifest")
     registry.may_answer.set()
-    assert [answer.body for answer in await asyncio.gather(*others)] == [BODY] * 9
+    assert [(await read_response(reader)).body for reader, _ in others] == [BODY] * 9
     assert len(proxy.origin.requests) == 1
 
 
@@ -210,10 +213,15 @@ class Seeders:
         return len(self.requests)
 
 
-async def test_each_seeder_prefetches_its_blobs_in_order_with_the_clients_credentials() -> None:
-    seeders, credentials = Seeders(), client_credentials("Basic right")
-    await seeders.serve("Basic right")
+async def test_each_seeder_prefetches_its_blobs_in_order_with_the_clients_credentials(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """A failure is not logged as an error, and the credentials are not kept."""
+    seeders, credentials = Seeders(), client_credentials("Basic c2VjcmV0")
+    await seeders.serve("Basic c2VjcmV0")
     assert seeders.requests == [(SEEDERS[n], REPOSITORY, BLOBS[n::2], credentials) for n in (0, 1)]
+    assert "c2VjcmV0" not in repr((seeders.notifier, seeders.requests))
+    assert not caplog.records
 
 
 async def test_cached_blobs_are_not_prefetched() -> None:
@@ -242,12 +250,3 @@ async def test_at_most_64_prefetch_requests_run_at_a_time() -> None:
 
 async def test_without_seeders_nothing_is_prefetched() -> None:
     assert await Seeders([]).serve() == 0
-
-
-async def test_a_failed_prefetch_logs_no_error_and_leaves_no_credentials(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    seeders = Seeders()
-    await seeders.serve("Basic c2VjcmV0")
-    assert "c2VjcmV0" not in repr((seeders.notifier, seeders.requests))
-    assert not caplog.records

@@ -67,11 +67,6 @@ def test_a_target_is_host_and_port(sent: bytes, target: tuple[str, int]) -> None
     assert parse_head(sent) == Address(*target)
 
 
-@given(targets, st.sampled_from(["1.0", "1.1"]))
-def test_every_host_and_port_is_a_target(target: Address, version: str) -> None:
-    assert parse_head(f"CONNECT {target} HTTP/{version}\r\nHost: x\r\n\r\n".encode()) == target
-
-
 @pytest.mark.parametrize(
     "sent",
     [
@@ -128,8 +123,9 @@ def test_a_pattern_cannot_match_all_hosts_or_a_top_level_domain(text: str) -> No
 
 
 @given(targets, targets)
-def test_a_pattern_matches_only_its_host_and_round_trips(one: Address, other: Address) -> None:
+def test_every_host_and_port_is_a_target_and_its_own_pattern(one: Address, other: Address) -> None:
     pattern = parse_pattern(str(one))
+    assert parse_head(head("CONNECT", str(one))) == one
     assert pattern.matches(one)
     assert pattern.matches(other) == (one == other)
     assert parse_pattern(str(pattern)) == pattern
@@ -140,13 +136,9 @@ def policy_of(*patterns: str, **options: Any) -> InterceptPolicy:
     return InterceptPolicy(Config(registry=(HTTPS, PLAIN), intercept_host=listed, **options))
 
 
-def test_configured_registries_are_intercepted_by_name_and_https_url() -> None:
+def test_configured_registries_are_intercepted_by_name_and_https_url_without_a_list() -> None:
     assert list(map(str, policy_of().patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
-
-
-def test_an_intercept_list_replaces_the_default() -> None:
-    assert policy_of("ghcr.io").is_listed(Address("ghcr.io", 443))
-    assert not policy_of("ghcr.io").is_listed(Address("one.test", 443))
+    assert list(map(str, policy_of("ghcr.io").patterns)) == ["ghcr.io"]
 
 
 @pytest.mark.parametrize(
@@ -411,10 +403,8 @@ async def test_expect_100_continue_is_answered(client: Client) -> None:
 async def test_a_request_for_another_host_is_refused(
     client: Client, sent: bytes, status: int, code: str
 ) -> None:
-    assert (oci_error(await client.send(sent)), client.proxy.origin.requests) == (
-        (status, code),
-        [],
-    )
+    assert oci_error(await client.send(sent)) == (status, code)
+    assert not client.proxy.origin.requests
 
 
 async def test_sni_of_another_host_gets_an_alert(client: Client) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
+from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
 from tests.unit.proxy.builders import (
     RunningProxy,
@@ -52,7 +53,7 @@ async def test_refusing_a_disconnected_client_raises_no_error() -> None:
     refused = ConnectClient(transport, b"")
     client.close()
     refused.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
-    assert transport.is_closing()
+    await until(transport.is_closing)
 
 
 async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: RunningProxy) -> None:

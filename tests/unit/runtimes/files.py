@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import fnmatch
+import os
 import stat
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -82,3 +84,12 @@ def tree(root: Path) -> dict[Path, tuple[int, bytes | None]]:
 
 def write(root: Path, path: str, text: str) -> Path:
     return support.write(root / path.lstrip("/"), text)
+
+
+@contextmanager
+def as_nobody() -> Iterator[None]:
+    os.seteuid(65534)
+    try:
+        yield
+    finally:
+        os.seteuid(0)

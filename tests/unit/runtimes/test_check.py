@@ -8,12 +8,12 @@ from pathlib import Path
 from socket import gethostname
 
 import pytest
-from aiohttp import web
 from yarl import URL
 
 from eagle_node.common.errors import Level
 from eagle_node.runtimes import check
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
+from tests.integration.registry.builders import respond
 from tests.support.clients.route import short_directory
 from tests.support.origin import NAME
 from tests.support.process import running
@@ -22,11 +22,7 @@ from tests.unit.proxy.builders import proxying
 
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     """It comes from the runtime's files, or else from the node's error."""
-
-    async def nothing(_: web.Request) -> web.StreamResponse:
-        return web.json_response({"errors": [{"code": "MANIFEST_UNKNOWN"}]}, status=404)
-
-    async with proxying(tmp_path, nothing) as proxy:
+    async with proxying(tmp_path, respond(404)) as proxy:
         # By its name: at loopback addresses registries are assumed to speak plain HTTP.
         image, plain = "team/app:v1", f"{gethostname()}:{URL(proxy.origin.url).port}"
         reached = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, image, [])
@@ -43,10 +39,7 @@ async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
 async def test_a_failing_registry_is_not_blamed_on_a_setting(
     tmp_path: Path, status: int, remedy: str
 ) -> None:
-    async def failing(_: web.Request) -> web.StreamResponse:
-        return web.Response(status=status)
-
-    async with proxying(tmp_path, failing) as proxy:
+    async with proxying(tmp_path, respond(status)) as proxy:
         found = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
     assert remedy in found.remedy
     assert "[[registry]]" not in found.remedy

@@ -17,21 +17,21 @@ from eagle_node.runtimes.containerd_store import (
     configured_root,
     list_store,
 )
-from tests.unit.runtimes.files import MemoryFiles
+from tests.unit.runtimes.files import MemoryFiles, as_nobody
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """containerd's root, with an empty store."""
     (tmp_path / STORE / "blobs" / "sha256").mkdir(parents=True)
-    (tmp_path / STORE / "ingest").mkdir()
     return tmp_path
 
 
 def put(root: Path, data: bytes) -> Digest:
-    """A blob, as containerd places it."""
-    digest = digest_of(data)
-    (blobs_directory(root) / digest.removeprefix("sha256:")).write_bytes(data)
+    """Add a blob. The directory gets a new time, which the kernel's coarse clock may not give."""
+    digest, directory = digest_of(data), blobs_directory(root)
+    (directory / digest.removeprefix("sha256:")).write_bytes(data)
+    os.utime(directory, (0, len(os.listdir(directory))))
     return digest
 
 
@@ -46,6 +46,12 @@ def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
             blobs_directory(tmp_path / name)
     with pytest.raises(StoreUnreadable, match=r"holds no content store.*--containerd-store"):
         blobs_directory(tmp_path)
+
+
+def test_a_forbidden_store_is_reported_with_a_remedy(root: Path) -> None:
+    root.chmod(0o700)
+    with as_nobody(), pytest.raises(StoreUnreadable, match=r"65534 may not read.*CAP_DAC_READ"):
+        list_store(root, None, full_scan=True)
 
 
 def test_only_regular_files_with_digest_names_are_listed(root: Path) -> None:

@@ -28,14 +28,25 @@ from eagle_node.runtimes.system_files import (
 )
 from eagle_node.runtimes.toml_blocks import quoted
 from tests.support.clients.route import short_directory
-from tests.unit.runtimes.files import MemoryFiles, installed, tree, uninstalled, write, written
+from tests.unit.runtimes.files import (
+    MemoryFiles,
+    as_nobody,
+    installed,
+    tree,
+    uninstalled,
+    write,
+    written,
+)
 
 DAEMON = "etc/docker/daemon.json"
 
 
-def test_uninstall_leaves_no_trace(tmp_path: Path) -> None:
+def test_a_second_install_writes_nothing_and_uninstall_leaves_no_trace(tmp_path: Path) -> None:
     installed(tmp_path)
-    assert (tmp_path / DAEMON).exists()
+    times = {path: path.stat().st_mtime_ns for path in tree(tmp_path)}
+    assert tmp_path / DAEMON in times
+    installed(tmp_path)
+    assert {path: path.stat().st_mtime_ns for path in tree(tmp_path)} == times
     uninstalled(tmp_path)
     assert tree(tmp_path) == {}
 
@@ -53,14 +64,6 @@ def test_bytes_modes_owners_and_links_are_kept(tmp_path: Path) -> None:
     assert tree(tmp_path)[tmp_path / backup_path(DAEMON)[1:]] == (0o600, b'{"debug":true}')
     uninstalled(tmp_path)
     assert tree(tmp_path) == before
-
-
-def test_a_second_install_writes_nothing(tmp_path: Path) -> None:
-    write(tmp_path, DAEMON, "{}")
-    installed(tmp_path)
-    times = {path: path.stat().st_mtime_ns for path in tree(tmp_path)}
-    installed(tmp_path)
-    assert {path: path.stat().st_mtime_ns for path in tree(tmp_path)} == times
 
 
 def test_registries_of_an_earlier_install_stay_with_the_new_address(tmp_path: Path) -> None:
@@ -129,12 +132,8 @@ def test_a_permission_error_suggests_root() -> None:
         root.chmod(0o755)
         write(root, DAEMON, "{}")
         before = tree(root)
-        try:
-            os.seteuid(65534)
-            with pytest.raises(MirrorError, match=r"Permission denied; run this command as root"):
-                installed(root)
-        finally:
-            os.seteuid(0)
+        with as_nobody(), pytest.raises(MirrorError, match="denied; run this command as root"):
+            installed(root)
         assert tree(root) == before
 
 
