@@ -187,14 +187,15 @@ class _RuntimeCheck:
         is_podman = Runtime.PODMAN in runtime.sharing_files
         locations = registries_conf.locations(self._files) if is_podman else {}
         try:
-            images = await self._images()
+            images = image_per_registry(await self._images())
         except (NotRunning, PullFailed):
-            images = []
-        used = [name for name, _ in map(split_image, images) if self._is_mirrored(name)]
+            images = {}
+        used = filter(self._is_mirrored, images)
         named = [x for x in tested if x not in (PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN)]
         asked = list(dict.fromkeys([*self._mirror.registries, *named, *used]))[:_MAX_REGISTRIES]
         checks = []
-        for name, image in image_per_registry(images, asked).items():
+        for name in asked:
+            image = images.get(name, _NO_IMAGE)
             registry, _, path = f"{locations.get(name, name)}/{image}".partition("/")
             checks.append(check_upstream(runtime, url, registry, path, self._plan.upstreams))
         return await asyncio.gather(*checks)
@@ -242,21 +243,15 @@ class _RuntimeCheck:
         return json.loads(text)
 
 
-def split_image(name: str) -> tuple[str, str]:
-    """Registry, and repository with tag, of an image's name (distribution/reference)."""
-    registry, slash, rest = name.partition("/")
-    if slash and (set(".:") & set(registry) or registry == "localhost"):
-        return registry, rest
-    return "docker.io", name if slash else f"library/{name}"
+def image_per_registry(names: Iterable[str]) -> dict[str, str]:
+    """The first tagged image of each registry, as ``repository:tag``."""
+    from eagle_node.registry.images import parse_image
 
-
-def image_per_registry(images: Iterable[str], registries: Iterable[str]) -> Mapping[str, str]:
-    """One test image per registry, preferably one that this host has."""
-    found = dict.fromkeys(registries, _NO_IMAGE)
-    for name in images:
-        registry, rest = split_image(name)
-        if registry in found and found[registry] is _NO_IMAGE and "<none>" not in rest:
-            found[registry] = rest
+    found: dict[str, str] = {}
+    for name in names:
+        with suppress(EagleError):  # runtimes write <none> for a missing name or tag
+            image = parse_image(name, default_registry=docker.HUB)
+            found.setdefault(image.registry, f"{image.repository.name}:{image.reference}")
     return found
 
 

@@ -45,25 +45,9 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
     assert "[[registry]]" not in found.remedy
 
 
-@pytest.mark.parametrize(
-    ("name", "parts"),
-    [
-        ("alpine:3", ("docker.io", "library/alpine:3")),
-        ("grafana/loki:3", ("docker.io", "grafana/loki:3")),
-        ("docker.io/library/alpine:3", ("docker.io", "library/alpine:3")),
-        ("r.example:5000/a/b:c", ("r.example:5000", "a/b:c")),
-        ("localhost/a:b", ("localhost", "a:b")),
-    ],
-)
-def test_short_image_names_belong_to_docker_hub(name: str, parts: tuple[str, str]) -> None:
-    assert check.split_image(name) == parts
-
-
 def test_one_tagged_image_per_registry_is_tested() -> None:
-    images = ["r.example/a:<none>", "r.example/b:1", "r.example/c:2", "other.example/d:3"]
-    found = check.image_per_registry(images, ["r.example", "new.example"])
-    assert found["r.example"] == "b:1"
-    assert list(found) == ["r.example", "new.example"]
+    names = ["<none>:<none>", "r.test:5/a:<none>", "r.test:5/a/b:1", "r.test:5/c:2", "alpine:3"]
+    assert check.image_per_registry(names) == {"r.test:5": "a/b:1", "docker.io": "library/alpine:3"}
 
 
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
