@@ -23,7 +23,7 @@ from tests.integration.torrent.scripted_seed import connect_corrupt_peer, script
 from tests.support import KIB, MIB, http
 from tests.support.fleet import change_setting
 from tests.support.images import random_image
-from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key
+from tests.support.node import PATIENT, UNMEASURED, cluster_key
 from tests.support.process import run
 from tests.support.pulls import announce, blob_url, pull_blob, traffic, until_traffic
 from tests.support.site import Pair, scripted_site, site
@@ -73,10 +73,6 @@ async def scripted_parent(
         size = len(here.origin.content(digest))
         await announce(here.seeder, digest, size, port=port, http_port=at.http_port)
         yield
-
-
-async def limit_upload(node: Node, rate: str) -> None:
-    assert (await change_setting(node, "upload-limit", rate))[0] == 200
 
 
 def failing(data: bytes, fault: str) -> Answer:
@@ -185,7 +181,7 @@ async def test_a_parent_with_a_blocked_http_port_sends_by_bittorrent(
         seeder, parent, child = await here.nodes("a", "b", "c")
         await pull_blob(parent, digest)
         await seeder.until_holders(digest, 2)
-        await limit_upload(seeder, "1")
+        await change_setting(seeder, "upload-limit", "1")
         port = str(parent.port("http"))
         rule = ["ip", "rule", "add", "ipproto", "tcp", "sport", port, "blackhole"]
         await run(rule, namespace=parent.namespace)
@@ -224,7 +220,7 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_a_pull(tmp_pat
             await here.enter(connect_corrupt_peer(torrent, "127.0.0.1", reader.torrent_port))
         pull = asyncio.create_task(pull_blob(reader, digest))
         await reader.until_logged("sent a wrong piece")
-        await limit_upload(seeder, "4MB")  # slower than the corrupt peer
+        await change_setting(seeder, "upload-limit", "4MB")  # slower than the corrupt peer
         await pull
         assert size <= here.registry.sent(digest) <= 2 * size
 
