@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.files import file_version, write_atomically
+from eagle_node.common.net import parse_ip
 from eagle_node.common.values import BoundedDict
 from eagle_node.security.certificates import SERVER_AUTH, KeyPair, issue, load_chain
 
@@ -77,7 +78,7 @@ class LocalCa(KeyPair):
         """Whether the name constraints permit ``host``, a lower-case name or an IP address."""
         hosts = self.hosts
         return hosts is None or any(
-            host == each or (host.endswith(f".{each}") and not _address(each)) for each in hosts
+            host == each or (host.endswith(f".{each}") and not parse_ip(each)) for each in hosts
         )
 
 
@@ -165,20 +166,13 @@ def _name_constraints(hosts: Sequence[str]) -> NameConstraints:
     """The name constraints. A name type without hosts must be forbidden explicitly."""
     from cryptography import x509
 
-    networks = [ipaddress.ip_network(host) for host in hosts if _address(host)]
-    names = [host for host in hosts if not _address(host)]
+    networks = [ipaddress.ip_network(host) for host in hosts if parse_ip(host)]
+    names = [host for host in hosts if not parse_ip(host)]
     permitted: list[GeneralName] = [x509.DNSName(name) for name in names or [_NO_NAME]]
     permitted += [x509.IPAddress(network) for network in networks]
     forbidden = () if networks else map(ipaddress.ip_network, _ALL_ADDRESSES)
     excluded: list[GeneralName] = [x509.IPAddress(network) for network in forbidden]
     return x509.NameConstraints(permitted_subtrees=permitted, excluded_subtrees=excluded or None)
-
-
-def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        return ipaddress.ip_address(host)
-    except ValueError:
-        return None
 
 
 HOST_VALID_FOR = datetime.timedelta(days=2)
@@ -225,7 +219,7 @@ class HostCertificates:
                 return None
             return ssl.AlertDescription.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
 
-        name = x509.IPAddress(address) if (address := _address(host)) else x509.DNSName(host)
+        name = x509.IPAddress(ipaddress.ip_address(host)) if parse_ip(host) else x509.DNSName(host)
         # There is no common name, because verifiers may apply DNS name constraints to it.
         subject, usages = "O=eagle-node proxy", [SERVER_AUTH]
         own = issue(subject, valid, issuer=self.ca, private_key=self._key, usages=usages, name=name)
