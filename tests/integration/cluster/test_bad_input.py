@@ -2,56 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.fleet import change_setting, fleet, until_converged
-from tests.support.netns import Network, network
+from tests.support.netns import network
 from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.process import run
 from tests.support.waiting import until, until_value
 
 YEARS_AGO = ("env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-6000d", *EAGLE_NODE)
-
-
-@dataclass
-class Hosts:
-    """The hosts ``a``, ``b`` and ``c``, without a registry."""
-
-    directory: Path
-    net: Network
-    stack: AsyncExitStack
-
-    async def node(self, name: str, *flags: str, join: str = "", **options: Any) -> Node:
-        """A node with elected roles. It joins the hosts in ``join``, or only itself."""
-        joins = [f"--join={self.net[each].address}" for each in join or name]
-        flags, options = ("--role", "auto", *joins, *flags), {"on": self.net[name], **options}
-        return await self.stack.enter_async_context(
-            eagle_node(self.directory / name, *flags, **options)
-        )
+Start = Callable[..., Awaitable[Node]]
 
 
 @pytest.fixture
-async def hosts(tmp_path: Path) -> AsyncIterator[Hosts]:
+async def start(tmp_path: Path) -> AsyncIterator[Start]:
+    """Starts a node with elected roles on the host ``a``, ``b`` or ``c``. There is no registry."""
+
+    async def node(name: str, *flags: str, join: str = "", **options: Any) -> Node:
+        """It joins the hosts in ``join``, or only itself."""
+        joins = [f"--join={net[each].address}" for each in join or name]
+        made = eagle_node(tmp_path / name, "--role=auto", *joins, *flags, on=net[name], **options)
+        return await stack.enter_async_context(made)
+
     async with network(["a", "b", "c"]) as net, AsyncExitStack() as stack:
-        yield Hosts(tmp_path, net, stack)
+        yield node
 
 
 @pytest.mark.parametrize("what", [pytest.param("name", marks=pytest.mark.slow), "key"])
 async def test_nodes_of_other_clusters_are_rejected(
-    what: str, hosts: Hosts, tmp_path: Path
+    what: str, start: Start, tmp_path: Path
 ) -> None:
     """With another cluster name or key, both nodes log the reason and serve alone."""
     red, blue = (
         ("--cluster", name) if what == "name" else cluster_key(tmp_path / name)
         for name in ("red", "blue")
     )
-    first, second = await hosts.node("a", *red), await hosts.node("b", *blue, join="a")
+    first, second = await start("a", *red), await start("b", *blue, join="a")
     await first.until_logged("ignoring gossip from")
     await second.until_logged("still trying")
     assert (await until_converged(first))[0]["problems"] == [], "it looks for nobody but itself"
@@ -60,18 +51,19 @@ async def test_nodes_of_other_clusters_are_rejected(
     assert "the same --cluster" in problem["remedy"]
 
 
-async def test_a_silent_join_address_is_logged_once_and_retried(hosts: Hosts) -> None:
-    early = await hosts.node("a", join="b")
+async def test_a_silent_join_address_is_logged_once_and_retried(start: Start) -> None:
+    early = await start("a", join="b")
     await early.until_logged("still trying")
     (problem,) = (await until_converged(early))[0]["problems"]
     assert (problem["level"], problem["subject"]) == ("warning", "cluster")
-    assert f"{hosts.net['b'].address}:7946" in problem["text"]
-    assert (await until_converged(early, await hosts.node("b")))[0]["problems"] == []
+    late = await start("b")
+    assert f"{late.host}:7946" in problem["text"]
+    assert (await until_converged(early, late))[0]["problems"] == []
     assert early.log().count("still trying") == 1
 
 
 @pytest.mark.parametrize("wrong", [pytest.param("a", marks=pytest.mark.slow), "b"])
-async def test_a_clock_in_the_past(wrong: str, hosts: Hosts, tmp_path: Path) -> None:
+async def test_a_clock_in_the_past(wrong: str, start: Start, tmp_path: Path) -> None:
     """Encrypted gossip, TLS and leases work with wall clocks that are 16 years apart.
 
     The node with the wrong clock either creates the cluster or joins it.
@@ -79,16 +71,16 @@ async def test_a_clock_in_the_past(wrong: str, hosts: Hosts, tmp_path: Path) -> 
     key, nodes = cluster_key(tmp_path / "key"), {}
     for name in "ab":
         program = YEARS_AGO if name == wrong else EAGLE_NODE
-        nodes[name] = await hosts.node(name, *key, join="a", program=program)
+        nodes[name] = await start(name, *key, join="a", program=program)
     await until_converged(*nodes.values())
     assert any(line.startswith("201") for line in nodes[wrong].log().splitlines())
 
 
-async def test_two_clusters_become_one_through_a_node_that_knows_both(hosts: Hosts) -> None:
-    nodes = [await hosts.node(name) for name in "ab"]
+async def test_two_clusters_become_one_through_a_node_that_knows_both(start: Start) -> None:
+    nodes = [await start(name) for name in "ab"]
     for node in nodes:
         await until_converged(node)
-    await until_converged(*nodes, await hosts.node("c", join="ab"))
+    await until_converged(*nodes, await start("c", join="ab"))
 
 
 async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
