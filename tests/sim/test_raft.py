@@ -51,6 +51,17 @@ def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(size: int,
     assert len(sim.leases()) == min(3, size - 1) + 2 + 1
 
 
+def test_a_leader_that_is_cut_off_renews_no_lease_and_completes_no_write() -> None:
+    sim = Simulation(1, size=3, formed=3)
+    sim.run(8.0)
+    (leader,) = sim.leaders()
+    assert leader.held(sim.now)
+    sim.cut([leader])
+    key = sim.write(leader)
+    sim.run(sim.timing.lease_s)
+    assert (leader.held(sim.now), sim.responses[key]) == ({}, "unknown")
+
+
 def test_a_dead_voter_is_replaced_and_does_not_vote_when_it_returns() -> None:
     sim = Simulation(3, size=6, formed=5)
     sim.run(5.0)
