@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import ctypes
+import itertools
 import json
 import random
 import re
@@ -210,16 +211,19 @@ async def docker_registry(
         yield Registry(process, address, namespace, auth, tls)
 
 
+_ports = itertools.cycle(random.sample(FIXED_PORTS, len(FIXED_PORTS)))
+
+
 def free_port(host: str = "127.0.0.1", namespace: str | None = None) -> int:
     """A TCP port that nobody listens on at this moment, for servers that cannot report theirs.
 
-    The port is outside the kernel's ephemeral range.
+    The port is outside the kernel's ephemeral range. Each call gives another one.
     """
     while True:
         with http.entered(namespace):
             probe = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         with probe, contextlib.suppress(OSError):
-            port = random.choice(FIXED_PORTS)
+            port = next(_ports)
             probe.bind((host, port))
             return port
 
