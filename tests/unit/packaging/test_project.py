@@ -81,6 +81,14 @@ def test_the_pins_are_what_the_installed_packages_ask_for() -> None:
     assert {pin.name for pin in runtime_pins(ROOT)} == {name for name, _ in seen}
 
 
+def test_no_dependency_may_be_older_than_the_tested_release_series() -> None:
+    """pip keeps an installed release that is allowed. Older ones of several packages fail."""
+    pins = {pin.name: pin.version.split(".")[:2] for pin in runtime_pins(ROOT)}
+    for requirement in map(Requirement, PYPROJECT["project"]["dependencies"]):
+        (minimum,) = requirement.specifier
+        assert minimum.version.split(".")[:2] == pins[requirement.name], requirement
+
+
 def test_every_data_file_is_declared() -> None:
     """A style sheet or a contract that only the source tree has breaks each artefact."""
     declared = PYPROJECT["tool"]["setuptools"]["package-data"]
