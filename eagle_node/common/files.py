@@ -50,7 +50,8 @@ def write_atomically(
 def file_version(path: Path | None) -> tuple[int, ...] | None:
     """A value that changes with a file's content, owner or mode. None: it cannot be found."""
     try:
-        status = path.stat() if path is not None else None
+        s = path.stat() if path is not None else None
     except OSError:
         return None
-    return status and (status.st_ino, status.st_mtime_ns, status.st_ctime_ns, status.st_size)
+    # Times alone miss a change within one tick of the kernel's clock.
+    return s and (s.st_ino, s.st_mtime_ns, s.st_ctime_ns, s.st_size, s.st_mode, s.st_uid)

@@ -165,7 +165,6 @@ async def test_a_running_node_reloads_the_file(path: Path) -> None:
     first = await file.certificates("ghcr.io")
     assert await file.certificates("ghcr.io") is first
     assert "--replace" in await why_unusable(file, "quay.io")
-    await asyncio.sleep(0.02)  # file times have the resolution of a kernel tick
     os.chmod(path, 0o644)
     assert "chmod 600" in await why_unusable(file)
     local_ca.save(other := new_ca(), path)
