@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import signal
 from dataclasses import replace
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import KIB, MIB, ROOT, write
-from tests.support.clients import CLIENTS, Route, containerd, dockerd
+from tests.support.clients import CLIENTS, Route, containerd, dockerd, skopeo
 from tests.support.clients.registries_conf import write_policy, write_registries_conf
 from tests.support.clients.route import OFFLINE, short_directory
 from tests.support.dns import dns_server
@@ -129,6 +130,22 @@ async def test_clients_read_the_example_files(tmp_path: Path) -> None:
             assert json.loads(shown.read_text()).items() <= json.loads(used.read_text()).items()
             assert await client.pull(reference) == image.digest
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+
+
+async def test_pull_from_mirror_selects_the_references_that_the_node_sees(tmp_path: Path) -> None:
+    """The setting is of registries.conf(5). All else comes from the registry, the same image."""
+    image = files_image(tmp_path / "image", [20 * KIB])
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("node")
+        route = Route(name=NAME, mirror=node.proxy_address, origin=here.registry.address)
+        client = await here.enter(skopeo(tmp_path / "skopeo"))
+        for kind, by in itertools.product(("all", "digest-only", "tag-only"), ("digest", "tag")):
+            conf = write_registries_conf(client.directory, [route])
+            conf.write_text(f'{conf.read_text()}pull-from-mirror = "{kind}"\n')
+            before = (await traffic(node))["served_bytes"]
+            await client.pull(REFERENCE if by == "tag" else f"{NAME}/{REPOSITORY}@{image.digest}")
+            is_asked = (await traffic(node))["served_bytes"] > before
+            assert is_asked == (kind in ("all", f"{by}-only")), (kind, by)
 
 
 STORAGE = """\
