@@ -37,7 +37,6 @@ class Download:
     """From before the connection was dialled to the last byte."""
     first_byte_s: float
     """From before the connection was dialled to the first byte of the body."""
-    status: int
     headers: Mapping[str, str]
 
 
@@ -146,7 +145,6 @@ async def download(
         bytes=count,
         seconds=finished - started,
         first_byte_s=(first or finished) - started,
-        status=answer.status,
         headers=answer.headers,
     )
 

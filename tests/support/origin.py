@@ -140,10 +140,6 @@ class Origin:
         """Set the behaviour of GETs after the script ends. A ``status`` also applies to HEAD."""
         self._always[name] = behaviour
 
-    def forget_script(self, name: str) -> None:
-        """Discard the script and use the default behaviour."""
-        self._next[name].clear()
-
     def gets(self, digest: str) -> list[Exchange]:
         """The GETs of a blob or manifest so far."""
         gets = (each for each in self.requests if each.method == "GET")

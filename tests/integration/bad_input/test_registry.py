@@ -97,10 +97,11 @@ async def test_a_body_that_never_comes_whole(here: Pair) -> None:
     """An origin that always breaks at the same byte: the client is cut off, not kept waiting."""
     for at in (0, 1, MIB + 7):
         digest = here.origin.add_random(SIZE, seed=f"cut at {at}")
-        here.origin.script(digest, *[Behaviour(cut=at)] + [Behaviour(cut=0)] * 20)
+        here.origin.script(digest, Behaviour(cut=at))
+        here.origin.always(digest, Behaviour(cut=0))
         await _is_cut_off(here.child, digest)
         assert len(here.origin.gets(digest)) <= 8
-        here.origin.forget_script(digest)
+        here.origin.always(digest, Behaviour())
         await pull_blob(here.child, digest)
         await pull_blob(here.seeder, digest)
 

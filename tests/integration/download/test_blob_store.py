@@ -114,10 +114,6 @@ async def seeder(local: Parts) -> AsyncIterator[Seeder]:
     await running.blob_store.aclose()
 
 
-async def test_a_committed_blob_is_uploaded_in_the_background(seeder: Seeder) -> None:
-    assert await seeder.read() == await seeder.store.uploaded() == DATA
-
-
 async def test_a_blob_that_is_in_the_store_is_not_fetched_again(seeder: Seeder) -> None:
     """The origin is asked whether this client may read it, and for no byte; nothing is uploaded."""
     await seeder.store.put()
@@ -140,7 +136,7 @@ async def test_a_stored_blob_is_denied_if_the_registry_denies_it(seeder: Seeder)
         await (await seeder.start(WRONG)).wait_opened()
 
 
-async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(seeder: Seeder) -> None:
+async def test_a_corrupt_stored_blob_is_deleted_fetched_and_uploaded(seeder: Seeder) -> None:
     await seeder.store.put(bytes(len(DATA)))
     with pytest.raises(DigestMismatch):
         await seeder.read()

@@ -142,20 +142,14 @@ async def not_reading(
                 yield at, silent
 
 
-async def test_a_client_that_does_not_read_blocks_no_other(
+async def test_a_client_that_does_not_read_blocks_no_other_and_its_upload_ends_with_it(
     local: Parts, client: SegmentClient, torrent: SegmentTorrent
 ) -> None:
+    """The listener does not count a closed connection, so nothing else would limit open files."""
     path = segment_path(torrent.digest, 0, torrent.info_hash)
-    async with not_reading(local.segment_server(), path) as (at, _):
-        assert await read(client, at, torrent) == DATA[: FIRST.stop]
-
-
-async def test_an_upload_ends_when_its_client_closes_the_connection(local: Parts) -> None:
-    """The listener counts it no longer, so nothing else would limit its open files."""
-    torrent = (await local.seed(DATA))[0]
-    path = segment_path(torrent.digest, 0, torrent.info_hash)
-    async with not_reading(local.segment_server(), path) as (_, silent):
+    async with not_reading(local.segment_server(), path) as (at, silent):
         assert local.cache.is_in_use(torrent.digest)
+        assert await read(client, at, torrent) == DATA[: FIRST.stop]
         silent.shutdown(socket.SHUT_WR)
         await until(lambda: not local.cache.is_in_use(torrent.digest), what="the upload to end")
 

@@ -92,17 +92,6 @@ async def child(tmp_path: Path) -> AsyncIterator[Peer]:
         yield running
 
 
-async def test_a_finished_download_is_seeded(local: Parts, child: Peer, tmp_path: Path) -> None:
-    """A third session gets the blob from the second one alone."""
-    await child.download(local)
-    for torrent in child.torrents:
-        local.session.remove(torrent.info_hash)
-    async with running_peer(tmp_path / "third") as third:
-        third.start(child.torrents, None)
-        third.dial(child.session)
-        assert await third.finished() == DATA
-
-
 async def test_an_aborted_torrent_writes_no_more(local: Parts, tmp_path: Path) -> None:
     """libtorrent would write its queued blocks into the file of the next source."""
     torrents = await local.seed(content(20 * MIB))
@@ -128,7 +117,7 @@ async def test_a_finished_upload_has_no_rate(local: Parts, child: Peer) -> None:
 
 
 async def test_idle_connections_are_closed(local: Parts, child: Peer, tmp_path: Path) -> None:
-    """The latest stay open, and later peers are still served."""
+    """The latest stay open. The finished download is seeded to later peers all the same."""
     await child.download(local)
     connections, needed = child.session.connections, child.torrents[0].info_hash
     assert len(connections.latest(1000)) == len(child.torrents)
@@ -140,7 +129,8 @@ async def test_idle_connections_are_closed(local: Parts, child: Peer, tmp_path: 
     await until(closed, what="the idle connections to be closed")
     assert needed in connections.latest(1000)
     async with running_peer(tmp_path / "third") as third:
-        third.start(child.torrents, child.session)
+        third.start(child.torrents, None)
+        third.dial(child.session)
         assert await third.finished() == DATA
 
 

@@ -173,9 +173,10 @@ def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
 
 
 def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
+    """A resumed download skips the segments that it has."""
     scenario = downloading(have=[3])
+    assert started(scenario.metainfo(3, 0, 1)) == [0, 1]
     scenario.scheduler.requests_changed((1, 3))
-    scenario.metainfo(0, 1)
     assert scenario.complete(0) == []
     assert scenario.complete(1) == [Finish()]
 
@@ -307,20 +308,14 @@ def test_an_empty_plan_falls_back_to_the_origin_after_one_stall() -> None:
     assert isinstance(scenario.quiet(0.25, ParentState.NONE)[-1], FallBackToOrigin)
 
 
-def test_a_closed_connection_only_causes_a_probe() -> None:
-    """Parents close connections for many reasons."""
-    scenario = downloading(0)
-    assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
-    scenario.scheduler.bytes_arrived(0)
-    assert scenario.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
-
-
-def test_a_parent_that_does_not_know_a_segment_yet_is_retried() -> None:
+def test_closed_connections_cause_probes_whose_pause_grows_until_progress() -> None:
     """At the start of a wave, a child may be some milliseconds ahead of its parent."""
     scenario = downloading(0)
     probes = [action for _ in range(7) for action in scenario.wait(0.4).scheduler.parent_lost(0)]
     pauses = [PROBE_S * 2**number for number in range(5)]
     assert probes == [ProbeParent(0, pause) for pause in (*pauses, pauses[-1], pauses[-1])]
+    scenario.scheduler.bytes_arrived(0)
+    assert scenario.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
 
 
 def test_a_quiet_parent_is_probed_every_second() -> None:
@@ -434,11 +429,6 @@ def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
     assert scenario.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
     scenario.scheduler.layout_arrived(8, ())
     assert started(scenario.metainfo(0, 1)) == [1]
-
-
-def test_a_resumed_download_skips_complete_segments() -> None:
-    scenario = downloading(have=[0, 1])
-    assert started(scenario.metainfo(0, 1, 2)) == [2]
 
 
 def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> None:
