@@ -113,13 +113,15 @@ _UNITS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _SIZE = re.compile(
     r"\s*([0-9]{1,30}(?:\.[0-9]{1,30})?)\s*(?:([kmgt])(i?b)?|b)?(?:/s)?\s*\Z", re.IGNORECASE
 )
+_MAX_SIZE_LENGTH = 32
+"""Characters. `_SIZE` takes quadratic time on blanks."""
 
 
 def parse_size(text: str) -> int:
     """Parse bytes or bytes/s; `ValueError` lists the accepted forms."""
-    match = _SIZE.match(text)
+    match = _SIZE.match(text) if len(text) <= _MAX_SIZE_LENGTH else None
     if match is None:
-        raise ValueError(f"{text!r} is not a size; write it like 500000, 50M, 50MB or 50MiB")
+        raise ValueError(f"{text[:80]!r} is not a size; write it like 500000, 50M, 50MB or 50MiB")
     number, unit, suffix = (group or "" for group in match.groups())
     base = 1000 if suffix.lower() == "b" else 1024
     return int(Fraction(number) * base ** _UNITS[unit.lower()])

@@ -118,7 +118,7 @@ def test_units_count_by_1024_unless_written_with_a_plain_b(text: str, count: int
     "text",
     [
         *("", "M", "-1", "1e6", "50X", "50iB", "50Mb/h", "5 0M", "1,5M", ".5M", "1.M", "\u0665M"),
-        *("inf", "nan", "9" * 400, "9" * 5000),
+        *("inf", "nan", "9" * 400, "9" * 5000, "1" + " " * 31 + "M"),
     ],
 )
 def test_an_invalid_size_is_refused_with_the_accepted_forms(text: str) -> None:
