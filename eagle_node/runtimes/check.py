@@ -244,13 +244,13 @@ class _RuntimeCheck:
 
 
 def image_per_registry(names: Iterable[str]) -> dict[str, str]:
-    """The first tagged image of each registry, as ``repository:tag``."""
+    """An image of each registry as ``repository:tag``: the first with a tag, else ``latest``."""
     from eagle_node.registry.images import parse_image
 
     found: dict[str, str] = {}
-    for name in names:
+    for name in sorted(names, key=lambda each: each.endswith(":<none>")):
         with suppress(EagleError):  # runtimes write <none> for a missing name or tag
-            image = parse_image(name, default_registry=docker.HUB)
+            image = parse_image(name.removesuffix(":<none>"), default_registry=docker.HUB)
             found.setdefault(image.registry, f"{image.repository.name}:{image.reference}")
     return found
 

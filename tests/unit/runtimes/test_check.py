@@ -48,6 +48,7 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
 def test_one_tagged_image_per_registry_is_tested() -> None:
     names = ["<none>:<none>", "r.test:5/a:<none>", "r.test:5/a/b:1", "r.test:5/c:2", "alpine:3"]
     assert check.image_per_registry(names) == {"r.test:5": "a/b:1", "docker.io": "library/alpine:3"}
+    assert check.image_per_registry(names[:2]) == {"r.test:5": "a:latest"}, "pulled by digest"
 
 
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
