@@ -155,7 +155,7 @@ async def test_a_copy_from_another_registry_is_sent_only_as_far_as_it_has_matche
     blob = blob_of(DATA[:size])
     await ingest(seeder.local.cache, DATA[:size], Origin("other.test"))
     seeder.origin.compared_with = DATA[:9]
-    with pytest.raises(UnverifiedOrigin, match="from another origin"):
+    with pytest.raises(UnverifiedOrigin, match="from another registry"):
         await seeder.all(blob=blob, only_urgent=True, urgent_segments=(0,))
     replies = seeder.fetch(blob=blob)
     with pytest.raises(Unavailable):
