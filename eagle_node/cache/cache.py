@@ -161,18 +161,21 @@ class BlobCache:
         self._external.pop(digest, None)
 
     def open(self, digest: Digest) -> BlobReader | None:
-        """A reader of a committed, external or partial blob, or None. It prevents eviction."""
+        """A reader of a committed, partial or external blob, or None. It prevents eviction.
+
+        A partial blob hides the external one: its origin's permission covers only its own bytes.
+        """
         if (size := self._blobs.get(digest)) is not None:
             self._set_used(digest, size)
             return CommittedReader(self.directory(digest), size, self._acquire(digest))
-        if (external := self._external.get(digest)) is not None:
+        partial_blob = self._partial_blobs.get(digest)
+        if partial_blob is None and (external := self._external.get(digest)) is not None:
             try:
                 return ExternalReader(external)
             except ExternalFileChanged as error:
                 log.info("blob %s: no longer served from its external file: %s", digest, error)
                 self.remove_external(digest)
                 _notify(self.on_external_removed, digest)
-        partial_blob = self._partial_blobs.get(digest)
         if partial_blob is None or partial_blob.error is not None:
             return None
         return PartialBlobReader(partial_blob, self._acquire(digest))

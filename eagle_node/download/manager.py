@@ -86,7 +86,8 @@ class DownloadManager:
         """
         credentials = await self._authorizations.effective_credentials(blob, credentials)
         running, origins = self.downloads.get(blob.digest), self._authorizations.origins(blob)
-        if running is not None and running.origin not in origins and blob.digest not in self._cache:
+        is_committed = self._cache.has_own_copy(blob.digest)
+        if running is not None and running.origin not in origins and not is_committed:
             await self.authorize(blob, credentials)
             raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
         download = await self._opened(blob, credentials, whole=whole)
@@ -96,7 +97,7 @@ class DownloadManager:
                 return await self.open(blob, credentials, whole=whole)
             lost = Unavailable(f"{blob.digest} was lost while it was opened")
             raise download.partial_blob.error or lost
-        if download is not None or self.has_same_origin(blob):
+        if self.has_same_origin(blob):
             return reader
         return await self._with_origin_check(reader, blob, credentials, whole=whole)
 

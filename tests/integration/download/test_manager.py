@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from msgspec import structs
 
-from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
+from eagle_node.cache.reader import BlobReader, ExternalBlob, FileIdentity, UnverifiedOrigin
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address
@@ -215,6 +216,23 @@ async def test_a_download_from_another_registry_is_not_joined(client: Client) ->
     (await client.open()).close()
     with pytest.raises(UnverifiedOrigin):
         await client.open(blob=replace(BLOB, repository=Repository("other.test", "any")))
+
+
+async def test_a_running_download_does_not_open_the_copy_in_containerds_store(
+    local: Parts, client: Client, tmp_path: Path
+) -> None:
+    """The client may control the registry, and keep the download open until containerd has it."""
+    source = client.origin.use(Script(bytes(SIZE), before="write"))
+    (await client.open()).close()
+    (path := tmp_path / "blob").write_bytes(DATA)
+    identity = FileIdentity.of(path.stat())
+    local.cache.add_external(ExternalBlob(digest=BLOB.digest, path=path, identity=identity))
+    with pytest.raises(UnverifiedOrigin):  # clients of other registries do not wait for its end
+        await client.open(blob=replace(BLOB, repository=Repository("other.test", "any")))
+    with closing(await client.open()) as reader:
+        source.proceed()
+        with pytest.raises(DigestMismatch):
+            await reader.read()
 
 
 @pytest.mark.parametrize("has_key", [True, False])
