@@ -186,6 +186,7 @@ class Simulation:
         for host in self.hosts:
             host.full_until = 0.0
             if host.node is None:
+                host.generation += 1  # its scheduled restart would start a second process
                 self.start(host)
 
     def cut(self, side: Sequence[Host], *, one_way: bool = False) -> None:
