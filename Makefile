@@ -45,6 +45,8 @@ test-slow: $(STAMP) test-tools ## the tests that take minutes each
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
 	$(PYTEST) -m slow
 	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
+	@# Builds need the package index, which tests cannot reach.
+	$(MAKE) package package-twice
 
 .PHONY: test-fresh
 test-fresh: ## the README's first commands on a bare Debian 12 and 13 (root; slow)

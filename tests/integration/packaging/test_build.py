@@ -1,11 +1,9 @@
-"""Builds give the same result anywhere, whatever has been released since the lock was written."""
+"""The lock gives the same packages, whatever has been released since it was written."""
 
 from __future__ import annotations
 
-import fnmatch
 import hashlib
 import json
-import os
 import re
 import sys
 import zipfile
@@ -20,38 +18,6 @@ from tests.support import ROOT
 from tests.support.process import run
 
 pytestmark = pytest.mark.slow
-
-BUILD_S = 3000.0
-ARTEFACTS = (
-    *("eagle-node", "eagle-node.pex", "eagle-node.pyz", "eagle-node.oci.tar"),
-    *("eagle-node.cdx.json", "eagle-node_*.deb", "eagle_node-*.whl", "eagle_node-*.tar.gz"),
-)
-
-
-async def _make(target: str, dist: Path) -> tuple[str, list[str]]:
-    """The output of ``make``, and the name of each artefact."""
-    done = await run(["make", "-C", str(ROOT), target, f"DIST={dist}"], timeout=BUILD_S)
-    built = [fnmatch.filter(os.listdir(dist), pattern) for pattern in ARTEFACTS]
-    assert len(os.listdir(dist)) == len(ARTEFACTS)
-    return done.stdout, [name for [name] in built]
-
-
-@pytest.mark.timeout(BUILD_S + 60)
-async def test_every_artefact_is_built_and_pulls_an_image(tmp_path: Path) -> None:
-    output, _ = await _make("package", tmp_path)
-    assert "FAILED" not in output
-    labels = ("wheel", "pex", "pyz", "executable", "deb", "image", "engines", "systemd", "hosts")
-    for label in labels:
-        assert f"\n{label}, " in output, output
-
-
-@pytest.mark.timeout(BUILD_S + 60)
-async def test_a_second_build_elsewhere_is_the_same_bytes(tmp_path: Path) -> None:
-    """Neither place, umask, time zone, language nor hash seed shows in any artefact."""
-    output, names = await _make("package-twice", tmp_path)
-    for name in names:
-        lines = [line for line in output.splitlines() if line.endswith(f"  {name}")]
-        assert lines[-1].startswith("identical "), lines
 
 
 async def test_newer_releases_of_every_dependency_change_nothing(tmp_path: Path) -> None:
