@@ -67,11 +67,12 @@ class _Connection(asyncio.BufferedProtocol):
         """The id in the other side's hello; None before that."""
         self._owner = owner
         self._unparsed = bytearray()
+        self._is_aborted = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.peer = peer_address(transport.get_extra_info("peername"))
-        self.hello_timer = asyncio.get_running_loop().call_later(_HELLO_S, self.transport.abort)
+        self.hello_timer = asyncio.get_running_loop().call_later(_HELLO_S, self.abort)
         with contextlib.suppress(OSError):  # it is closed already
             if (tcp := transport.get_extra_info("socket")) is not None:
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -82,7 +83,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._owner.on_close(self)
 
     def eof_received(self) -> None:
-        self.transport.abort()
+        self.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return _READ_BUFFER
@@ -91,7 +92,7 @@ class _Connection(asyncio.BufferedProtocol):
         data = self._unparsed
         data += _READ_BUFFER[:nbytes]
         try:
-            while len(data) >= HEADER and not self.transport.is_closing():
+            while len(data) >= HEADER and not self._is_aborted:
                 end = HEADER + frame_length(bytes(data[:HEADER]))
                 if len(data) < end:
                     return
@@ -104,7 +105,15 @@ class _Connection(asyncio.BufferedProtocol):
             else:
                 text = f"closed the connection with node {self.node}: {error}"
                 self._owner.warn_once(text, f"bad {self.node}")
-            self.transport.abort()
+            self.abort()
+
+    def abort(self) -> None:
+        """Ignore further frames, and close in the next iteration of the event loop.
+
+        asyncio raises RuntimeError if a TLS transport is aborted while it delivers its last data.
+        """
+        self._is_aborted = True
+        asyncio.get_running_loop().call_soon(self.transport.abort)
 
     def is_at(self, address: Address | None) -> bool:
         """Whether the connection leads to the node's address. Any host can claim its id."""
@@ -236,7 +245,7 @@ class RaftConnections:
         hello = parse(body, Hello)
         if reason := self._why_refused(hello):
             self.warn_once(f"refused {connection.peer}: {reason}", reason)
-            connection.transport.abort()
+            connection.abort()
             return
         connection.hello_timer.cancel()
         connection.node = hello.node

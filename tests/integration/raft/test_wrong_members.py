@@ -16,6 +16,8 @@ from eagle_node.cluster.raft.log import MAX_SETTINGS
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.security.certificates import NodeIdentity, node_identity
+from eagle_node.security.cluster_key import KeyRing
 from tests.integration.raft.member import raft_leases
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import entry, member, node_id, voter
@@ -76,10 +78,12 @@ async def test_a_request_is_cancelled_even_as_its_response_arrives(leader: RaftL
 
 
 @asynccontextmanager
-async def endpoint(number: int) -> AsyncIterator[tuple[RaftConnections, Address, list[object]]]:
+async def endpoint(
+    number: int, trust: NodeIdentity | None = None
+) -> AsyncIterator[tuple[RaftConnections, Address, list[object]]]:
     """A node's connections, their address, and their events."""
     listener, events = listen_tcp(Address("127.0.0.1", 0), flag="test"), list[object]()
-    made = RaftConnections(node_id(number), "test", listener, "127.0.0.1", None, events.append)
+    made = RaftConnections(node_id(number), "test", listener, "127.0.0.1", trust, events.append)
     async with made:
         yield made, bound_address(listener), events
 
@@ -129,3 +133,20 @@ async def test_a_wrong_hello_ends_the_connection(
             writer.write(wire.frame(hello) + wire.frame(REQUEST))
             await until(lambda: reason in caplog.text)
         assert not events
+
+
+async def test_a_malformed_last_frame_over_tls_is_no_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """With some of these sizes, the frame is decrypted after the end of the connection arrived."""
+    trust = node_identity(KeyRing(primary=b"k" * 32))
+    async with endpoint(1, trust) as (_, address, events):
+        for size in range(8_000, 64_001, 8_000):
+            tls = trust.ssl_context(server=False)
+            reader, writer = await asyncio.open_connection(address.host, address.port, ssl=tls)
+            await reader.read(1)
+            writer.write(HELLO + size.to_bytes(wire.HEADER) + bytes(size))
+            writer.transport.abort()
+            await until(lambda: events, what="the loss of the peer")
+            events.clear()
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
