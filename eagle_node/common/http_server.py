@@ -36,8 +36,6 @@ LISTENER_CONNECTIONS = 16_384
 """Maximum per listener. Every node keeps one connection to a tracker."""
 _HOST_SHARE = 4
 """A host that has more than 1/N of a listener's connections loses its own first."""
-_LINGER_S = 60.0
-"""Time for a client to read the rest of its last response."""
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -59,7 +57,7 @@ class Connections:
 
     def __init__(self, maximum: int, *, wait_s: float = 60.0) -> None:
         self._maximum = maximum
-        self._wait_s = wait_s
+        self.wait_s = wait_s
         self._hosts: dict[Hashable, str] = {}
         """The remote host of every connection."""
         self._per_host: Counter[str] = Counter()
@@ -91,9 +89,9 @@ class Connections:
         if key in self._hosts:
             loop = asyncio.get_running_loop()
             self._idle.pop(key, None)
-            self._idle[key] = loop.time() + self._wait_s, close
+            self._idle[key] = loop.time() + self.wait_s, close
             self._notify_if_idle()
-            self._timer = self._timer or loop.call_later(self._wait_s, self._expire)
+            self._timer = self._timer or loop.call_later(self.wait_s, self._expire)
 
     def mark_active(self, key: Hashable) -> None:
         """A complete request has arrived."""
@@ -149,6 +147,7 @@ class HttpServer(web.Server):
         self._handler = handler
         self._open = connections
         self._streamed = streamed
+        self._abort_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
@@ -160,6 +159,9 @@ class HttpServer(web.Server):
     ) -> None:
         super().connection_lost(handler, exc)
         self._open.closed(handler)
+        # asyncio raises AttributeError if a transport is aborted after it has flushed and closed.
+        if timer := self._abort_timers.pop(handler, None):
+            timer.cancel()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection, is_answered = request.protocol, False
@@ -176,14 +178,14 @@ class HttpServer(web.Server):
             return await self._handler(request)
         finally:
             is_answered = True
-            if connection.transport is not None:
-                self._open.mark_idle(connection, partial(_end, connection.transport))
+            if (transport := connection.transport) is not None:
+                self._open.mark_idle(connection, partial(self._close, connection, transport))
 
-
-def _end(transport: asyncio.Transport) -> None:
-    """Close after the last response is sent; abort if the client does not read it."""
-    transport.close()
-    asyncio.get_running_loop().call_later(_LINGER_S, transport.abort)
+    def _close(self, connection: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """Close after the last response is sent; abort if the client does not read it in time."""
+        transport.close()
+        loop = asyncio.get_running_loop()
+        self._abort_timers[connection] = loop.call_later(self._open.wait_s, transport.abort)
 
 
 async def accept(

@@ -24,6 +24,7 @@ from eagle_node.common.http_server import (
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background
+from tests.support.waiting import until
 
 GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -37,17 +38,18 @@ CONTENT = random.Random(7).randbytes(9 << 20)
 class Server:
     """Answers ``/`` at once, and ``/slow`` once `finish` is set."""
 
-    def __init__(self, port: int) -> None:
-        self.port = port
+    def __init__(self, port: int, connections: Connections) -> None:
+        self.port, self.connections = port, connections
+        self.http = HttpServer(self.answer, connections, streamed=False)
         self.asked, self.finish = asyncio.Event(), asyncio.Event()
         self.clients: list[asyncio.StreamWriter] = []
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """A body that is as long as the request's."""
+        """The body of the request, or `CONTENT` for ``/large``."""
         if request.path == "/slow":
             self.asked.set()
             await self.finish.wait()
-        return web.Response(body=await request.read())
+        return web.Response(body=CONTENT if request.path == "/large" else await request.read())
 
     async def dial(self, sent: bytes = b"") -> Stream:
         """A connection on which this was sent."""
@@ -61,17 +63,16 @@ class Server:
 async def serving(*, maximum: int = 100, wait_s: float = 60.0) -> AsyncIterator[Server]:
     """A server with these bounds."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
-    made, connections = Server(bound_address(listener).port), Connections(maximum, wait_s=wait_s)
-    server = HttpServer(made.answer, connections, streamed=False)
+    made = Server(bound_address(listener).port, Connections(maximum, wait_s=wait_s))
     async with TaskSet() as tasks:
-        tasks.spawn(accept(listener, server, connections, None), name="listener")
+        tasks.spawn(accept(listener, made.http, made.connections, None), name="listener")
         try:
             yield made
         finally:
             made.finish.set()
             for client in made.clients:
                 client.close()
-            await server.shutdown(1.0)
+            await made.http.shutdown(1.0)
             listener.close()
 
 
@@ -109,6 +110,21 @@ async def test_incomplete_requests_and_idle_connections_time_out() -> None:
             await used[0].read()
         server.finish.set()
         assert await is_answered(slow)
+
+
+async def test_a_client_has_a_limited_time_to_read_its_last_response(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Both connections are closed with unsent bytes. One client reads them, the other is reset."""
+    async with serving(wait_s=2.0) as server:
+        late, never = await server.dial(GET % b"large"), await server.dial(GET % b"large")
+        assert await is_answered(late)
+        assert await is_answered(never)
+        server.connections.close_waiting()
+        await late[0].read()
+        await until(lambda: not server.http.connections)
+        assert len(await never[0].read()) < len(CONTENT)
+    assert not caplog.records
 
 
 async def test_a_host_with_many_connections_closes_its_own() -> None:
