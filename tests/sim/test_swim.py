@@ -137,6 +137,21 @@ def test_halves_of_a_partition_merge_without_further_deaths(seconds: int) -> Non
     assert [host.deaths for host in net.hosts] == before
 
 
+@pytest.mark.parametrize("seconds", [5, 6, 8])
+def test_no_half_of_a_partition_loses_its_own_members(seconds: int) -> None:
+    """The partition ends while each half still gossips the deaths of the other."""
+    for seed in range(3):
+        net = Net(seed, checked=False)
+        hosts = net.start_cluster(20)
+        net.partition(*(halves := (hosts[:10], hosts[10:])))
+        net.run(seconds)
+        net.heal()
+        assert net.run(30, until=net.converged)
+        for half in halves:
+            deaths = {each for host in half for each in host.deaths}
+            assert deaths.isdisjoint(host.node_id for host in half), seed
+
+
 def test_halves_that_have_forgotten_each_other_merge_by_join_addresses() -> None:
     net = cluster(4, seed=3, timing=SwimTiming(retain_s=20.0, push_pull_interval_s=5.0))
     net.partition(net.hosts[:2], net.hosts[2:])

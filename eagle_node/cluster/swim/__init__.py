@@ -18,8 +18,10 @@ restarted node a higher incarnation.
 
 Updates are piggybacked on pings and acks, and gossiped five times a second while any are queued.
 Push-pulls over TCP repair missed updates. In a large cluster they compare checksums and transfer
-only the buckets that differ. A push-pull never declares a live member dead; it only suspects it. So
-the two sides of a partition merge without losing members.
+only the buckets that differ.
+
+A member that another node reports dead is first suspected and checked, so that it can refute. So
+the two sides of a partition merge without losing their own members.
 
 An indirect probe also opens a TCP connection to the target. A refused connection proves that the
 process has ended, and the member is dead at once. Dead members and join addresses are dialled

@@ -189,7 +189,10 @@ class SwimNode:
             self._on_own_id(packet.message, source)
             return self._take_effects()
         for update in packet.updates:
-            self._apply(update)
+            if isinstance(update, Dead):
+                self._on_reported_dead(update, sender)
+            else:
+                self._apply(update)
         match packet.message:
             case Ping(nonce, target) if target == self.own.id:
                 self._send(source, Ack(nonce), sender)
@@ -231,6 +234,7 @@ class SwimNode:
         self._now, known = now, self.others.by_id.get(member.id)
         if known is not None and known.state.live and known.address == member.address:
             self._apply(Dead(member.id, member.incarnation))
+            self._timers.set(_Periodic.GOSSIP, now)  # each member checks before it passes this on
         return self._take_effects()
 
     def tick(self, now: float) -> list[Effect]:
@@ -325,26 +329,37 @@ class SwimNode:
             self._broadcast(Alive(own))
 
     def _merge_member(self, member: Member, sender: RawId) -> None:
-        """A live member that is reported dead is only suspected, so that it can refute.
-
-        After a partition each side has declared the other dead.
-        """
-        known, state = self.member(member.id), member.state
+        """Apply a member of a push-pull as the updates that lead to its state."""
+        is_known, state = self.member(member.id) is not None, member.state
         if state is MemberState.ALIVE:
             self._apply(Alive(member))
-        elif known is None and not state.live:
+        elif state is MemberState.SUSPECT:
+            if not is_known:
+                self._apply(Alive(replace(member, state=MemberState.ALIVE)))
+            self._apply(Suspect(member.id, member.incarnation, (sender,)))
+        elif not is_known:
             if member.incarnation <= _MAX_AHEAD:
                 self.others.add_departed(member, self._now)
         elif state is MemberState.LEFT:
             self._apply(Left(member.id, member.incarnation))
-        elif state is MemberState.DEAD and known is not None and not known.state.live:
-            self._apply(Dead(member.id, member.incarnation))
         else:
-            if known is None:
-                self._apply(Alive(replace(member, state=MemberState.ALIVE)))
-            elif state is MemberState.DEAD and known is not self.own:
+            self._on_reported_dead(Dead(member.id, member.incarnation), sender)
+
+    def _on_reported_dead(self, update: Dead, sender: RawId) -> None:
+        """A member that has had no time to refute is only suspected, and its process is checked.
+
+        SWIM accepts every reported death. But after a partition each side reports the other dead.
+        """
+        known = self.others.by_id.get(update.id)
+        if known is None or not known.state.live:
+            self._apply(update)
+        elif update.incarnation >= known.incarnation:
+            self._apply(Suspect(update.id, update.incarnation, (sender,)))
+            suspicion = self.others.suspicions.get(update.id)
+            if suspicion and self._now - suspicion.started >= self._timing.refutation_s:
+                self._apply(update)
+            else:
                 self._connect(CheckProcess(known))
-            self._apply(Suspect(member.id, member.incarnation, (sender,)))
 
     def _set_suspicion_timers(self, node_id: RawId) -> None:
         if (suspicion := self.others.suspicions.get(node_id)) is not None:

@@ -74,6 +74,8 @@ _MAX_LOGGED_JOINS = 100
 _MAX_LOGGED_ADDRESSES = 3
 _CHECK_TIMEOUT_S = 1.0
 """Timeout of the TCP connection that checks a member's process."""
+MAX_CHECKS = 64
+"""Concurrent checks of processes. A dead member that is not checked times out as a suspect."""
 _LATE_S = 0.01
 """If a timer is later than this, acks may have arrived since the socket was last read."""
 _HAS_EVENT = {"has_event": True}
@@ -168,6 +170,7 @@ class Membership:
         self._cipher = PacketCipher(cluster, keys)
         self._tasks = TaskSet()
         self._dialling: set[Address] = set()
+        self._checking: set[Member] = set()
         self._connections = 0
         self._large = asyncio.Semaphore(_MAX_LARGE)
         self._timer: asyncio.TimerHandle | None = None
@@ -265,8 +268,10 @@ class Membership:
                         work = self._dial(address, swim.push_pull_request(is_full=is_full))
                         self._tasks.spawn(work, name=f"push-pull with {address}")
                 case CheckProcess(member):
-                    work = self._check_process(member)
-                    self._tasks.spawn(work, name=f"process check at {member.address}")
+                    if member not in self._checking and len(self._checking) < MAX_CHECKS:
+                        self._checking.add(member)
+                        work = self._check_process(member)
+                        self._tasks.spawn(work, name=f"process check at {member.address}")
                 case DuplicateId(address):
                     log.error(
                         "node id %s is used here at %s and also at %s: was the data directory "
@@ -359,6 +364,8 @@ class Membership:
             log.debug("no answer from %s: %s", member.address, error)
         else:
             writer.close()
+        finally:
+            self._checking.discard(member)
 
     def _on_connection(self, reader: StreamReader, writer: StreamWriter) -> None:
         source = peer_address(writer.get_extra_info("peername"))

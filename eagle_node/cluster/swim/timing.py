@@ -35,6 +35,8 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     max_confirmed_suspicion_s: float = 6.0
     """Upper bound of that timeout, reached at 100 members. A refutation needs no more time in a
     larger cluster, because a member that still suspects asks the suspect directly."""
+    refutation_s: float = 2.0
+    """A suspect has this long to refute before another member's report of its death counts."""
     final_ping_s: float = 1.0
     """A member pings a suspect this long before it would declare it dead."""
     unconfirmed_factor: float = 3.0

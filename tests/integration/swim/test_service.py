@@ -28,7 +28,7 @@ from eagle_node.cluster.swim.messages import (
     encode,
 )
 from eagle_node.cluster.swim.node import START_SHIFT
-from eagle_node.cluster.swim.service import Membership, next_incarnation
+from eagle_node.cluster.swim.service import MAX_CHECKS, Membership, next_incarnation
 from eagle_node.cluster.swim.transport import PacketCipher, dial
 from eagle_node.common.errors import StartError
 from eagle_node.common.metrics import Metrics, by_label
@@ -245,6 +245,24 @@ async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None
             assert one.departed() == {node_id(4): left}
             assert one.members().keys() == set(map(node_id, known))
             assert bool(select.select([target], [], [], 0)[0]) is (host == LOOPBACK)
+
+
+async def test_a_limited_number_of_reported_deaths_is_checked_at_a_time() -> None:
+    """The members are at a listener that accepts nothing, so their checks last."""
+    ids = [RawId(number.to_bytes(16)) for number in range(10, 10 + 4 * MAX_CHECKS)]
+    cipher, counts = PacketCipher("test", KEY), list[int]()
+
+    def count_checks(_: Change) -> None:
+        counts.append(sum("process check" in task.get_name() for task in asyncio.all_tasks()))
+
+    with socket.create_server((LOOPBACK, 0), backlog=0) as listener:
+        address = bound_address(listener)
+        async with member(1) as one:
+            one.on_change.append(count_checks)
+            for state in (MemberState.ALIVE, MemberState.DEAD):
+                members = tuple(Member(id=each, address=address, state=state) for each in ids)
+                await dial(one.address, PushPull(ids[0], 1, members), cipher, lambda *_: None)
+    assert max(counts) == MAX_CHECKS
 
 
 def test_each_start_has_a_higher_incarnation_than_all_earlier_ones(tmp_path: Path) -> None:

@@ -32,7 +32,14 @@ from eagle_node.cluster.swim.messages import (
     Update,
     encode,
 )
-from eagle_node.cluster.swim.node import DuplicateId, Effect, SendDatagram, StartPushPull, SwimNode
+from eagle_node.cluster.swim.node import (
+    CheckProcess,
+    DuplicateId,
+    Effect,
+    SendDatagram,
+    StartPushPull,
+    SwimNode,
+)
 from eagle_node.cluster.swim.timing import Suspicion, SwimTiming
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
@@ -96,6 +103,10 @@ class Driver:
 
     def merge(self, *members: Member) -> None:
         self._record(self.swim.merge(PushPull(node_id(1), 8, members), None, self.now))
+
+    def refuse(self, number: int) -> None:
+        """The host of a member refuses a connection."""
+        self._record(self.swim.connection_refused(member(number), self.now))
 
     def run(self, seconds: float) -> None:
         """Let time pass, without a stall."""
@@ -249,6 +260,16 @@ def test_a_suspect_is_dead_after_its_timeout() -> None:
     assert dead(1) in driver.updates()
 
 
+def test_a_reported_death_counts_after_the_member_had_time_to_refute() -> None:
+    """Until then the member is a suspect, and its process is checked."""
+    driver = Driver(20, NO_PROBES)
+    for seconds, state in ((0.0, SUSPECT), (1.9, SUSPECT), (0.2, DEAD)):
+        driver.run(seconds)
+        driver.receive(dead(2), dead(3, incarnation=0))
+        assert (driver[2].state, driver[3].state) == (state, ALIVE)
+    assert [each.member.id for each in driver.of_kind(CheckProcess)] == [node_id(2)] * 2
+
+
 def test_a_suspected_member_refutes() -> None:
     driver = Driver(3)
     driver.receive(suspect(0))
@@ -290,15 +311,18 @@ def test_the_same_update_wins_in_any_order(
     """Beyond the paper, a later incarnation overrides a death, and left overrides dead."""
     for order in permutations(updates):
         driver = Driver(1)
-        driver.receive(*order)
+        for update in order:
+            driver.swim.others.apply(update, driver.now)
         assert driver[1].precedence == winner
 
 
 def test_a_member_gets_another_address_only_after_its_death() -> None:
     driver, moved = Driver(2), Member(id=node_id(2), address=address(9), incarnation=2)
-    for before, entry in (((), member(2)), ((dead(2),), moved)):
-        driver.receive(*before, Alive(moved))
-        assert driver[2] == entry
+    driver.receive(Alive(moved))
+    assert driver[2] == member(2)
+    driver.refuse(2)
+    driver.receive(Alive(moved))
+    assert driver[2] == moved
 
 
 def test_only_an_alive_update_adds_a_member() -> None:
@@ -407,7 +431,8 @@ def test_a_suspect_is_still_probed_and_the_ping_starts_with_the_suspicion() -> N
 
 def test_an_ack_to_a_dead_member_starts_with_its_death() -> None:
     driver = Driver(2)
-    driver.receive(dead(1), alive(7), message=Ping(5, OWN))
+    driver.refuse(1)
+    driver.receive(alive(7), message=Ping(5, OWN))
     assert driver.last_updates()[0] == dead(1)
 
 
@@ -484,7 +509,8 @@ def test_one_unknown_sender_is_dialled_each_second() -> None:
 
 def test_a_full_member_list_drops_departed_members_and_then_takes_no_more() -> None:
     driver = Driver(MAX_MEMBERS)
-    driver.receive(dead(5), alive(MAX_MEMBERS + 1), alive(MAX_MEMBERS + 2))
+    driver.refuse(5)
+    driver.receive(alive(MAX_MEMBERS + 1), alive(MAX_MEMBERS + 2))
     known = [driver.swim.member(node_id(n)) for n in (5, MAX_MEMBERS + 1, MAX_MEMBERS + 2)]
     assert known == [None, member(MAX_MEMBERS + 1), None]
 
