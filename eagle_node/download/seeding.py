@@ -105,8 +105,11 @@ class Seeding:
         )
         if not self._cache.has_own_copy(digest):
             raise Unavailable(f"{digest} was evicted meanwhile")
-        self._session.seed_whole(info_hash, metainfo, directory.path.parent)
+        # The torrent's name is a directory only if it has several files (BEP 52).
+        save_path = directory.path.parent if len(layout.segments) > 1 else directory.path
+        self._session.seed_whole(info_hash, metainfo, save_path)
         self._whole[digest] = info_hash
+        await self._session.wait_announced(info_hash)  # until then, trackers refuse its clients
         return metainfo
 
     async def seed_cache(self) -> None:

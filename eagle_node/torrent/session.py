@@ -170,6 +170,8 @@ _PIECE_LAYER_S = 10.0
 """The wait for piece hashes, which take a millisecond unless the torrent is removed."""
 _ABORT_TIMEOUT_S = 10.0
 """The wait for the last writes of a removed torrent, which take up to 0.1 s."""
+_ANNOUNCE_S = 10.0
+_ANNOUNCE_RETRY_S = 0.2
 _KEPT_OPEN = 600
 """Torrents that keep idle connections while transfers run: the segments of a few large blobs."""
 _IN_USE_S = 60.0
@@ -361,6 +363,15 @@ class TorrentSession:
             parameters.flags |= lt.torrent_flags.seed_mode
             self._add(info_hash, parameters)
             self._whole.add(info_hash)
+
+    async def wait_announced(self, info_hash: InfoHash) -> None:
+        """Wait until one of a torrent's trackers has accepted it, for `_ANNOUNCE_S` at most."""
+        deadline = monotonic() + _ANNOUNCE_S
+        while (handle := self._handles.get(info_hash)) is not None and monotonic() < deadline:
+            if not handle.trackers() or handle.status().current_tracker:
+                return
+            handle.force_reannounce(0, -1, lt.reannounce_flags_t.ignore_min_interval)
+            await asyncio.sleep(_ANNOUNCE_RETRY_S)
 
     def prepare(self, torrent: SegmentTorrent, directory: Path, *, observer: Observer) -> None:
         """Be ready to fetch a segment into its file: peers may connect, nobody is dialled yet."""

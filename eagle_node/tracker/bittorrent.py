@@ -82,11 +82,11 @@ class ExternalClients:
         try:
             announce = parse_announce(query, remote)
         except Malformed as error:
-            return _failure(str(error))
+            return self._failure(str(error))
         client, swarm = announce.client, self._swarms.get(announce.info_hash)
         if swarm is None:
             if (client.host, client.port) not in self._listeners:
-                return _failure("unknown torrent")
+                return self._failure("unknown torrent")
             if len(self._swarms) >= MAX_TORRENTS:
                 return self._reply(announce, [], _ClientSwarm())
             swarm = self._swarms[announce.info_hash] = _ClientSwarm()
@@ -105,7 +105,7 @@ class ExternalClients:
         try:
             hashes = parse_scrape(query)
         except Malformed as error:
-            return _failure(str(error))
+            return self._failure(str(error))
         known = {each: self._swarms[each] for each in hashes if each in self._swarms}
         files: Any = {each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()}
         return bytes(lt.bencode({b"files": files}))
@@ -116,6 +116,11 @@ class ExternalClients:
             swarm.clients = {at: each for at, each in swarm.clients.items() if each[1] >= before}
             if not swarm.clients:
                 del self._swarms[info_hash]
+
+    def _failure(self, reason: str) -> bytes:
+        """Without an interval, libtorrent 2.1.1 waits for 30 minutes before it tries again."""
+        reply: Any = {b"failure reason": reason.encode(), b"interval": round(self._interval_s)}
+        return bytes(lt.bencode(reply))
 
     def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _ClientSwarm) -> bytes:
         reply = swarm.counts() | {
@@ -149,11 +154,6 @@ def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:
     elif address in clients or len(clients) < MAX_CLIENTS:
         clients[address] = client, now
     swarm.downloaded += announce.event == b"completed"
-
-
-def _failure(reason: str) -> bytes:
-    reply: dict[bytes, Any] = {b"failure reason": reason.encode()}
-    return bytes(lt.bencode(reply))
 
 
 def parse_announce(query: str, remote: str) -> Announce:

@@ -88,7 +88,7 @@ def test_an_info_hash_is_twenty_bytes_as_they_are(given: str, info_hash: bytes) 
 )
 def test_a_refusal_names_the_parameter(clients: ExternalClients, query: str, reason: str) -> None:
     reply: Any = lt.bdecode(clients.announce(query, "127.0.0.1", 0.0))
-    assert list(reply) == [b"failure reason"]
+    assert list(reply) == [b"failure reason", b"interval"]
     assert reply[b"failure reason"].decode().startswith(reason)
 
 
@@ -152,7 +152,7 @@ def test_a_seed_gets_downloaders_only_and_is_counted_until_it_stops(
 @pytest.mark.parametrize("count", [0, MAX_SCRAPE + 1])
 def test_full_and_long_scrapes_are_refused(clients: ExternalClients, count: int) -> None:
     reason = b"info_hash: from 1 to 74 are scraped at a time"
-    assert scrape(clients, *[TORRENT] * count) == {b"failure reason": reason}
+    assert scrape(clients, *[TORRENT] * count)[b"failure reason"] == reason
 
 
 def test_silent_clients_and_their_torrents_are_forgotten(clients: ExternalClients) -> None:
