@@ -232,7 +232,7 @@ class TransferRates:
         error = "cancelled" if ended.cancelled() else ended.exception()
         if error is not None:
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
-        elif download.has_begun and download.partial_blob.is_verified:
+        elif download.is_verified:
             seconds = monotonic() - progress.started_at
             self._publish("download-finished", download, f"fetched {digest} in {seconds:.1f} s")
         else:

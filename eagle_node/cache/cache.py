@@ -334,15 +334,14 @@ class BlobCache:
         """Make a verified partial blob visible. Raises `NoSpace`."""
         assert partial_blob.is_verified
         digest, size, origin = partial_blob.digest, partial_blob.layout.size, partial_blob.origin
+        if origin:  # first: without it, the blob could not be served during an outage
+            await self.add_origin(digest, origin)
         with _disk_errors(NoSpace, f"cannot commit {digest}"):
             await asyncio.to_thread(partial_blob.directory.commit, size, torrents)
         self._close_partial(digest)
         self._set_used(digest, size)
-        if origin:
-            await self.add_origin(digest, origin)
-        if digest in self._blobs:
-            self._tasks.spawn(self._flush(digest), name=f"flush-{digest[7:19]}")
-            _notify(self.on_commit, digest)
+        self._tasks.spawn(self._flush(digest), name=f"flush-{digest[7:19]}")
+        _notify(self.on_commit, digest)
         self._trim()
 
     async def suspend(self, partial_blob: PartialBlob) -> None:

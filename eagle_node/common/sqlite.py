@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
+from eagle_node.common.tasks import retrieve_error
 
 if TYPE_CHECKING:
     from sqlite_utils import Database as Tables
@@ -69,7 +70,10 @@ class Database:
             self._thread.shutdown()
 
     async def write(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Run ``work`` in a ``BEGIN IMMEDIATE`` transaction, rolled back if it raises."""
+        """Run ``work`` in a ``BEGIN IMMEDIATE`` transaction, rolled back if it raises.
+
+        It also runs if the caller is cancelled.
+        """
 
         def transaction(connection: sqlite3.Connection) -> T:
             with connection:
@@ -87,8 +91,11 @@ class Database:
                 raise NoSpace(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
-    def _in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
-        return asyncio.get_running_loop().run_in_executor(self._thread, work)
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        queued = asyncio.get_running_loop().run_in_executor(self._thread, work)
+        queued.add_done_callback(retrieve_error)
+        await asyncio.wait([queued])  # a cancellation leaves it in the queue
+        return queued.result()
 
     def _open(self) -> None:
         try:

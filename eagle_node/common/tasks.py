@@ -91,9 +91,14 @@ async def wait_to_end(running: asyncio.Future[T]) -> T:
         while not running.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([running])
-        if not running.cancelled():
-            running.exception()
+        retrieve_error(running)
         raise
+
+
+def retrieve_error(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the exception of a done future that may have no waiter."""
+    if not future.cancelled():
+        future.exception()
 
 
 @asynccontextmanager

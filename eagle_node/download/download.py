@@ -21,7 +21,7 @@ from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, background, monotonic, run_to_end
+from eagle_node.common.tasks import TaskSet, background, monotonic, retrieve_error, run_to_end
 from eagle_node.common.text import format_size
 from eagle_node.common.values import UNKNOWN, Digest, InfoHash, Origin
 from eagle_node.download.seeding import Seeding
@@ -107,7 +107,7 @@ class Download:
         self._has_partial_blob = False
         self._beginning = asyncio.Lock()
         for future in (self.opened, self.finished):
-            future.add_done_callback(_retrieved)
+            future.add_done_callback(retrieve_error)
         self.finished.add_done_callback(lambda _: self._publish())
 
     # For clients
@@ -124,6 +124,11 @@ class Download:
         """Whether it has opened: the size is known, and room has been found."""
         opened = self.opened
         return opened.done() and not opened.cancelled() and opened.exception() is None
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the whole blob is here and has its digest."""
+        return self.has_begun and self.partial_blob.is_verified
 
     @property
     def has_torrents(self) -> bool:
@@ -376,12 +381,6 @@ def _wake(event: asyncio.Event) -> None:
     event.clear()
 
 
-def _retrieved(future: asyncio.Future[Any]) -> None:
-    """Mark an exception as seen: waiters get it, and there may be none."""
-    if not future.cancelled():
-        future.exception()
-
-
 class Downloads:
     """All downloads of this node; an async context. ``seeding`` offers their blobs to peers."""
 
@@ -474,12 +473,17 @@ class Downloads:
         return download
 
     async def _run(self, download: Download) -> None:
+        """Fill and commit a download. A verified blob is committed even if the node stops."""
         digest, started_at = download.digest, monotonic()
         try:
-            await download.fill(self._linger_s)
+            try:
+                await download.fill(self._linger_s)
+            except asyncio.CancelledError:
+                if not download.is_verified:
+                    raise
             partial_blob = download.partial_blob
-            if partial_blob.is_verified:
-                await self._commit(download)
+            if download.is_verified:
+                await run_to_end(self._commit(download), name=f"commit-{digest[7:19]}")
                 seconds, size = monotonic() - started_at, format_size(partial_blob.layout.size)
                 self.metrics.blob_seconds.observe(seconds)
                 log.debug("%s: %s from %s in %.1f s", digest, size, partial_blob.source, seconds)

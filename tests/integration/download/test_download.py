@@ -15,7 +15,7 @@ from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import Origin, digest_of
 from eagle_node.download.download import Download
 from eagle_node.torrent.metainfo import INLINE_LIMIT, pack_torrents
 from tests.integration.download.builders import Parts, Script, parts, refusal
@@ -334,6 +334,22 @@ async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
             assert local.downloads.seeding.offered(DIGEST)[0].hashed_here == (damage is not None)
             assert await asyncio.to_thread(path.read_bytes) == pack_torrents(before)
             assert len(local.session) == COUNT
+
+
+@pytest.mark.parametrize("iterations", [0, 2, 8, 32])
+async def test_a_blob_that_a_client_has_read_survives_a_stop(
+    tmp_path: Path, iterations: int
+) -> None:
+    """Its origin is recorded too, so that it can be served while the registry is down."""
+    origins = [Origin("registry.test")]
+    async with parts(tmp_path) as local:
+        await local.open(DATA, Script(DATA), origins=origins)
+        await local.read(DIGEST, SIZE - 1, SIZE)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+    async with parts(tmp_path) as local:
+        assert local.cache.has_own_copy(DIGEST)
+        assert local.cache.came_from(DIGEST, origins)
 
 
 async def test_stopping_wakes_all_clients_and_keeps_complete_segments(tmp_path: Path) -> None:

@@ -240,18 +240,14 @@ async def test_commit_and_drop_callbacks_run_while_the_files_exist(cache: BlobCa
     assert (called, file.exists()) == ([("commit", True), ("drop", True)], False)
 
 
-async def test_no_callback_runs_for_a_blob_that_is_evicted_during_its_commit(
-    cache: BlobCache, root: Path
-) -> None:
+async def test_a_blob_is_committed_after_its_origin_is_saved(cache: BlobCache, root: Path) -> None:
     """The commit waits for the index, which is locked."""
-    committed: list[Digest] = []
-    cache.on_commit.append(committed.append)
     with closing(sqlite3.connect(root / "index.sqlite")) as index:
         index.execute("BEGIN IMMEDIATE")
         committing = asyncio.create_task(ingest(cache, DATA))
-        await until(lambda: cache.drop(DIGEST))
-    await committing
-    assert (committed, bytes_on_disk(root)) == ([], 0)
+        await until(lambda: cache.origins_of(DIGEST))
+        assert DIGEST not in cache
+    assert await committing in cache
 
 
 async def test_a_disk_error_at_commit_is_no_space_and_keeps_the_segments(cache: BlobCache) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import threading
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -117,10 +118,16 @@ async def test_concurrent_writes_lose_no_update(database: Database) -> None:
     assert await database.read(values) == list(range(50))
 
 
-async def test_a_cancelled_writer_wrote_all_or_nothing(database: Database) -> None:
-    async with background(database.write(insert(*range(20_000))), name="writing"):
+async def test_a_write_is_done_although_its_caller_is_cancelled(database: Database) -> None:
+    """It still waits behind another one then."""
+    may_end = threading.Event()
+    async with (
+        background(database.read(lambda _: may_end.wait()), name="reading"),
+        background(database.write(insert(1)), name="writing"),
+    ):
         await asyncio.sleep(0)
-    assert len(await database.read(values)) in (0, 20_000)
+    may_end.set()
+    assert await database.read(values) == [1]
 
 
 async def test_an_optional_store_logs_failure_and_recovery_once(
