@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import Digest
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.storage import HolderStorage
@@ -119,8 +120,10 @@ async def test_a_large_site_pulls_without_its_stores(tmp_path: Path, outage_s: i
         node_id = (await host.status())["node"]["id"]
 
         async def is_known() -> bool:
-            rows = await table.holders(second, (await table.load_nodes())[0])
-            return node_id in {row.node_id for row in rows}
+            with suppress(Unavailable):  # a look-up has less than a second
+                rows = await table.holders(second, (await table.load_nodes())[0])
+                return node_id in {row.node_id for row in rows}
+            return False
 
         await until(is_known)
 

@@ -100,12 +100,16 @@ def failing(data: bytes, fault: str) -> Answer:
 async def test_the_next_parent_continues_after_the_verified_pieces(
     tmp_path: Path, fault: str
 ) -> None:
-    """The client gets one unbroken response, and the registry is not asked again."""
-    async with seeded(tmp_path, SIZE, "--source-timeout=4") as (here, digest):
+    """The client gets one unbroken response, and the registry is not asked again.
+
+    The blob has one segment: a new plan could interrupt the others, which are then sent again.
+    """
+    size = layout_of(SIZE).segments[0].length
+    async with seeded(tmp_path, size, "--source-timeout=4") as (here, digest):
         async with scripted_parent(here, digest, failing(here.origin.content(digest), fault)):
             await pull_blob(here.child, digest)
-        assert (await traffic(here.seeder))["peer_upload_bytes"] == SIZE - GOOD
-        assert here.origin.sent(digest) == SIZE
+        assert (await traffic(here.seeder))["peer_upload_bytes"] == size - GOOD
+        assert here.origin.sent(digest) == size
         assert ("sent a wrong piece 1" in here.child.log()) == (fault == "sends zeros")
 
 
