@@ -282,8 +282,9 @@ class BlobCache:
                 await compare(check)
             except EagleError as error:
                 check.error = error
-            if check.is_whole:
-                await self.add_origin(digest, origin)
+            finally:  # also at a stop: a client may have had the last byte
+                if check.is_whole:
+                    await self.add_origin(digest, origin)
 
         check = self._origin_checks.get((digest, origin))
         if check is None or check.has_ended or check.error is not None:

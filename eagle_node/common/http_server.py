@@ -183,7 +183,8 @@ class HttpServer(web.Server):
 
     def _close(self, connection: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Close after the last response is sent; abort if the client does not read it in time."""
-        transport.close()
+        if not transport.is_closing():  # after a second close, asyncio cannot abort TLS any more
+            transport.close()
         loop = asyncio.get_running_loop()
         self._abort_timers[connection] = loop.call_later(self._open.wait_s, transport.abort)
 

@@ -75,27 +75,30 @@ class Database:
         It also runs if the caller is cancelled.
         """
 
-        def transaction(connection: sqlite3.Connection) -> T:
-            with connection:
+        def transaction() -> T:
+            with self._connection as connection:
                 connection.execute("BEGIN IMMEDIATE")
                 return work(connection)
 
-        return await self.read(transaction)
+        queued = self._in_thread(transaction)
+        queued.add_done_callback(retrieve_error)
+        await asyncio.wait([queued])
+        return await self._result(queued)
 
     async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Run ``work``, which only reads."""
+        """Run ``work``, which only reads. It is dropped if the caller is cancelled first."""
+        return await self._result(self._in_thread(lambda: work(self._connection)))
+
+    async def _result(self, queued: asyncio.Future[T]) -> T:
         try:
-            return await self._in_thread(lambda: work(self._connection))
+            return await queued
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
                 raise NoSpace(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
-        queued = asyncio.get_running_loop().run_in_executor(self._thread, work)
-        queued.add_done_callback(retrieve_error)
-        await asyncio.wait([queued])  # a cancellation leaves it in the queue
-        return queued.result()
+    def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _open(self) -> None:
         try:

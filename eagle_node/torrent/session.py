@@ -358,8 +358,9 @@ class TorrentSession:
 
     def seed_whole(self, info_hash: InfoHash, metainfo: bytes, directory: Path) -> None:
         """Offer a torrent of whole files in ``directory``; it announces to its own trackers."""
-        if info_hash not in self._handles:
-            parameters = self._parameters(metainfo, directory)
+        parameters, handle = self._parameters(metainfo, directory), self._handles.get(info_hash)
+        if handle is None or {each["url"] for each in handle.trackers()} != {*parameters.trackers}:
+            self.remove(info_hash)
             parameters.flags |= lt.torrent_flags.seed_mode
             self._add(info_hash, parameters)
             self._whole.add(info_hash)

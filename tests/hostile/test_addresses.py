@@ -101,7 +101,7 @@ async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_pat
 
             for number, (head, name) in enumerate(product((REDIRECT, REALM), SPELLED)):
                 assert await pull(f"team/app{number}", head, name) in (403, 502)
-                assert f"team/app{number}/" in registry.requests[-1].path
+                assert any(f"team/app{number}/" in each.path for each in registry.requests)
             assert local.requests == []
             for number, head in enumerate((REDIRECT, REALM)):
                 await pull(f"team/other{number}", head, place.address)

@@ -67,7 +67,7 @@ class _Connection(asyncio.BufferedProtocol):
         """The id in the other side's hello; None before that."""
         self._owner = owner
         self._unparsed = bytearray()
-        self._is_aborted = False
+        self._aborting: asyncio.Handle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -80,6 +80,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._owner.on_open(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self._aborting is not None:
+            self._aborting.cancel()  # asyncio cannot abort a transport that has flushed and closed
         self._owner.on_close(self)
 
     def eof_received(self) -> None:
@@ -92,7 +94,7 @@ class _Connection(asyncio.BufferedProtocol):
         data = self._unparsed
         data += _READ_BUFFER[:nbytes]
         try:
-            while len(data) >= HEADER and not self._is_aborted:
+            while len(data) >= HEADER and self._aborting is None:
                 end = HEADER + frame_length(bytes(data[:HEADER]))
                 if len(data) < end:
                     return
@@ -112,8 +114,8 @@ class _Connection(asyncio.BufferedProtocol):
 
         asyncio raises RuntimeError if a TLS transport is aborted while it delivers its last data.
         """
-        self._is_aborted = True
-        asyncio.get_running_loop().call_soon(self.transport.abort)
+        if self._aborting is None:
+            self._aborting = asyncio.get_running_loop().call_soon(self.transport.abort)
 
     def is_at(self, address: Address | None) -> bool:
         """Whether the connection leads to the node's address. Any host can claim its id."""

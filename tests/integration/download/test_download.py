@@ -8,9 +8,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from eagle_node.cache.partial_blob import RangeWriter
-from eagle_node.cache.reader import ExternalBlob, FileIdentity
+from eagle_node.cache.reader import ExternalBlob, FileIdentity, OriginCheck
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
@@ -18,7 +19,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Origin, digest_of
 from eagle_node.download.download import Download
 from eagle_node.torrent.metainfo import INLINE_LIMIT, pack_torrents
-from tests.integration.download.builders import Parts, Script, parts, refusal
+from tests.integration.download.builders import Parts, Script, parts, refusal, serving
 from tests.unit.cache.builders import MIB, bytes_on_disk, content, ingest, read_back, reader_of
 
 SIZE = 4 * MIB + 9
@@ -350,6 +351,35 @@ async def test_a_blob_that_a_client_has_read_survives_a_stop(
     async with parts(tmp_path) as local:
         assert local.cache.has_own_copy(DIGEST)
         assert local.cache.came_from(DIGEST, origins)
+
+
+async def test_an_origin_whose_check_has_matched_survives_a_stop(tmp_path: Path) -> None:
+    async def compare(check: OriginCheck) -> None:
+        check.reached(SIZE)
+        await asyncio.Event().wait()
+
+    async with parts(tmp_path) as local:
+        await local.finish(DATA)
+        await local.cache.check_origin(DIGEST, Origin("other.test"), compare).wait_beyond(SIZE - 1)
+    async with parts(tmp_path) as local:
+        assert local.cache.came_from(DIGEST, [Origin("other.test")])
+
+
+async def test_a_whole_torrent_is_announced_to_a_new_tracker(local: Parts) -> None:
+    asked: set[str] = set()
+
+    async def announce(request: web.Request) -> web.Response:
+        asked.add(request.match_info["tracker"])
+        return web.Response(body=b"d8:intervali60e5:peers0:e")
+
+    app = web.Application()
+    app.router.add_get("/announce/{tracker}", announce)
+    await local.finish(DATA)
+    async with serving(app) as at:
+        for name in ("first", "second"):
+            url = f"http://{at.host}:{at.http_port}/announce/{name}"
+            await local.downloads.seeding.whole_torrent(DIGEST, [url])
+            assert name in asked
 
 
 async def test_stopping_wakes_all_clients_and_keeps_complete_segments(tmp_path: Path) -> None:

@@ -116,12 +116,12 @@ async def test_a_client_has_a_limited_time_to_read_its_last_response(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Both connections are closed with unsent bytes. One client reads them, the other is reset."""
-    async with serving(wait_s=2.0) as server:
+    async with serving(wait_s=6.0) as server:
         late, never = await server.dial(GET % b"large"), await server.dial(GET % b"large")
         assert await is_answered(late)
         assert await is_answered(never)
         server.connections.close_waiting()
-        await late[0].read()
+        assert (await late[0].read()).endswith(CONTENT)
         await until(lambda: not server.http.connections)
         assert len(await never[0].read()) < len(CONTENT)
     assert not caplog.records

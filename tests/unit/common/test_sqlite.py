@@ -118,16 +118,16 @@ async def test_concurrent_writes_lose_no_update(database: Database) -> None:
     assert await database.read(values) == list(range(50))
 
 
-async def test_a_write_is_done_although_its_caller_is_cancelled(database: Database) -> None:
-    """It still waits behind another one then."""
-    may_end = threading.Event()
+async def test_a_cancellation_drops_a_queued_read_but_no_write(database: Database) -> None:
+    may_end, has_read = threading.Event(), threading.Event()
     async with (
-        background(database.read(lambda _: may_end.wait()), name="reading"),
+        background(database.read(lambda _: may_end.wait()), name="first"),
+        background(database.read(lambda _: has_read.set()), name="reading"),
         background(database.write(insert(1)), name="writing"),
     ):
         await asyncio.sleep(0)
     may_end.set()
-    assert await database.read(values) == [1]
+    assert (await database.read(values), has_read.is_set()) == ([1], False)
 
 
 async def test_an_optional_store_logs_failure_and_recovery_once(

@@ -279,8 +279,12 @@ def test_uninstall_of_changed_files_restores_their_meaning(
     def meaning(path: str, text: str) -> object:
         return json.loads(text.strip() or "{}") if path == docker.CONFIG else tomllib.loads(text)
 
+    try:
+        before = {path: meaning(path, text) for path, text in system.items()}
+    except tomllib.TOMLDecodeError:  # it has a table twice
+        reject()
     after, backup = install_all(system, mirror)
     after = {path: ("\n" if path == docker.CONFIG else added) + after[path] for path in after}
     for path, text in applied(uninstall(MemoryFiles(after), Runtime, backup), after).items():
         assert "eagle-node mirror" not in text
-        assert meaning(path, text) == meaning(path, system.get(path, ""))
+        assert meaning(path, text) == before.get(path, {})
