@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -133,6 +134,24 @@ async def test_a_wrong_hello_ends_the_connection(
             writer.write(wire.frame(hello) + wire.frame(REQUEST))
             await until(lambda: reason in caplog.text)
         assert not events
+
+
+async def test_a_peer_that_catches_up_and_closes_is_no_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The last buffered frames are flushed in the iteration that also notices the end."""
+    request = wire.Request(1, "colour", "x" * 1000)
+    async with endpoint(1) as (own, address, events):
+        with socket.create_connection((address.host, address.port), timeout=0.2) as peer:
+            peer.sendall(HELLO + wire.frame(request))
+            await until(lambda: events)
+            for _ in range(4500):  # more than the socket buffers take
+                own.send(OTHER, None, request)
+            with suppress(TimeoutError):
+                while peer.recv(1 << 20):
+                    pass
+        await until(lambda: len(events) == 2, what="the loss of the peer")
+    assert not caplog.records
 
 
 async def test_a_malformed_last_frame_over_tls_is_no_error(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,8 @@ from eagle_node.common.http_server import (
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background
+from eagle_node.security.certificates import node_identity
+from eagle_node.security.cluster_key import KeyRing
 from tests.support.waiting import until
 
 GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -60,12 +63,14 @@ class Server:
 
 
 @asynccontextmanager
-async def serving(*, maximum: int = 100, wait_s: float = 60.0) -> AsyncIterator[Server]:
+async def serving(
+    *, maximum: int = 100, wait_s: float = 60.0, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[Server]:
     """A server with these bounds."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
     made = Server(bound_address(listener).port, Connections(maximum, wait_s=wait_s))
     async with TaskSet() as tasks:
-        tasks.spawn(accept(listener, made.http, made.connections, None), name="listener")
+        tasks.spawn(accept(listener, made.http, made.connections, tls), name="listener")
         try:
             yield made
         finally:
@@ -125,6 +130,23 @@ async def test_a_client_has_a_limited_time_to_read_its_last_response(
         await until(lambda: not server.http.connections)
         assert len(await never[0].read()) < len(CONTENT)
     assert not caplog.records
+
+
+async def test_a_client_that_ends_tls_with_an_unread_response_is_disconnected() -> None:
+    identity = node_identity(KeyRing(primary=bytes(32)))
+
+    def request(port: int) -> ssl.SSLSocket:
+        plain = socket.create_connection(("127.0.0.1", port))
+        client = identity.ssl_context(server=False).wrap_socket(plain)
+        client.sendall(GET % b"large")
+        client.recv(1)
+        with suppress(ssl.SSLError):
+            client.unwrap()
+        return client
+
+    async with serving(wait_s=4.0, tls=identity.ssl_context(server=True)) as server:
+        with await asyncio.to_thread(request, server.port):
+            await until(lambda: not server.http.connections)
 
 
 async def test_a_host_with_many_connections_closes_its_own() -> None:
