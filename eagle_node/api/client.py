@@ -17,7 +17,7 @@ from msgspec import Struct
 from eagle_node.api import schema
 from eagle_node.api.schema import PreheatJob
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
-from eagle_node.common.net import error_text
+from eagle_node.common.net import error_text, new_session
 
 D = TypeVar("D", bound=Struct)
 _EVENTS_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
@@ -65,7 +65,7 @@ class ApiClient:
     ) -> None:
         self.url = url.rstrip("/")
         self.read_only = read_only
-        self._timeout = aiohttp.ClientTimeout(total=timeout_s)
+        self._timeout_s = timeout_s
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
 
     def of_node(self, node: str) -> ApiClient:
@@ -75,7 +75,7 @@ class ApiClient:
         return other
 
     async def __aenter__(self) -> Self:
-        self._session = aiohttp.ClientSession(timeout=self._timeout, headers=self._headers)
+        self._session = new_session(headers=self._headers)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -208,17 +208,27 @@ class ApiClient:
         """A request that ``waits`` has no timeout."""
         if self.read_only:
             raise UsageError("nothing can be changed here (--read-only)")
-        timeout = aiohttp.ClientTimeout(total=None) if waits else self._timeout
         json = msgspec.to_builtins(body)
-        return await self._request(path, kind, "POST", also=202, json=json, timeout=timeout)
+        return await self._request(path, kind, "POST", also=202, waits=waits, json=json)
 
     async def _request(
-        self, path: str, kind: type[D], method: str = "GET", *, also: int = 200, **options: Any
+        self,
+        path: str,
+        kind: type[D],
+        method: str = "GET",
+        *,
+        also: int = 200,
+        waits: bool = False,
+        **options: Any,
     ) -> D:
         """The document in a response with the status 200 or ``also``."""
         try:
-            async with self._session.request(method, self.url + path, **options) as response:
-                body, status = await response.read(), response.status
+            async with (
+                asyncio.timeout(None if waits else self._timeout_s),
+                self._session.request(method, self.url + path, **options) as response,
+            ):
+                status = response.status
+                body = await response.read()
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
             raise NoAnswer(f"no node answers at {self.url}: {error_text(error)}") from error
         try:

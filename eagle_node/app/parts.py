@@ -20,7 +20,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
@@ -335,7 +335,7 @@ class Parts:
             context = self.identity.ssl_context(server=False)
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
-        return ClientSession(connector=TCPConnector(ssl=context), cookie_jar=DummyCookieJar())
+        return new_session(TCPConnector(ssl=context))
 
     def _count_traffic(self, now: Traffic) -> None:
         """Add what the BitTorrent session has moved to the metrics."""

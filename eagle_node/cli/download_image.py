@@ -24,7 +24,7 @@ from rich.text import Text
 from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import write_atomically
-from eagle_node.common.net import error_text
+from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest
@@ -124,7 +124,7 @@ class Fetcher:
         self._proxy = proxy
         headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
         headers |= {"Authorization": authorization} if authorization else {}
-        self._session = aiohttp.ClientSession(
+        self._session = new_session(
             timeout=_TIMEOUT, headers=headers, read_bufsize=_CHUNK, auto_decompress=False
         )
 

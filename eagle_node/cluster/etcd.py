@@ -30,7 +30,7 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
-from eagle_node.common.net import error_text, read_body
+from eagle_node.common.net import error_text, new_session, read_body
 from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import EtcdOption
@@ -90,17 +90,13 @@ class _EtcdClient:
     """etcd's JSON gateway; the member that has answered last is asked first."""
 
     def __init__(self, option: EtcdOption) -> None:
-        from aiohttp import ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
+        from aiohttp import TCPConnector
 
         self._option = option
         self._urls = deque(option.urls)
         self._token = ""
         is_tls = option.urls[0].startswith("https")
-        self._session = ClientSession(
-            connector=TCPConnector(ssl=_tls(option) if is_tls else True),
-            timeout=ClientTimeout(total=_REQUEST_TIMEOUT_S),
-            cookie_jar=DummyCookieJar(),
-        )
+        self._session = new_session(TCPConnector(ssl=_tls(option) if is_tls else True))
 
     async def aclose(self) -> None:
         await self._session.close()
@@ -118,7 +114,7 @@ class _EtcdClient:
             try:
                 headers = await self._authorization() if method != _LOG_IN else {}
                 post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
-                async with post as response:
+                async with asyncio.timeout(_REQUEST_TIMEOUT_S), post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)

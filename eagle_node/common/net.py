@@ -27,7 +27,7 @@ from eagle_node.common.tasks import wait_for_event
 from eagle_node.common.text import printable
 
 if TYPE_CHECKING:
-    from aiohttp import ClientResponse
+    from aiohttp import BaseConnector, ClientResponse, ClientSession
 
 log = logging.getLogger(__name__)
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]*[A-Za-z0-9_.])?\Z")
@@ -194,6 +194,18 @@ def error_text(error: Exception) -> str:
     if isinstance(inner, OSError) and inner.strerror:  # a resolver's, without a number
         return inner.strerror
     return first_line(str(inner)) or "no answer in time"
+
+
+def new_session(connector: BaseConnector | None = None, **options: Any) -> ClientSession:
+    """An HTTP session without cookies and without a deadline; ``options`` are aiohttp's.
+
+    Callers use `asyncio.timeout`. aiohttp's own total timeout (3.14.5) swallows a cancellation that
+    arrives in the same turn of the event loop, so the cancelled task would go on.
+    """
+    from aiohttp import ClientSession, ClientTimeout, DummyCookieJar
+
+    options.setdefault("timeout", ClientTimeout(total=None))
+    return ClientSession(connector=connector, cookie_jar=DummyCookieJar(), **options)
 
 
 async def read_body(response: ClientResponse, max_bytes: int) -> bytes:

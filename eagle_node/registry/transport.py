@@ -39,7 +39,7 @@ from eagle_node.common.dial import (
 from eagle_node.common.errors import EagleError, NoResponse, Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text, first_line, parse_url
+from eagle_node.common.net import Address, error_text, first_line, parse_url, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
@@ -189,10 +189,9 @@ class Transport:
     async def __aenter__(self) -> Self:
         for named_by in NamedBy:
             resolver, factory = _AiohttpResolver(self._resolver), partial(self._socket, named_by)
-            self._sessions[named_by] = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0, resolver=resolver, socket_factory=factory),
+            self._sessions[named_by] = new_session(
+                aiohttp.TCPConnector(limit=0, resolver=resolver, socket_factory=factory),
                 auto_decompress=False,
-                cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=1 << 18,
                 response_class=_RegistryResponse,
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),

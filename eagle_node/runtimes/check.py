@@ -25,7 +25,7 @@ from typing import Any
 
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
-from eagle_node.common.net import error_text
+from eagle_node.common.net import error_text, new_session
 from eagle_node.runtimes import containerd, docker, registries_conf
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
@@ -328,7 +328,7 @@ async def _request(
     try:
         async with (
             asyncio.timeout(timeout_s),
-            aiohttp.ClientSession(connector=connector, headers={"Accept": accept}) as session,
+            new_session(connector, headers={"Accept": accept}) as session,
             session.request(method, url) as response,
         ):
             return response.status, await response.text(errors="replace")

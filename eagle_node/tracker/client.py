@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
-from eagle_node.common.net import Address, error_text, read_body
+from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.tasks import Clock, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.tracker.messages import (
@@ -80,12 +80,6 @@ class _ProblemDetail(Struct):
     detail: str
 
 
-def _open_session() -> ClientSession:
-    from aiohttp import ClientSession, DummyCookieJar
-
-    return ClientSession(cookie_jar=DummyCookieJar())
-
-
 class TrackerClient:
     """Calls the trackers; an async context manager. Calls raise `Unavailable` if none answers.
 
@@ -97,7 +91,7 @@ class TrackerClient:
         self,
         trackers: Sequence[str],
         *,
-        open_session: Callable[[], ClientSession] = _open_session,
+        open_session: Callable[[], ClientSession] = new_session,
         timeout_s: float = 2.0,
         clock: Clock = monotonic,
     ) -> None:
@@ -291,18 +285,20 @@ class TrackerClient:
         self, url: str, path: str, kind: type[T], body: bytes, wait_s: float = 0.0
     ) -> T:
         """POST ``body``, or GET if it is empty. The tracker may take ``wait_s`` longer."""
-        from aiohttp import ClientError, ClientTimeout
+        from aiohttp import ClientError
 
         status = self._status(url)
         try:
-            async with self._session.request(
-                "POST" if body else "GET",
-                url + path,
-                data=io.BytesIO(body) if body else None,
-                headers={"Content-Type": "application/json"},
-                timeout=ClientTimeout(total=self._timeout_s + wait_s),
-                allow_redirects=False,
-            ) as response:
+            async with (
+                asyncio.timeout(self._timeout_s + wait_s),
+                self._session.request(
+                    "POST" if body else "GET",
+                    url + path,
+                    data=io.BytesIO(body) if body else None,
+                    headers={"Content-Type": "application/json"},
+                    allow_redirects=False,
+                ) as response,
+            ):
                 answer = await read_body(response, MAX_BODY)
             if response.status == 200:
                 if status.failures:
