@@ -20,8 +20,9 @@ from eagle_node.common.files import write_atomically
 NAME = "eagle-node-local-ca.crt"
 """The name of the CA's file in each store."""
 RECORD = "local-ca.installed.json"
-"""Within the data directory: which files and directories `install` has made."""
-_REGISTRY_DIRECTORIES = ("etc/docker", "etc/containers")
+"""Within the data directory: which directories were made for these files."""
+_DOCKER = "etc/docker"
+_REGISTRY_DIRECTORIES = (_DOCKER, "etc/containers")
 """Configuration directories with per-registry certificates in ``certs.d``."""
 _SYSTEM_STORES = {
     "usr/local/share/ca-certificates": ["update-ca-certificates"],  # Debian, Ubuntu, Alpine
@@ -29,10 +30,12 @@ _SYSTEM_STORES = {
     "etc/pki/trust/anchors": ["update-ca-certificates"],  # SUSE
 }
 """Each distribution's directory for added CAs, and the command that reads it."""
+_LINKS = "etc/ssl/certs"
+"""Where update-ca-certificates makes links to each CA."""
 
 
 class TrustStores:
-    """The trust stores below ``root``. The file ``record`` lists what was installed."""
+    """The trust stores below ``root``. The file ``record`` lists the created directories."""
 
     def __init__(self, record: Path, *, root: Path = Path("/")) -> None:
         self._record = record
@@ -41,46 +44,75 @@ class TrustStores:
     def install(self, pem: bytes, hosts: Iterable[str]) -> Sequence[Path]:
         """Install the CA ``pem`` in the system store and for the registries ``hosts``.
 
-        Returns the written files. Obsolete files of an earlier call are removed. Raises
-        `StartError` if the system store is missing or cannot be changed.
+        Returns the written files. Raises `StartError` as `system_file` and `write` do.
         """
-        store = self._system_store()
-        homes = [self._root / each for each in _REGISTRY_DIRECTORIES]
-        wanted = [self._root / store / NAME]
-        wanted += [
-            home / "certs.d" / host / NAME for home, host in product(homes, hosts) if home.is_dir()
-        ]
-        files, directories = self._recorded()
-        try:
-            for path in wanted:
-                directories += _make_directories(path.parent)
-            self._write_record(dict.fromkeys([*files, *wanted]), directories)
-            for path in wanted:
-                write_atomically(path, pem)
-            for path in set(files) - set(wanted):
-                path.unlink(missing_ok=True)
-        except OSError as error:
-            raise _write_error(error) from error
-        self._write_record(wanted, directories)
-        self._update(store)
+        homes = [each for each in _REGISTRY_DIRECTORIES if (self._root / each).is_dir()]
+        wanted = [self.system_file()]
+        wanted += [self._registry_file(home, host) for home, host in product(homes, hosts)]
+        self.write(pem, wanted)
         return wanted
 
-    def remove(self) -> Sequence[Path]:
-        """Undo `install`, and return the removed files."""
-        files, directories = self._recorded()
+    def system_file(self) -> Path:
+        """The CA's file in the system store. Raises `StartError` if there is no such store."""
+        return self._root / self._system_store() / NAME
+
+    def docker_file(self, host: str) -> Path:
+        """The CA's file for dockerd's connections to the registry ``host``."""
+        return self._registry_file(_DOCKER, host)
+
+    def installed(self) -> list[Path]:
+        """The CA's files in all stores. Unlike the record, only root can have written them."""
+        patterns = [*_SYSTEM_STORES, *(f"{home}/certs.d/*" for home in _REGISTRY_DIRECTORIES)]
+        return sorted(path for each in patterns for path in self._root.glob(f"{each}/{NAME}"))
+
+    def write(self, pem: bytes, paths: Sequence[Path]) -> None:
+        """Make ``paths`` the only files with the CA, and ``pem`` their content.
+
+        Raises `StartError` if a store cannot be changed, `UsageError` for an unreadable record.
+        """
+        directories = self._recorded_directories()
+        obsolete = [path for path in self.installed() if path not in paths]
         try:
-            removed = [path for path in files if path.exists()]
-            for path in removed:
+            outdated = [path for path in paths if not path.exists() or path.read_bytes() != pem]
+            for path in outdated:
+                directories += _make_directories(path.parent)
+                self._write_record(directories)
+                write_atomically(path, pem)
+            for path in obsolete:
                 path.unlink()
             for directory in sorted(directories, reverse=True):  # children first
                 if directory.is_dir() and not any(directory.iterdir()):
                     directory.rmdir()
-            self._record.unlink(missing_ok=True)
+            if not paths:
+                self._record.unlink(missing_ok=True)
+            if any(self._is_in_system_store(path) for path in [*outdated, *obsolete]):
+                self._remove_links()
+                self._update(self._system_store())
         except OSError as error:
             raise _write_error(error) from error
-        if files:
-            self._update(self._system_store())
+
+    def remove(self) -> Sequence[Path]:
+        """Remove the CA from all stores, and return the removed files. Raises as `write` does."""
+        removed = self.installed()
+        self.write(b"", [])
         return removed
+
+    def _registry_file(self, home: str, host: str) -> Path:
+        return self._root / home / "certs.d" / host / NAME
+
+    def _is_in_system_store(self, path: Path) -> bool:
+        return str(path.parent.relative_to(self._root)) in _SYSTEM_STORES
+
+    def _remove_links(self) -> None:
+        """Remove the links to the CA, which update-ca-certificates makes anew if they are needed.
+
+        It does not notice that a local CA was removed or replaced. It would leave the link by name
+        and the link by subject hash (openssl-rehash(1)).
+        """
+        by_name = (self._root / _LINKS / NAME).with_suffix(".pem")
+        for path in by_name.parent.glob("*"):
+            if path.is_symlink() and by_name.name in (path.name, path.readlink().name):
+                path.unlink()
 
     def _system_store(self) -> str:
         for store, command in _SYSTEM_STORES.items():
@@ -100,23 +132,16 @@ class TrustStores:
             printed = (done.stderr or done.stdout).strip()[-500:]
             raise StartError(f"{' '.join(command)} failed ({done.returncode}): {printed}")
 
-    def _recorded(self) -> tuple[list[Path], list[Path]]:
-        """Files and directories that we have made."""
+    def _recorded_directories(self) -> list[Path]:
         try:
-            record = json.loads(self._record.read_text())
-            files, directories = record["files"], record["directories"]
+            return [Path(each) for each in json.loads(self._record.read_text())["directories"]]
         except FileNotFoundError:
-            return [], []
+            return []
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise UsageError(f"cannot read {self._record}: {error}") from error
-        ours = [Path(each) for each in files if Path(each).name == NAME]
-        return ours, [Path(each) for each in directories]
 
-    def _write_record(self, files: Iterable[Path], directories: Iterable[Path]) -> None:
-        record = {
-            "files": [str(each) for each in files],
-            "directories": list(dict.fromkeys(str(each) for each in directories)),
-        }
+    def _write_record(self, directories: Iterable[Path]) -> None:
+        record = {"directories": list(dict.fromkeys(str(each) for each in directories))}
         write_atomically(self._record, json.dumps(record, indent=1).encode())
 
 

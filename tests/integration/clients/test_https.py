@@ -183,6 +183,7 @@ $request
 $trust --remove
 if $request; then exit 93; else [ $? = 56 ] || exit 94; fi
 [ "$before" = "$(find /etc/docker /etc/containers /usr/local/share/ca-certificates | sort)" ]
+[ -z "$(find /etc/ssl/certs -name 'eagle-node*' -o -lname '*eagle-node*')" ]
 $trust --manual
 if $request; then exit 95; else [ $? = 60 ] || exit 96; fi
 """

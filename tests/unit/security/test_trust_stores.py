@@ -63,6 +63,18 @@ def test_a_changed_record_removes_no_other_file(stores: TrustStores, tmp_path: P
     assert (stores.remove(), other.exists()) == ([], True)
 
 
+def test_removing_leaves_no_dead_link(stores: TrustStores, root: Path) -> None:
+    """The links are those that update-ca-certificates makes."""
+    links = write(root / "etc/ssl/certs/other.pem", "another CA").parent
+    (links / "11111111.0").symlink_to("other.pem")
+    before = everything(root)
+    stores.install(PEM, [])
+    (links / "eagle-node-local-ca.pem").symlink_to(root / SYSTEM)
+    (links / "22222222.0").symlink_to("eagle-node-local-ca.pem")
+    stores.remove()
+    assert everything(root) == before
+
+
 def test_a_created_directory_stays_if_it_has_other_files(stores: TrustStores, root: Path) -> None:
     stores.install(PEM, ["ghcr.io"])
     other = write(root / "etc/docker/certs.d/ghcr.io/ca.crt", "another CA")
