@@ -87,7 +87,7 @@ def ca(arguments: argparse.Namespace) -> None:
             permitted = [str(each) for each in hosts if authority.permits(each.host)]
             written = stores.install(authority.pem, permitted)
             print(*(f"wrote {each}" for each in written), _RESTART_HINT, sep="\n")
-        local_ca.mark_trusted(authority, path)
+        local_ca.mark_trusted(authority, path, local_ca.marked_targets(path))
         print("a running node uses this CA from now on")
 
 
@@ -128,7 +128,9 @@ def _existing(path: Path) -> LocalCa:
 def _patterns(config: Config) -> Sequence[HostPattern]:
     from eagle_node.proxy.tls_intercept import InterceptPolicy
 
-    return InterceptPolicy(config).patterns
+    marked = local_ca.marked_targets(config.data_dir / local_ca.FILE_NAME)
+    added = [HostPattern(each.host, each.port) for each in marked]
+    return list(dict.fromkeys([*InterceptPolicy(config).patterns, *added]))
 
 
 def _signs(authority: LocalCa) -> str:

@@ -204,7 +204,7 @@ class Config:
     intercept_host: tuple[values.HostPattern, ...] = option(
         values.HOST_PATTERN,
         "HTTPS host whose connections the proxy decrypts with the local CA (see eagle-node ca); "
-        "repeatable (default: the hosts of --registry)",
+        "repeatable; mirror install --https-proxy adds hosts (default: the hosts of --registry)",
         many=True,
         example='["ghcr.io", "registry.example:5000", "*.example.com"]',
     )

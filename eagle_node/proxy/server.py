@@ -237,7 +237,10 @@ class Proxy:
         if registry is None:
             return await forward()
         named_by = client_location(request)
-        match self._rules.route_at(registry, request.method, url, named_by):
+        read = self._rules.route_at(registry, request.method, url, named_by)
+        if read is not None and (response := self._check_image.handle(request, read)) is not None:
+            return response
+        match read:
             case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                 try:
                     # A 404 must not be cached: a push sends HEAD first, then uploads the blob.

@@ -1,7 +1,8 @@
 """``CONNECT``: HTTPS to registries is intercepted with the local CA, all other HTTPS is tunnelled.
 
 By default the intercepted hosts are the names and HTTPS URLs of ``--registry``. The node cannot
-know whether another host is a registry.
+know whether another host is a registry. ``mirror install --https-proxy`` adds hosts while the node
+runs: it lists them beside the CA.
 """
 
 from __future__ import annotations
@@ -200,7 +201,7 @@ class ConnectHandler:
     async def _connect(self, client: ConnectClient, target: Address) -> None:
         if len(self._tasks) > _MAX_CONNECTIONS:
             raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
-        is_listed = self._policy.is_listed(target)
+        is_listed = self._policy.is_listed(target) or await self._ca.is_marked(target)
         if not (is_listed or self._policy.may_tunnel_others):
             raise _denied(
                 "this proxy connects only to hosts on its intercept list (--allow-connect), "

@@ -19,12 +19,13 @@ import socket
 import ssl
 import stat
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.files import file_version, write_atomically
-from eagle_node.common.net import parse_ip
+from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.common.values import BoundedDict
 from eagle_node.security.certificates import SERVER_AUTH, KeyPair, issue, load_chain
 
@@ -36,7 +37,10 @@ log = logging.getLogger(__name__)
 FILE_NAME = "local-ca.pem"
 """Within the data directory; holds the key, then the certificate."""
 _TRUSTED_NAME = "local-ca.trusted"
-"""Beside it; holds the fingerprint of the CA that this host's programs trust."""
+"""Beside it; holds the fingerprint of the CA that this host's programs trust.
+
+Each further line is a ``host:port`` that the node intercepts, whatever its configuration says.
+"""
 VALID_FOR = datetime.timedelta(days=3650)
 CLOCK_SKEW = datetime.timedelta(hours=1)
 """How far behind the clock of a client may be."""
@@ -137,14 +141,16 @@ def load(path: Path) -> LocalCa | None:
     return LocalCa(certificate=certificate, private_key=private_key)
 
 
-def mark_trusted(ca: LocalCa, path: Path) -> None:
-    """Record that this host's programs trust the CA in ``path``.
+def mark_trusted(ca: LocalCa, path: Path, targets: Iterable[Address] = ()) -> None:
+    """Record that this host's programs trust the CA in ``path``. Raises `UsageError`.
 
-    A node intercepts only after this, because TLS handshakes would fail before.
+    A node intercepts only after this, because TLS handshakes would fail before. It intercepts
+    ``targets`` in addition to the hosts of its configuration.
     """
     marker = path.with_name(_TRUSTED_NAME)
+    lines = [ca.fingerprint, *map(str, targets)]
     try:
-        write_atomically(marker, f"{ca.fingerprint}\n".encode())
+        write_atomically(marker, "".join(f"{line}\n" for line in lines).encode())
     except OSError as error:
         raise UsageError(f"cannot write {marker}: {error.strerror}") from error
 
@@ -156,10 +162,23 @@ def unmark_trusted(path: Path) -> None:
 
 def is_trusted(ca: LocalCa, path: Path) -> bool:
     """Whether programs trust this CA, and not only the one that it has replaced."""
+    return _read_marker(path)[:1] == [ca.fingerprint]
+
+
+def marked_targets(path: Path) -> list[Address]:
+    """The ``targets`` of the last `mark_trusted`, whatever the CA."""
+    targets = []
+    for line in _read_marker(path)[1:]:
+        with suppress(ValueError):
+            targets.append(parse_address(line))
+    return targets
+
+
+def _read_marker(path: Path) -> list[str]:
     try:
-        return path.with_name(_TRUSTED_NAME).read_text().strip() == ca.fingerprint
+        return path.with_name(_TRUSTED_NAME).read_text().split()
     except (OSError, UnicodeError):
-        return False
+        return []
 
 
 def _name_constraints(hosts: Sequence[str]) -> NameConstraints:
@@ -179,7 +198,8 @@ HOST_VALID_FOR = datetime.timedelta(days=2)
 """Short, so that a leaked certificate expires soon."""
 _RENEW_BEFORE = datetime.timedelta(days=1)
 """A certificate is renewed this long before it expires: clocks differ."""
-_EXPIRES_SOON = datetime.timedelta(days=60)
+EXPIRES_SOON = datetime.timedelta(days=60)
+"""A CA should be replaced this long before it expires."""
 _MAX_CONTEXTS = 256
 
 
@@ -244,15 +264,17 @@ class LocalCaFile:
         self._files = (path, path.with_name(_TRUSTED_NAME))
         self._version: object = None
         self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
+        self._targets: Sequence[Address] = ()
         self._reading = asyncio.Lock()
+
+    async def is_marked(self, target: Address) -> bool:
+        """Whether `mark_trusted` has named ``target``, whose host is canonical."""
+        await self._reload()
+        return target in self._targets
 
     async def certificates(self, host: str) -> HostCertificates:
         """Certificates that clients accept for ``host``. Raises `CannotIntercept` otherwise."""
-        async with self._reading:
-            version = await asyncio.to_thread(lambda: [*map(file_version, self._files)])
-            if version != self._version:
-                self._certificates = await asyncio.to_thread(self._read)
-                self._version = version
+        await self._reload()
         certificates = self._certificates
         if isinstance(certificates, CannotIntercept):
             raise CannotIntercept(str(certificates))
@@ -263,6 +285,14 @@ class LocalCaFile:
         else:
             return certificates
         raise CannotIntercept(f"the local CA {problem}; make a new one: {self._command('init')}")
+
+    async def _reload(self) -> None:
+        async with self._reading:
+            version = await asyncio.to_thread(lambda: [*map(file_version, self._files)])
+            if version != self._version:
+                self._certificates = await asyncio.to_thread(self._read)
+                self._targets = await asyncio.to_thread(marked_targets, self._path)
+                self._version = version
 
     def _read(self) -> HostCertificates | CannotIntercept:
         try:
@@ -276,7 +306,7 @@ class LocalCaFile:
                 f"this host's programs do not trust the local CA yet; run: {self._command('trust')}"
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
-        if ca.expires - datetime.datetime.now(datetime.UTC) < _EXPIRES_SOON:
+        if ca.expires - datetime.datetime.now(datetime.UTC) < EXPIRES_SOON:
             day, remedy = ca.expires.date(), self._command("init")
             log.warning("the local CA expires on %s; make a new one in time: %s", day, remedy)
         return HostCertificates(ca)

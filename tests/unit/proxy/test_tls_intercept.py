@@ -335,6 +335,16 @@ async def test_a_ca_is_used_once_it_is_trusted(proxy: RunningProxy) -> None:
     assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
 
 
+async def test_a_marked_host_is_intercepted_on_its_port_only(proxy: RunningProxy) -> None:
+    """No option names it, and it is marked while the proxy runs. It serves the check image."""
+    ca = new_ca("other.test", proxy.ca_file)
+    assert (await proxy.refusal(head("CONNECT", "other.test:5000")))[0] == 504
+    mark_trusted(ca, proxy.ca_file, [Address("other.test", 5000)])
+    url = f"https://other.test:5000/v2/eagle-node/mirror-check/manifests/check-{'0' * 16}"
+    assert (await proxy.request("GET", url, ssl=trusting(ca))).status == 200
+    assert (await proxy.refusal(head("CONNECT", "other.test:443")))[0] == 504
+
+
 async def test_blobs_and_ranges_come_from_the_cache(proxy: RunningProxy, client: Client) -> None:
     assert (await client.request("GET", BLOB_PATH)).body == BLOB
     ranges = await client.request("GET", BLOB_PATH, headers={"Range": "bytes=5-9,-3"})
