@@ -331,6 +331,15 @@ def _mirror(parser: Parser) -> None:
             action.add("--proxy", "URL", proxy_help)
         if name in ("install", "uninstall"):
             action.add_switch("--dry-run", "Show the changes as a diff, and change nothing")
+            action.add_switch(
+                "--restart", "Restart or reload the runtimes that need it; asks first"
+            )
+            action.add_switch("--yes", "With --restart: do not ask")
+        if name == "install":
+            help_text = "Make the node Docker's HTTPS proxy, for the registries of --registry"
+            action.add_switch("--https-proxy", help_text)
+            _add_config(action)
+            action.add("--data-dir", "DIR", "Data directory of the node (default: as in --config)")
 
 
 def _completion(parser: Parser) -> None:

@@ -7,22 +7,44 @@ import asyncio
 import difflib
 import os
 import re
-from collections.abc import Iterator, Sequence
-from functools import partial
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from msgspec import Struct
+from msgspec.structs import replace
+
+from eagle_node.cli.node_api import read_ports
 from eagle_node.cli.output import Exit, print_json, report
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import Finding, Level, UsageError
+from eagle_node.common.net import Address
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
-from eagle_node.config.load import parse_value
+from eagle_node.config.config import ENVIRONMENT_PREFIX, Config
+from eagle_node.config.load import load, parse_value, service_file
 from eagle_node.config.values import parse_registry_name, parse_registry_url
-from eagle_node.runtimes import mirrors, system_files
+from eagle_node.runtimes import docker, https_proxy, mirrors, services, system_files
 from eagle_node.runtimes.check import check, check_node
 from eagle_node.runtimes.containerd import confirm
-from eagle_node.runtimes.system_files import ALL_OTHERS, Backup, Change, HostFiles, Mirror, Runtime
+from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
+    DEFAULT_PROXY,
+    Activation,
+    Backup,
+    Change,
+    HostFiles,
+    HttpsProxy,
+    InstallPlan,
+    Mirror,
+    MirrorError,
+    Runtime,
+)
 
 _SETTING = re.compile(r"""(.[ \t-]*["']?([\w.-]+)["']?[ \t]*[:=][ \t]*)[^\s{\[]""")
 """A key with a value in a diff of TOML, YAML or JSON."""
+_SETTLE_S = 10.0
+"""Time for a runtime to apply a reload, or to start CRI: systemctl does not wait for these."""
 
 
 def mirror(arguments: argparse.Namespace) -> Exit:
@@ -35,15 +57,57 @@ def mirror(arguments: argparse.Namespace) -> Exit:
         remedy = f"name one with --runtime {'|'.join(Runtime)}"
         raise UsageError(f"no container runtime is installed in {files.root}; {remedy}")
     backup, _ = system_files.read_backup(files)
-    wanted = Mirror() if arguments.action == "uninstall" else _wanted(arguments, runtimes, backup)
+    if arguments.action in ("install", "uninstall"):
+        _change(arguments, _plan(arguments, files, runtimes, backup))
+        return Exit.OK
+    wanted = _wanted(arguments, runtimes, backup)
     if arguments.action == "check":
         findings = asyncio.run(check(files, runtimes, wanted, os.environ))
         return report(findings, as_json=arguments.json)
-    if arguments.action == "show":
-        _show([mirrors.show(files, each, wanted) for each in runtimes], wanted.url, arguments.json)
-    else:
-        _change(arguments, files, runtimes, backup, wanted)
+    _show([mirrors.show(files, each, wanted) for each in runtimes], wanted.url, arguments.json)
     return Exit.OK
+
+
+def set_up(*, config: Config, registries: Sequence[str], assume_yes: bool) -> Exit:
+    """Configure all runtimes of this host for the node of ``config``, restart and check them.
+
+    ``registries`` are mirrored in addition to each runtime's defaults. Docker gets the HTTPS proxy
+    for them, for which the node must run. Restarts need ``assume_yes``, or a yes on the terminal.
+    Without that, their commands are printed and nothing is checked.
+
+    Returns FAILURE if the check finds an error. Raises `UsageError` or `MirrorError` with nothing
+    changed, and `EagleError` if a restart fails.
+    """
+    names = [parse_value(parse_registry_name, text, "--registry") for text in registries]
+    files = HostFiles()
+    if not (runtimes := mirrors.installed_runtimes(files)):
+        print("no container runtime is installed; after you install one: eagle-node mirror install")
+        return Exit.OK
+    backup, _ = system_files.read_backup(files)
+    url = _proxy_url(config)
+    wanted = Mirror(url=url, registries=tuple(dict.fromkeys(names)), keeps_defaults=True)
+    if Runtime.DOCKER in runtimes and any(map(https_proxy.needs_proxy, names)):
+        operation = _plan_https_proxy(files, runtimes, backup, wanted, config)
+    else:
+        operation = _plan_install(files, runtimes, backup, wanted)
+    _apply(operation)
+    _print_changes(operation, _notes(operation), dry_run=False)
+    if left := _activate(operation, restarts=True, assume_yes=assume_yes):
+        _print_commands(left)
+        print("then, to test it: eagle-node mirror check")
+        return Exit.OK
+    return report(_check_settled(files, runtimes, wanted), as_json=False)
+
+
+def _check_settled(files: HostFiles, runtimes: Sequence[Runtime], wanted: Mirror) -> list[Finding]:
+    """Check the runtimes. Errors count only after `_SETTLE_S`."""
+    deadline = time.monotonic() + _SETTLE_S
+    while True:
+        findings = asyncio.run(check(files, runtimes, wanted, os.environ))
+        has_failed = any(x.level is Level.ERROR and x.subject in runtimes for x in findings)
+        if not has_failed or time.monotonic() >= deadline:
+            return findings
+        time.sleep(1)
 
 
 def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: Backup) -> Mirror:
@@ -66,45 +130,248 @@ def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: 
     return Mirror(url=url, registries=tuple(dict.fromkeys(names)))
 
 
-def _change(
-    arguments: argparse.Namespace,
-    files: HostFiles,
-    runtimes: Sequence[Runtime],
-    backup: Backup,
-    wanted: Mirror,
-) -> None:
-    """``install`` or ``uninstall``."""
-    installs, dry_run = arguments.action == "install", arguments.dry_run
-    if installs:
-        plan = mirrors.install(files, runtimes, wanted, backup)
-    else:
-        plan = mirrors.uninstall(files, runtimes, backup)
+def _node_config(file: str | None = None, data_dir: str | None = None) -> Config:
+    """The node's configuration. A service does not have this shell's proxy variables."""
+    environment = {x: value for x, value in os.environ.items() if not x.lower().endswith("_proxy")}
+    environment |= {x: value for x, value in os.environ.items() if x.startswith(ENVIRONMENT_PREFIX)}
+    flags = {"data-dir": [data_dir]} if data_dir else {}
+    return load(flags, file=service_file(file, environment), environment=environment)
+
+
+def _proxy_url(config: Config) -> str:
+    """Where this host's runtimes reach the node of ``config``."""
+    listen = config.proxy_listen
+    host = "127.0.0.1" if listen.host in ("0.0.0.0", "::") else listen.host
+    port = listen.port or read_ports(config.data_dir).get("proxy")
+    if not port:
+        raise UsageError("the node's proxy has no port yet; start the node, or set proxy-listen")
+    return f"http://{Address(host, port)}"
+
+
+class _Operation(Struct, frozen=True, kw_only=True):
+    """An install or an uninstall that is planned."""
+
+    files: HostFiles
+    runtimes: Sequence[Runtime]
+    backup: Backup
+    mirror: Mirror | None
+    """None: it is an uninstall."""
+    plan: InstallPlan
+    ca_changes: Mapping[Path, str]
+    """The files of the local CA and of the trust stores, each "made", "changed" or "removed"."""
+    installation: https_proxy.Installation | None = None
+    removed_proxy: HttpsProxy | None = None
+
+
+def _plan_install(
+    files: HostFiles, runtimes: Sequence[Runtime], backup: Backup, wanted: Mirror
+) -> _Operation:
+    plan = mirrors.install(files, runtimes, wanted, backup)
+    return _Operation(
+        files=files, runtimes=runtimes, backup=backup, mirror=wanted, plan=plan, ca_changes={}
+    )
+
+
+def _plan_https_proxy(
+    files: HostFiles, runtimes: Sequence[Runtime], backup: Backup, wanted: Mirror, config: Config
+) -> _Operation:
+    """An install that also makes the node of ``config`` Docker's HTTPS proxy."""
+    from eagle_node.proxy.tls_intercept import InterceptPolicy
+
+    policy = InterceptPolicy(config)
+    if not policy.may_tunnel_others:
+        raise MirrorError(
+            "dockerd needs its HTTPS proxy for token services and other hosts too, and the node "
+            "refuses those; let proxy-listen be on loopback with allow-connect = auto, or set "
+            "allow-connect = any"
+        )
+    installation = https_proxy.Installation(
+        files,
+        backup,
+        config=config,
+        url=wanted.url,
+        registries=list(filter(https_proxy.needs_proxy, wanted.registries)),
+        intercepted=policy.patterns,
+    )
+    operation = _plan_install(
+        files, runtimes, backup, replace(wanted, https_proxy=installation.settings)
+    )
+    plan = installation.completed(operation.plan)
+    changes = {x: "changed" if exists else "made" for x, exists in installation.changes().items()}
+    return replace(operation, plan=plan, ca_changes=changes, installation=installation)
+
+
+def _plan_uninstall(files: HostFiles, runtimes: Sequence[Runtime], backup: Backup) -> _Operation:
+    node_urls = {DEFAULT_PROXY, *(each.url for each in backup.values() if each.url)}
+    if files.is_this_host:
+        with suppress(UsageError):  # a broken configuration must not prevent the removal
+            node_urls.add(_proxy_url(_node_config()))
+    plan = mirrors.uninstall(files, runtimes, backup)
+    plan = mirrors.without_manual_proxies(files, plan, runtimes, node_urls)
+    if plan.restarts:
+        names = " and ".join(dict.fromkeys(plan.restarts))
+        plan.notes.append(f"the node stays the proxy of {names} until a restart: keep it running")
+    proxy = None
+    if Runtime.DOCKER in runtimes and files.is_this_host:
+        proxy = docker.installed_proxy(files)
+    return _Operation(
+        files=files,
+        runtimes=runtimes,
+        backup=backup,
+        mirror=None,
+        plan=plan,
+        ca_changes=dict.fromkeys(https_proxy.trusted_files(proxy) if proxy else (), "removed"),
+        removed_proxy=proxy,
+    )
+
+
+def _plan(
+    arguments: argparse.Namespace, files: HostFiles, runtimes: Sequence[Runtime], backup: Backup
+) -> _Operation:
+    """Plan ``install`` or ``uninstall``."""
+    if arguments.yes and not arguments.restart:
+        raise UsageError("--yes answers the question of --restart; add that, or leave out --yes")
+    if arguments.restart and not files.is_this_host:
+        raise UsageError("--restart is for this host; leave out --root")
+    if arguments.action == "uninstall":
+        return _plan_uninstall(files, runtimes, backup)
+    wanted = _wanted(arguments, runtimes, backup)
+    if not arguments.https_proxy:
+        if arguments.config or arguments.data_dir:
+            raise UsageError("--config and --data-dir are for --https-proxy; add that")
+        return _plan_install(files, runtimes, backup, wanted)
+    if not files.is_this_host:
+        raise UsageError("--https-proxy makes a CA for this host only; leave out --root")
+    if Runtime.DOCKER not in runtimes:
+        raise UsageError("--https-proxy is for Docker, which is not installed or not in --runtime")
+    if not any(map(https_proxy.needs_proxy, wanted.registries)):
+        raise UsageError("--https-proxy needs a --registry other than docker.io and localhost")
+    config = _node_config(arguments.config, arguments.data_dir)
+    if arguments.proxy is None and not backup:
+        wanted = replace(wanted, url=_proxy_url(config))
+    return _plan_https_proxy(files, runtimes, backup, wanted, config)
+
+
+def _change(arguments: argparse.Namespace, operation: _Operation) -> None:
+    """Apply and report ``install`` or ``uninstall``."""
+    plan = operation.plan
+    dry_run = arguments.dry_run
     if not dry_run:
-        verify = partial(confirm, files) if installs and Runtime.CONTAINERD in runtimes else None
-        mirrors.apply(files, plan, url=wanted.url, confirm=verify)
-    notes = [*plan.notes]
-    if installs and files.is_this_host:
-        node = asyncio.run(check_node(wanted.url))
-        notes += [f"{node.text}; {node.remedy}"] if node.remedy else []
+        _apply(operation)
+    notes = _notes(operation)
+    if not arguments.json:
+        _print_changes(operation, notes, dry_run=dry_run)
+    left = plan.activations
+    if not dry_run:
+        left = _activate(operation, restarts=arguments.restart, assume_yes=arguments.yes)
     if arguments.json:
         changes = [_change_document(change) for change in plan.needed]
-        head = {"action": arguments.action, "dry_run": dry_run, "runtimes": runtimes}
-        print_json({**head, "changes": changes, "notes": notes, "activations": plan.activations})
+        for path, kind in operation.ca_changes.items():
+            changes.append({"path": str(path), "runtime": Runtime.DOCKER, "change": kind})
+        commands = {name: str(activation) for name, activation in left.items()}
+        head = {"action": arguments.action, "dry_run": dry_run, "runtimes": operation.runtimes}
+        print_json({**head, "changes": changes, "notes": notes, "activations": commands})
         return
+    _print_commands(left)
+    if operation.mirror and (plan.needed or operation.ca_changes) and not dry_run:
+        print("to test it: eagle-node mirror check")
+
+
+def _apply(operation: _Operation) -> None:
+    """Change all files or none. Raises `MirrorError`."""
+    files = operation.files
+    plan = operation.plan
+
+    def finish() -> None:
+        if operation.mirror and Runtime.CONTAINERD in operation.runtimes and plan.needed:
+            confirm(files)
+        if operation.installation:
+            operation.installation.trust()
+        if operation.removed_proxy:
+            https_proxy.remove_trust(operation.removed_proxy)
+
+    if operation.installation:
+        operation.installation.check_node(plan)
+    if plan.needed or plan.forgotten:
+        mirrors.apply(files, plan, url=(operation.mirror or Mirror()).url, confirm=finish)
+    else:
+        finish()
+
+
+def _notes(operation: _Operation) -> list[str]:
+    notes = [*operation.plan.notes]
+    if operation.mirror is None or not operation.files.is_this_host:
+        return notes
+    if operation.installation:
+        notes.append(operation.installation.risk)
+    node = asyncio.run(check_node(operation.mirror.url))
+    if node.remedy:
+        notes.append(f"{node.text}; {node.remedy}")
+    return notes
+
+
+def _activate(operation: _Operation, *, restarts: bool, assume_yes: bool) -> dict[str, Activation]:
+    """With ``restarts``, ask and then restart or reload the services. Returns what is left to do.
+
+    That includes what an earlier command has left. Question and progress go to standard error.
+    """
+    plan = operation.plan
+    if not operation.files.is_this_host:
+        return plan.activations
+    if not services.has_systemd():
+        if restarts and plan.activations:
+            _tell("nothing is restarted: systemd does not run this host's services")
+        return plan.activations
+    if any(change.path.startswith("/etc/systemd/") for change in plan.needed):
+        services.read_unit_files()
+    pending = services.add_pending(plan.activations.values())
+    if not restarts:
+        return plan.activations
+    if pending and not (assume_yes or _is_confirmed(pending)):
+        return {each.unit: each.activation for each in pending}
+    for each in pending:
+        _tell(each.activation.command)
+        services.activate(each)
+    return {}
+
+
+def _is_confirmed(pending: Sequence[services.Pending]) -> bool:
+    """Ask whether to restart. Without a terminal the answer is no."""
+    if not (sys.stdin and sys.stdin.isatty()):
+        _tell("nothing is restarted: there is no terminal to ask on, and no --yes")
+        return False
+    for each in pending:
+        _tell(f"{each.unit} needs a {each.activation.verb}: {services.cost_of(each)}")
+    _tell("Do that now? [y/N] ", end="")
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def _tell(text: str, *, end: str = "\n") -> None:
+    sys.stdout.flush()
+    print(text, end=end, file=sys.stderr, flush=True)
+
+
+def _print_changes(operation: _Operation, notes: Sequence[str], *, dry_run: bool) -> None:
+    needed = operation.plan.needed
+    wanted = operation.mirror
     if dry_run:
-        print("".join(line for change in plan.needed for line in _diff(change)), end="")
-    for change in plan.needed:
-        print(f"{change.path}: {_describe(change, backup, installs=installs, dry_run=dry_run)}")
-    if not plan.needed:
-        for runtime in runtimes:
-            is_configured = installs and mirrors.show(files, runtime, wanted).registries
+        print("".join(line for change in needed for line in _diff(change)), end="")
+    for change in needed:
+        what = _describe(change, operation.backup, installs=wanted is not None, dry_run=dry_run)
+        print(f"{change.path}: {what}")
+    for path, kind in operation.ca_changes.items():
+        print(f"{path}: {'would be ' if dry_run else ''}{'created' if kind == 'made' else kind}")
+    if not needed and not operation.ca_changes:
+        for runtime in operation.runtimes:
+            is_configured = wanted and mirrors.show(operation.files, runtime, wanted).registries
             print(f"{runtime}: {'already configured' if is_configured else 'not configured'}")
     for note in notes:
         print(f"note: {note}")
-    for name, command in plan.activations.items():
-        print(f"to apply this to {name}, run: {command}")
-    if installs and plan.needed and not dry_run:
-        print("to test it: eagle-node mirror check")
+
+
+def _print_commands(activations: Mapping[str, Activation]) -> None:
+    for name, activation in activations.items():
+        print(f"to apply this to {name}, run: {activation}")
 
 
 def _change_document(change: Change) -> dict[str, str]:
@@ -118,7 +385,7 @@ def _describe(change: Change, backup: Backup, *, installs: bool, dry_run: bool) 
         return would + ("removed" if change.after is None else "created")
     if not installs:
         is_whole = change.path in backup and change.after == backup[change.path].before
-        return would + ("restored" if is_whole else "cleared of the mirror settings")
+        return would + ("restored" if is_whole else "cleared of the node's settings")
     if dry_run or change.without_ours is None:
         return would + "changed"
     return f"changed; the old file is kept as {system_files.backup_path(change.path)}"

@@ -2,6 +2,9 @@
 
 ``mirrors``          install, uninstall and show, over all runtimes
 ``containerd``, ``docker``, ``registries_conf``, ``rancher``  edit the files of one runtime
+``https_proxy``      makes the node Docker's HTTPS proxy: preconditions, CA and trust
+``proxy_variables``  ``HTTPS_PROXY`` and its relatives in the files of a runtime's service
+``services``         restarts and reloads runtimes with systemd
 ``toml_blocks``      marked blocks in files that others write too
 ``node_tables``      copies a runtime's registry settings into the node's ``[[registry]]`` tables
 ``system_files``     a system's files, the planned changes and the backup
@@ -10,5 +13,6 @@
 ``verification_queue``  which of containerd's files is verified next (no IO)
 
 Every edit is parsed again, to verify that it only adds the mirror. Other lines are kept byte for
-byte. The registry stays the fallback, so pulls work while the node is down.
+byte. The registry stays the fallback, so pulls work while the node is down. Only the HTTPS proxy
+has no fallback.
 """

@@ -1,15 +1,18 @@
 """Checks that runtimes pull through the node: in their configuration, and with a real pull.
 
-It also checks that the node reaches the registries, because runtimes fall back silently.
+It also checks that the node reaches the registries, because runtimes fall back silently, and names
+the registries whose pulls bypass the node.
 
 CRI (``runtime.v1``) is called without generated code. ``PullImageRequest`` and
 ``RemoveImageRequest`` have an ``ImageSpec`` as field 1, whose field 1 is the name, like protobuf's
-wrapper types. ``ListImagesResponse`` has each ``Image`` as field 1, with its tags as field 2.
+wrapper types. ``ListImagesResponse`` has each ``Image`` as field 1, with its tags as field 2 and
+its digests as field 3.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import os
 import secrets
@@ -25,14 +28,15 @@ from typing import Any
 
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
-from eagle_node.common.net import error_text, new_session
-from eagle_node.runtimes import containerd, docker, registries_conf
+from eagle_node.common.net import error_text, is_host_local, new_session
+from eagle_node.runtimes import containerd, docker, proxy_variables, registries_conf
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
 from eagle_node.runtimes.node_tables import CONFIG, settings_of
 from eagle_node.runtimes.system_files import (
     ACTIVATIONS,
     ALL_OTHERS,
+    RESTARTS,
     HostFiles,
     Mirror,
     MirrorError,
@@ -41,13 +45,16 @@ from eagle_node.runtimes.system_files import (
     read_backup,
 )
 from eagle_node.runtimes.toml_blocks import table
+from eagle_node.security.trust_stores import RECORD, TrustStores
 
 _TIMEOUT_S = 60.0
 """For one pull: a runtime that cannot reach the registry gives up after its own time."""
 _MAX_REGISTRIES = 8
 """Registries that are tested per runtime."""
-_NO_IMAGE = "eagle-node/no-such-image:latest"
+NO_IMAGE = "eagle-node/no-such-image:latest"
 """Requested if the host has no image of a registry: a 404 proves that it is reachable."""
+_ANY_TOKEN = base64.urlsafe_b64encode(b'{"registrytoken": "mirror-check"}').decode()
+"""A login for Docker's API. Without one, dockerd gives up at a private registry's challenge."""
 
 
 class PullFailed(EagleError):
@@ -96,6 +103,7 @@ class _RuntimeCheck:
         self._files = files
         self._runtime = runtime
         self._mirror = mirror
+        self._environment = environment
         self._socket = _socket_of(runtime, environment)
         self._mirrored = show(files, runtime, mirror).registries
         self._plan = install(files, [runtime], mirror, read_backup(files)[0])
@@ -105,12 +113,14 @@ class _RuntimeCheck:
 
     async def run(self, *, has_node: bool) -> list[Finding]:
         findings = list(self._check_files())
+        images = await self._image_per_registry() if self._files.is_this_host else {}
+        bypasses = list(self._check_bypasses(images, findings))
         if not self._mirrored:
-            return findings
+            return [*findings, *bypasses]
         if not self._files.is_this_host:
             text = "not tested with a pull: the system below --root does not run here"
             remedy = "run eagle-node mirror check on that host"
-            return [*findings, warning(self._runtime, text, remedy)]
+            return [*findings, *bypasses, warning(self._runtime, text, remedy)]
         findings += await self._check_daemon()
         if has_node:
             # A placeholder stands for all other registries.
@@ -118,8 +128,8 @@ class _RuntimeCheck:
             hosts = [name for name in names if "/" not in name and "*" not in name]
             tested = ([x for x in hosts if x in self._mirror.registries] or hosts)[:_MAX_REGISTRIES]
             findings += [await self._check_pull(registry) for registry in tested]
-            findings += await self._check_upstreams(tested)
-        return findings
+            findings += await self._check_upstreams(tested, images)
+        return [*findings, *bypasses]
 
     def _check_files(self) -> Iterator[Finding]:
         runtime = self._runtime
@@ -136,7 +146,8 @@ class _RuntimeCheck:
                     text = f"images of {name} are not configured to be pulled through the node"
                     yield error(runtime, text, f"{self._install} --registry {name}")
         for note in self._plan.notes:
-            if ":" in note and CONFIG not in note:  # the node itself is asked later
+            # The node itself is asked later, and `_check_bypasses` covers Docker.
+            if ":" in note and CONFIG not in note and runtime is not Runtime.DOCKER:
                 text, _, remedy = note.partition("; ")
                 yield warning(runtime, text, remedy or "nothing, if this is intended")
         own = Path.home() / ".config/containers/registries.conf"
@@ -144,58 +155,102 @@ class _RuntimeCheck:
             text = f"this user's podman reads {own} instead of /etc/containers"
             yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
 
+    def _check_bypasses(
+        self, images: Mapping[str, str], findings: Sequence[Finding]
+    ) -> Iterator[Finding]:
+        """The registries that this host uses without the node, unless ``findings`` name them."""
+        runtime = self._runtime
+        used = [*self._mirror.registries, *images]
+        if self._files.is_this_host:
+            used += _logins(runtime, self._environment)
+        if runtime is Runtime.DOCKER:
+            used += filter(containerd.is_registry, self._files.directories(docker.CERTS))
+        named = {each.remedy.rpartition("--registry ")[2] for each in findings}
+        for name in dict.fromkeys(used):
+            if name in named or is_host_local(name) or self._is_mirrored(name):
+                continue
+            remedy = f"{self._install} --registry {name}"
+            if runtime is Runtime.DOCKER and name != docker.HUB:
+                remedy = f"{self._install} --https-proxy --registry {name} --restart"
+            yield warning(runtime, f"images of {name} bypass the node", remedy)
+
     async def _check_daemon(self) -> list[Finding]:
         """Whether the running daemon has read its files."""
         runtime = self._runtime
         if runtime is Runtime.DOCKER:
-            with suppress(NotRunning):
-                mirrors = table(await self._docker_get("/info"), "RegistryConfig").get("Mirrors")
-                if not docker.has_mirror(mirrors, self._mirror.url):
-                    text = f"dockerd has not read {docker.CONFIG} since it was changed"
-                    return [error(runtime, text, ACTIVATIONS[runtime])]
+            return self._check_dockerd(await docker_info(self._environment))
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
             started = await asyncio.to_thread(listener_started, self._socket)
             if started is not None and started < self._files.resolve(file.path).stat().st_mtime:
                 text = f"it was started before {file.path} was last changed"
                 text += ", so it may not have read it"
-                return [warning(runtime, text, ACTIVATIONS[runtime])]
+                return [warning(runtime, text, str(ACTIVATIONS[runtime]))]
         return []
+
+    def _check_dockerd(self, info: Mapping[str, Any]) -> list[Finding]:
+        runtime = self._runtime
+        url = self._mirror.url
+        if not info:
+            return []
+        proxied = [name for name in self._mirrored if name != docker.HUB]
+        if proxied and not proxy_variables.is_node(info.get("HttpsProxy"), [url]):
+            text = f"dockerd was started without the HTTPS proxy of {self._mirrored[proxied[0]]}"
+            return [error(runtime, text, str(RESTARTS[runtime]))]
+        mirrors = table(info, "RegistryConfig").get("Mirrors")
+        if docker.HUB in self._mirrored and not docker.has_mirror(mirrors, url):
+            text = f"dockerd has not read {docker.CONFIG} since it was changed"
+            return [error(runtime, text, str(ACTIVATIONS[runtime]))]
+        proxy = docker.installed_proxy(self._files)
+        if proxy is None or not has_containerd_store(info):
+            return []
+        if TrustStores(Path(proxy.data_dir, RECORD)).has_system_file():
+            return []
+        text = "the containerd image store gets no token through the node: it does not trust the CA"
+        remedy = f"{self._install} --https-proxy --registry {proxy.registries[0]} --restart"
+        return [error(runtime, text, remedy)]
 
     async def _check_pull(self, registry: str) -> Finding:
         """Have the runtime pull an image that only the node has, and ask the node about it."""
         runtime, url, tag = self._runtime, self._mirror.url, f"check-{secrets.token_hex(8)}"
         images = f"images of {'any registry' if registry == PLACEHOLDER_REGISTRY else registry}"
+        is_proxied = runtime is Runtime.DOCKER and registry != docker.HUB
         try:
             tool = await self._pull(f"{registry}/{REPOSITORY}:{tag}")
             if tag in await _served_tags(url):
-                return ok(runtime, f"{images} are pulled through the node ({tool})")
+                how = f"{tool}, HTTPS proxy" if is_proxied else tool
+                return ok(runtime, f"{images} are pulled through the node ({how})")
             source, why = "another node", "the image came, but not from this node"
         except NotRunning as failure:
             text = f"not tested with a pull: {failure}"
             return warning(runtime, text, f"start {runtime} and run this again")
         except PullFailed as failure:
             source, why = "the registry itself", str(failure)
-        remedy = ACTIVATIONS.get(runtime, "look for another table of this registry: mirror show")
+        if is_proxied:
+            text = f"{images} are not pulled through the HTTPS proxy at {url}: {why}"
+            remedy = f"{self._install} --https-proxy --registry {registry}; {RESTARTS[runtime]}"
+            return error(runtime, text, remedy)
+        remedy = "look for another table of this registry: mirror show"
+        if runtime in ACTIVATIONS:
+            remedy = str(ACTIVATIONS[runtime])
         if self._containerd and runtime in self._plan.activations:
             remedy = self._install  # a restart alone does not help
         text = f"{images} are pulled from {source}, not from the node at {url}: {why}"
         return error(runtime, text, remedy)
 
-    async def _check_upstreams(self, tested: Sequence[str]) -> list[Finding]:
+    async def _check_upstreams(
+        self, tested: Sequence[str], images: Mapping[str, str]
+    ) -> list[Finding]:
         """Whether the node reaches the registries of this host's images, and the named ones."""
         runtime, url = self._runtime, self._mirror.url
         is_podman = Runtime.PODMAN in runtime.sharing_files
         locations = registries_conf.locations(self._files) if is_podman else {}
-        try:
-            images = image_per_registry(await self._images())
-        except (NotRunning, PullFailed):
-            images = {}
         used = filter(self._is_mirrored, images)
         named = [x for x in tested if x not in (PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN)]
-        asked = list(dict.fromkeys([*self._mirror.registries, *named, *used]))[:_MAX_REGISTRIES]
+        given = filter(self._is_mirrored, self._mirror.registries)
+        asked = list(dict.fromkeys([*given, *named, *used]))[:_MAX_REGISTRIES]
         checks = []
         for name in asked:
-            image = images.get(name, _NO_IMAGE)
+            image = images.get(name, NO_IMAGE)
             registry, _, path = f"{locations.get(name, name)}/{image}".partition("/")
             checks.append(check_upstream(runtime, url, registry, path, self._plan.upstreams))
         return await asyncio.gather(*checks)
@@ -226,21 +281,81 @@ class _RuntimeCheck:
         await _run(*ctr, "images", "rm", reference)
         return f"ctr --hosts-dir {hosts}; CRI is switched off"
 
+    async def _image_per_registry(self) -> dict[str, str]:
+        """Empty if the runtime cannot be asked."""
+        try:
+            return image_per_registry(await self._images())
+        except (NotRunning, PullFailed):
+            return {}
+
     async def _images(self) -> list[str]:
-        """The names and tags of the runtime's images."""
+        """The names and tags of the runtime's images. The tag may be ``<none>``."""
         if self._runtime is Runtime.DOCKER:
-            images = await self._docker_get("/images/json") or ()
-            return [name for image in images for name in image.get("RepoTags") or ()]
+            images = await _docker_get(self._socket, "/images/json") or ()
+            tags = [name for image in images for name in image.get("RepoTags") or ()]
+            digests = [name for image in images for name in image.get("RepoDigests") or ()]
+            return [*tags, *map(_untagged, digests)]
         if self._runtime is Runtime.PODMAN:
             return (await _run("podman", "images", "--format", "{{.Repository}}:{{.Tag}}")).split()
+        if self._containerd and self._containerd.is_cri_off and self._socket.exists():
+            listed = await _run("ctr", "--address", str(self._socket), "images", "ls", "--quiet")
+            return [_untagged(name) if "@" in name else name for name in listed.split()]
         images = _field_values(await _call_cri(self._socket, "ListImages"), 1)
-        return [name.decode() for image in images for name in _field_values(image, 2)]
+        tags = [name.decode() for image in images for name in _field_values(image, 2)]
+        digests = [name.decode() for image in images for name in _field_values(image, 3)]
+        return [*tags, *map(_untagged, digests)]
 
-    async def _docker_get(self, path: str) -> Any:
-        status, text = await _call_docker(self._socket, "GET", path)
-        if status != 200:
-            raise NotRunning(f"{self._socket}: {text}")
-        return json.loads(text)
+
+async def docker_info(environment: Mapping[str, str]) -> dict[str, Any]:
+    """What ``docker info`` shows; empty if dockerd does not answer."""
+    try:
+        return dict(await _docker_get(_socket_of(Runtime.DOCKER, environment), "/info"))
+    except NotRunning:
+        return {}
+
+
+def has_containerd_store(info: Mapping[str, Any]) -> bool:
+    """Whether the dockerd of `docker_info` uses the containerd image store."""
+    return ["driver-type", "io.containerd.snapshotter.v1"] in (info.get("DriverStatus") or ())
+
+
+def _untagged(name_with_digest: str) -> str:
+    return f"{name_with_digest.partition('@')[0]}:<none>"
+
+
+def _logins(runtime: Runtime, environment: Mapping[str, str]) -> Iterator[str]:
+    """The registries of a runtime's login files. Only the names are read."""
+    from eagle_node.registry.names import parse_registry
+
+    for path in _login_files(runtime, environment):
+        try:
+            document = json.loads(path.read_bytes())
+        except (OSError, ValueError):
+            continue
+        if not isinstance(document, dict):
+            continue
+        for key in [*table(document, "auths"), *table(document, "credHelpers")]:
+            with suppress(EagleError):  # a key may be a URL, or a registry with a path
+                yield parse_registry(key.rpartition("://")[2].partition("/")[0])
+
+
+def _login_files(runtime: Runtime, environment: Mapping[str, str]) -> list[Path]:
+    """Where this user, the user of sudo and the kubelet keep logins (containers-auth.json(5))."""
+    if runtime not in (Runtime.DOCKER, Runtime.PODMAN):
+        return [Path("/var/lib/kubelet/config.json")]
+    homes = [Path.home(), Path(os.path.expanduser(f"~{environment.get('SUDO_USER', '')}"))]
+    if runtime is Runtime.DOCKER:
+        paths = [home / ".docker/config.json" for home in homes]
+        if directory := environment.get("DOCKER_CONFIG"):
+            paths.append(Path(directory, "config.json"))
+        return paths
+    paths = [home / ".config/containers/auth.json" for home in homes]
+    paths.append(Path(f"/run/containers/{os.geteuid()}/auth.json"))
+    if directory := environment.get("XDG_RUNTIME_DIR"):
+        paths.append(Path(directory, "containers/auth.json"))
+    if file := environment.get("REGISTRY_AUTH_FILE"):
+        paths.append(Path(file))
+    return paths
 
 
 def image_per_registry(names: Iterable[str]) -> dict[str, str]:
@@ -264,24 +379,32 @@ async def check_upstream(
     """
     from eagle_node.registry.responses import MANIFESTS
 
-    (repository, _, tag), accept = image.rpartition(":"), ", ".join(MANIFESTS)
+    repository, _, tag = image.rpartition(":")
+    accept = {"Accept": ", ".join(MANIFESTS)}
     path, message = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}", ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
-        status, _ = await _request("HEAD", path, accept=accept)
+        status, _ = await _request("HEAD", path, headers=accept)
         if status not in (200, 401, 404):
-            status, body = await _request("GET", path, accept=accept)
+            status, body = await _request("GET", path, headers=accept)
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
     except (NotRunning, ValueError, AttributeError) as failure:
         status, message = 0, error_text(failure)
     if status == 200:
         return ok(runtime, f"the node gets {registry}/{image} from the registry")
+    if status == 401 and Runtime.PODMAN in runtime.sharing_files:
+        text = f"images of {registry} that need a login bypass the node"
+        remedy = f"give the node a login (docker-config in {CONFIG}), or use it as HTTPS proxy"
+        return warning(runtime, f"{text}: {runtime} sends none to a mirror", remedy)
     if status not in (0, 403, 429) and status < 500:
         login = "; the registry requires a login" if status == 401 else ""
         return ok(runtime, f"the node reaches {registry}{login}")
     settings = next((settings_of(each) for each in upstreams if each.name == registry), [])
-    text = f"the node cannot pull from {registry}, so {runtime} pulls directly: {message}"
+    effect = f"{runtime} pulls directly"
+    if runtime is Runtime.DOCKER and registry != docker.HUB:
+        effect = "pulls through it as HTTPS proxy fail"
+    text = f"the node cannot pull from {registry}, so {effect}: {message}"
     return error(runtime, text, _remedy(registry, status, message, settings))
 
 
@@ -294,7 +417,7 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
         url = f"{'http' if is_plain else 'https'}://{registry}"
         ca_files = ["/path/to/ca.pem"] if needs_ca else []
         settings = settings_of(RuntimeRegistry(name=registry, url=url, ca_files=ca_files))
-    then = f"then: {ACTIVATIONS[None]}"
+    then = f"then: {ACTIVATIONS[None].command}"
     if settings:
         return f"the node needs a [[registry]] table in {CONFIG} with {', '.join(settings)}; {then}"
     return (
@@ -318,7 +441,7 @@ async def _request(
     method: str,
     url: str,
     unix: Path | None = None,
-    accept: str = "*/*",
+    headers: Mapping[str, str] | None = None,
     timeout_s: float = _TIMEOUT_S,
 ) -> tuple[int, str]:
     """Status and body of an HTTP response; `NotRunning` if there is none."""
@@ -328,7 +451,7 @@ async def _request(
     try:
         async with (
             asyncio.timeout(timeout_s),
-            new_session(connector, headers={"Accept": accept}) as session,
+            new_session(connector, headers=headers) as session,
             session.request(method, url) as response,
         ):
             return response.status, await response.text(errors="replace")
@@ -391,16 +514,27 @@ def _field_values(message: bytes, number: int) -> list[bytes]:
     return [fields[n].data for n in range(len(fields)) if fields[n].field_number == number]
 
 
-async def _call_docker(socket: Path, method: str, path: str) -> tuple[int, str]:
+async def _docker_get(socket: Path, path: str) -> Any:
+    status, text = await _call_docker(socket, "GET", path)
+    if status != 200:
+        raise NotRunning(f"{socket}: {text}")
+    return json.loads(text)
+
+
+async def _call_docker(
+    socket: Path, method: str, path: str, headers: Mapping[str, str] | None = None
+) -> tuple[int, str]:
     try:
-        return await _request(method, f"http://docker{path}", socket)
+        return await _request(method, f"http://docker{path}", socket, headers)
     except NotRunning as error:
         raise NotRunning(f"dockerd does not answer at {socket}: {error}") from error
 
 
 async def _docker_pull(socket: Path, reference: str) -> str:
     name, _, tag = reference.rpartition(":")
-    status, text = await _call_docker(socket, "POST", f"/images/create?fromImage={name}&tag={tag}")
+    path = f"/images/create?fromImage={name}&tag={tag}"
+    login = None if name.startswith(f"{docker.HUB}/") else {"X-Registry-Auth": _ANY_TOKEN}
+    status, text = await _call_docker(socket, "POST", path, login)
     progress = [json.loads(line) for line in text.splitlines() if line.strip()]
     errors = [why for each in progress if (why := each.get("error") or each.get("message"))]
     if status != 200 or errors:

@@ -39,6 +39,7 @@ from eagle_node.runtimes.system_files import (
     RuntimeRegistry,
 )
 from eagle_node.runtimes.toml_blocks import Block, Document, original, quoted, strings, table
+from eagle_node.security import trust_stores
 
 CONFIG = "/etc/containerd/config.toml"
 CERTS = "/etc/containerd/certs.d"
@@ -57,7 +58,7 @@ _MAX_FILES = 100
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan; `MirrorError` when a file cannot be merged with ours.
 
-    Mirrors ``mirror.registries``, or all if that is empty. Earlier installs are kept.
+    Mirrors ``mirror.registries``, and by default all others. Earlier installs are kept.
     """
     config, plan = ContainerdConfig(files, with_ours=False), InstallPlan()
     roots = config.roots or _DEFAULT_ROOTS
@@ -71,14 +72,14 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         file = config.effective_file()
         after = _with_config_path(file, roots[0])
         plan.changes.append(toml_blocks.change(files, file.path, runtime, after))
-    selected = set(mirror.registries or [_DEFAULT])
+    selected = set(mirror.names([_DEFAULT]))
     for name in sorted(_registries(files, roots) | selected):
         path, source, content = _find_hosts(files, roots, name)
         hosts = {} if name == _DEFAULT else toml_blocks.parse(content, source)
         upstream = upstream_of(name, hosts, source, node=mirror.url)
         base = original(files, path)
         is_mirrored = name in selected or files.read(path) != base
-        if not is_mirrored and not mirror.registries:
+        if not is_mirrored and mirror.has_defaults:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
             if not is_mirrored:
                 plan.notes.append(_bypass_note(upstream))
@@ -291,9 +292,11 @@ def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes:
     """The ``hosts.toml`` that is equivalent to the certificates in a registry's directory.
 
     They are named as Docker has it (containerd, core/remotes/docker/config, ``loadCertFiles``):
-    ``*.crt`` are CAs, ``*.cert`` and ``*.key`` of one name belong together.
+    ``*.crt`` are CAs, ``*.cert`` and ``*.key`` of one name belong together. The node's own CA is
+    left out: it does not sign the registry's certificate.
     """
     cas, certs, keys = (files.glob(f"{escape(directory)}/*.{x}") for x in ("crt", "cert", "key"))
+    cas = [path for path in cas if posixpath.basename(path) != trust_stores.NAME]
     pairs = [(path, path.removesuffix(".cert") + ".key") for path in certs]
     settings = {"ca": cas, "client": [[path, key if key in keys else path] for path, key in pairs]}
     lines = (f"{key} = {quoted(value)}\n" for key, value in settings.items() if value)

@@ -1,30 +1,68 @@
-"""Docker: ``registry-mirrors`` in ``daemon.json``.
+"""Docker: ``registry-mirrors`` in ``daemon.json``, and the settings of the HTTPS proxy.
 
-dockerd asks its mirrors in their order, then Docker Hub; it has mirrors for docker.io only.
+dockerd asks its mirrors in their order, then Docker Hub; it has mirrors for docker.io only. Other
+registries reach the node only if it is dockerd's HTTPS proxy. That setting is for all hosts, and
+``no-proxy`` lists the exceptions: there is no list of the hosts that use the proxy.
 """
 
 from __future__ import annotations
 
 import json
+import re
+import shutil
+import subprocess
 from collections import Counter
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
+from msgspec import MsgspecError, convert, to_builtins
+
+from eagle_node.common.net import parse_address
+from eagle_node.config.values import HTTPS_PORT
+from eagle_node.registry.endpoints import in_no_proxy
+from eagle_node.runtimes import containerd, proxy_variables, toml_blocks
+from eagle_node.runtimes.node_tables import upstream_of
+from eagle_node.runtimes.proxy_variables import EXCEPTIONS, HTTP, HTTPS, Variable, is_node
 from eagle_node.runtimes.system_files import (
+    BACKUP_DIRECTORY,
+    PROGRAM_PATH,
     BackedUpFile,
     Backup,
     Change,
     HostFiles,
+    HttpsProxy,
     InstallPlan,
     Mirror,
     MirrorError,
     Runtime,
+    RuntimeRegistry,
     sha256,
 )
+from eagle_node.security import trust_stores
 
 CONFIG = "/etc/docker/daemon.json"
+CERTS = "/etc/docker/certs.d"
+DROP_IN = "/etc/systemd/system/docker.service.d/zz-eagle-node.conf"
+"""Drop-ins are read in the order of their names, and this one must override the site's."""
+PROXY_RECORD = f"{BACKUP_DIRECTORY}/https-proxy.json"
+"""The installed `HttpsProxy`."""
+OWN_FILES = (DROP_IN, PROXY_RECORD)
+"""These files hold nothing but our settings."""
 KEY = "registry-mirrors"
 HUB = "docker.io"
-_FLAG = "--registry-mirror"
+_PROXIES = "proxies"
+_DIRECT = (
+    *("0.0.0.0/0", "::/0", "com", "io", "net", "org", "dev", "aws"),
+    *("docker.io", "docker.com", "cloudflarestorage.com", "cloudfront.net", "amazonaws.com"),
+    *("ghcr.io", "githubusercontent.com", "quay.io", "k8s.io", "gcr.io", "googleapis.com"),
+    *("pkg.dev", "ecr.aws", "microsoft.com", "nvcr.io", "gitlab.com"),
+)
+"""Networks and domains that dockerd reaches without the node, unless they hold a proxied registry.
+
+After the top-level domains come the large public registries and their storage. They stay direct
+when a private registry is in the same top-level domain.
+"""
 _FLAG_FILES = (
     "/etc/default/docker",
     "/etc/sysconfig/docker",
@@ -36,27 +74,128 @@ _FLAG_FILES = (
 
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
-    """The plan; `MirrorError` when dockerd would not start with the result."""
-    if mirror.registries and HUB not in mirror.registries and CONFIG not in backup:
+    """The plan; `MirrorError` when dockerd would not start with the result.
+
+    The HTTPS proxy of an earlier install is kept.
+    """
+    proxy = mirror.https_proxy or installed_proxy(files)
+    if proxy is None and HUB not in mirror.names([HUB]) and CONFIG not in backup:
         others = ", ".join(mirror.registries)
-        return InstallPlan(notes=[f"docker has mirrors for {HUB} only: nothing to do for {others}"])
-    _check_flags(files)
-    current = files.read(CONFIG)
-    after = base = stripped(current, backup.get(CONFIG))
+        note = f"docker has mirrors for {HUB} only: nothing to do for {others}"
+        return InstallPlan(notes=[f"{note}; to change that, add --https-proxy"])
+    _check_flag(files, "--registry-mirror")
+    plan = InstallPlan()
+    base = original(files, backup)
     document = _parse(base)
     if not isinstance(mirrors := document.get(KEY, []), list):
         raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
     if not has_mirror(mirrors, mirror.url):
-        after = _rendered({**document, KEY: [mirror.url, *mirrors]})
-    return InstallPlan(changes=[Change(CONFIG, runtime, current, base, after)])
+        document[KEY] = [mirror.url, *mirrors]
+    if proxy is not None:
+        plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
+        plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)
+        settings = _proxy_settings(site_proxy(files, backup, mirror.url), proxy, mirror.url)
+        if proxy.has_drop_in:
+            plan.changes.append(_own_file(files, DROP_IN, _drop_in(settings)))
+        else:
+            for name in settings:
+                _check_flag(files, f"--{name}")
+            document[_PROXIES] = _proxies(document) | settings
+    after = base if document == _parse(base) else _rendered(document)
+    plan.changes.append(Change(CONFIG, runtime, files.read(CONFIG), base, after))
+    if any(map(changes_proxy, plan.needed)):
+        plan.restarts.append(runtime)
+    return plan
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
-    return [CONFIG]
+    return [CONFIG, *OWN_FILES]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
-    return {HUB: CONFIG} if has_mirror(_parse(files.read(CONFIG)).get(KEY), url) else {}
+    """Docker Hub if it has the mirror, and the registries that the HTTPS proxy intercepts."""
+    found = {HUB: CONFIG} if has_mirror(_parse(files.read(CONFIG)).get(KEY), url) else {}
+    variables = _variables(files, files.read(CONFIG))
+    if HTTPS not in variables or not is_node(variables[HTTPS].value, [url]):
+        return found
+    exceptions = variables[EXCEPTIONS].value if EXCEPTIONS in variables else ""
+    for path in files.glob(f"{CERTS}/*/{trust_stores.NAME}"):
+        name = path.split("/")[-2]
+        if containerd.is_registry(name) and not _covers(exceptions, name):
+            found.setdefault(name, variables[HTTPS].path)
+    return found
+
+
+def installed_proxy(files: HostFiles) -> HttpsProxy | None:
+    """The HTTPS proxy of an earlier install, if any. Raises `MirrorError`."""
+    if (content := files.read(PROXY_RECORD)) is None:
+        return None
+    try:
+        return convert(json.loads(content), HttpsProxy)
+    except (ValueError, MsgspecError) as error:
+        raise MirrorError(f"{PROXY_RECORD} is damaged ({error}); remove it") from error
+
+
+def site_proxy(files: HostFiles, backup: Backup, url: str) -> dict[str, Variable]:
+    """dockerd's proxy settings without ours, and without those that name the node at ``url``.
+
+    Raises `MirrorError`.
+    """
+    variables = _variables(files, original(files, backup), ignored=DROP_IN)
+    return {name: each for name, each in variables.items() if not is_node(each.value, [url])}
+
+
+def changes_proxy(change: Change) -> bool:
+    """Whether dockerd needs a restart for ``change``: a reload does not read its proxy."""
+    if change.path == CONFIG:
+        with suppress(MirrorError):
+            return _proxies(_parse(change.current)) != _proxies(_parse(change.after))
+    return change.path == DROP_IN
+
+
+def without_node(content: bytes | None, node_urls: Collection[str]) -> bytes | None:
+    """``daemon.json`` without the proxies that name the node. Raises `MirrorError`."""
+    if not content or f'"{_PROXIES}"'.encode() not in content:
+        return content
+    document = _parse(content)
+    proxies = _proxies(document)
+    kept = {name: value for name, value in proxies.items() if not is_node(value, node_urls)}
+    if kept == proxies:
+        return content
+    document[_PROXIES] = kept
+    if kept.keys() <= {EXCEPTIONS}:
+        del document[_PROXIES]
+    return _rendered(document)
+
+
+def is_containerd_store_enabled(files: HostFiles) -> bool | None:
+    """Whether ``daemon.json`` chooses the containerd image store; None: it does not say."""
+    features = toml_blocks.table(_parse(files.read(CONFIG)), "features")
+    value = features.get("containerd-snapshotter")
+    return value if isinstance(value, bool) else None
+
+
+def release() -> int:
+    """The major version of this host's dockerd. Raises `MirrorError`."""
+    program = shutil.which("dockerd") or shutil.which("dockerd", path=":".join(PROGRAM_PATH))
+    with suppress(OSError, subprocess.SubprocessError):
+        command = [program or "dockerd", "--version"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+        if version := re.search(r"version v?(\d+)\.", done.stdout):
+            return int(version[1])
+    raise MirrorError("`dockerd --version` prints no version; install Docker, or add it to PATH")
+
+
+def original(files: HostFiles, backup: Backup) -> bytes | None:
+    """``daemon.json`` without our settings; later changes by others are kept.
+
+    Raises `MirrorError`.
+    """
+    current = files.read(CONFIG)
+    backed_up = backup.get(CONFIG)
+    if current and backed_up and backed_up.after != sha256(current) and installed_proxy(files):
+        current = _without_proxy(current, backed_up)
+    return stripped(current, backed_up)
 
 
 def has_mirror(mirrors: object, url: str) -> bool:
@@ -104,12 +243,85 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return dict(pairs)
 
 
-def _check_flags(files: HostFiles) -> None:
+def _proxies(document: dict[str, Any]) -> dict[str, Any]:
+    if not isinstance(proxies := document.get(_PROXIES) or {}, dict):
+        raise MirrorError(f"{CONFIG}: {_PROXIES} is not an object, as dockerd needs it; fix it")
+    return proxies
+
+
+def _variables(files: HostFiles, config: bytes | None, *, ignored: str = "") -> dict[str, Variable]:
+    """dockerd's proxy settings. Those of ``config`` override its environment."""
+    variables = proxy_variables.read(files, Runtime.DOCKER, ignored=ignored)
+    for name, value in _proxies(_parse(config)).items():
+        if value:
+            variables[name] = Variable(str(value), CONFIG)
+    return variables
+
+
+def _proxy_settings(site: Mapping[str, Variable], proxy: HttpsProxy, url: str) -> dict[str, str]:
+    """The settings that send the registries of ``proxy`` to the node, and as little else as can be.
+
+    If the site has a proxy, its exceptions stay: other hosts may not be reachable directly.
+    """
+    if HTTPS in site or HTTP in site:
+        return {HTTPS: url}
+    entries = _entries(site[EXCEPTIONS].value) if EXCEPTIONS in site else []
+    for entry in _DIRECT:
+        is_needed = entry not in entries and not in_no_proxy(",".join(entries), entry, None)
+        if is_needed and not any(_covers(entry, name) for name in proxy.registries):
+            entries.append(entry)
+    return {HTTPS: url, EXCEPTIONS: ",".join(entries)}
+
+
+def _entries(exceptions: object) -> list[str]:
+    return str(exceptions or "").replace(",", " ").split()
+
+
+def _covers(exceptions: str, registry: str) -> bool:
+    address = parse_address(registry, default_port=HTTPS_PORT)
+    return in_no_proxy(exceptions, address.host, address.port)
+
+
+def _without_proxy(current: bytes, backed_up: BackedUpFile) -> bytes:
+    """``current`` with the earlier HTTPS proxy, and without the exceptions that we have added."""
+    document = _parse(current)
+    proxies = _proxies(document)
+    if proxies.get(HTTPS) != backed_up.url:
+        return current
+    before = _proxies(_parse(backed_up.before))
+    ours = set(_DIRECT) - set(_entries(before.get(EXCEPTIONS)))
+    exceptions = [entry for entry in _entries(proxies.get(EXCEPTIONS)) if entry not in ours]
+    restored = proxies | {HTTPS: before.get(HTTPS), EXCEPTIONS: ",".join(exceptions)}
+    document[_PROXIES] = {name: value for name, value in restored.items() if value}
+    if not document[_PROXIES]:
+        del document[_PROXIES]
+    return _rendered(document)
+
+
+def _drop_in(settings: Mapping[str, str]) -> bytes:
+    lines = ["# Made by eagle-node mirror install; mirror uninstall removes it.", "[Service]"]
+    for name, value in settings.items():
+        lines.append(f'Environment="{name.upper().replace("-", "_")}={value}"')
+    return "".join(f"{line}\n" for line in lines).encode()
+
+
+def _own_file(files: HostFiles, path: str, content: bytes) -> Change:
+    return Change(path, Runtime.DOCKER, files.read(path), None, content)
+
+
+def _upstream(files: HostFiles, registry: str, url: str) -> RuntimeRegistry:
+    """How dockerd reaches a registry: with the certificates in its directory."""
+    directory = f"{CERTS}/{registry}"
+    hosts = toml_blocks.parse(containerd.hosts_toml_from_certificates(files, directory), directory)
+    return upstream_of(registry, hosts, directory, node=url)
+
+
+def _check_flag(files: HostFiles, flag: str) -> None:
     """dockerd does not start when a setting is both a flag and in the file."""
     for path in files.glob(*_FLAG_FILES):
         lines = (files.read(path) or b"").decode(errors="replace").splitlines()
-        if any(_FLAG in line for line in lines if not line.lstrip().startswith("#")):
+        if any(flag in line for line in lines if not line.lstrip().startswith("#")):
             raise MirrorError(
-                f"{path} gives dockerd {_FLAG} as a flag, and dockerd does not start when "
+                f"{path} gives dockerd {flag} as a flag, and dockerd does not start when "
                 f"{CONFIG} has it too; move the flag's value there and run this again"
             )

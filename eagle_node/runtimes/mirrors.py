@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,12 +17,14 @@ from eagle_node.runtimes import (
     containerd,
     docker,
     node_tables,
+    proxy_variables,
     rancher,
     registries_conf,
     toml_blocks,
 )
 from eagle_node.runtimes.system_files import (
     BACKUP_DIRECTORY,
+    PROGRAM_PATH,
     RECORD,
     BackedUpFile,
     Backup,
@@ -64,7 +66,6 @@ _EDITORS: Mapping[Runtime, _Editor] = {
 }
 _PROGRAMS = {Runtime.DOCKER: ("dockerd",), Runtime.PODMAN: ("podman", "skopeo", "buildah")}
 """A runtime's programs, where they do not have its name."""
-_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 
 
 class RuntimeView(Struct, frozen=True, kw_only=True):
@@ -81,7 +82,8 @@ def installed_runtimes(files: HostFiles) -> list[Runtime]:
     def is_installed(runtime: Runtime) -> bool:
         if _EDITORS[runtime] is rancher and files.resolve(rancher.certs(runtime)).parent.is_dir():
             return True
-        paths = [f"{each}/{name}" for name in _PROGRAMS.get(runtime, [runtime]) for each in _PATH]
+        names = _PROGRAMS.get(runtime, [runtime])
+        paths = [f"{directory}/{name}" for name in names for directory in PROGRAM_PATH]
         return any(os.access(files.resolve(path), os.X_OK) for path in paths)
 
     return list(filter(is_installed, Runtime))
@@ -118,7 +120,8 @@ def install(
     outdated = uninstall(files, chosen, backup).needed
     changes += [each for each in outdated if each.runtime and each.path not in paths]
     notes = [note for plan in plans for note in plan.notes]
-    return InstallPlan(changes=changes, notes=notes, upstreams=upstreams)
+    restarts = [runtime for plan in plans for runtime in plan.restarts]
+    return InstallPlan(changes=changes, notes=notes, upstreams=upstreams, restarts=restarts)
 
 
 def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> InstallPlan:
@@ -135,12 +138,38 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
     plan.forgotten.extend(path for path in owners if path in backup)
     for path, owner in owners.items():
         if (current := files.read(path)) is not None:
-            after = _without_mirror(files, path, current, backup.get(path))
+            after = _without_mirror(files, path, current, backup)
             plan.changes.append(Change(path, owner, current, after, after))
         elif path in backup:
             plan.notes.append(f"{path} no longer exists: nothing to restore")
     plan.notes.extend(containerd.unread_files(files, plan.changes))
+    if any(map(docker.changes_proxy, plan.needed)):
+        plan.restarts.append(Runtime.DOCKER)
     return plan
+
+
+def without_manual_proxies(
+    files: HostFiles, plan: InstallPlan, runtimes: Iterable[Runtime], node_urls: Collection[str]
+) -> InstallPlan:
+    """An uninstall ``plan`` that also removes hand-written proxy settings which name the node.
+
+    A runtime cannot pull without its proxy. Raises `MirrorError`.
+    """
+    changes = {change.path: change for change in plan.changes}
+    notes = [*plan.notes]
+    restarts = [*plan.restarts]
+    if change := changes.get(docker.CONFIG):
+        after = docker.without_node(change.after, node_urls)
+        if after != change.after:
+            changes[change.path] = replace(change, without_ours=after, after=after)
+            notes.append(f"{change.path} had the node in `proxies`, which is removed as well")
+            restarts.append(Runtime.DOCKER)
+    for runtime in runtimes:
+        found = proxy_variables.without_node(files, runtime, node_urls, ignored=docker.DROP_IN)
+        changes |= {change.path: change for change in found.changes}
+        notes += found.notes
+        restarts += found.restarts
+    return replace(plan, changes=[*changes.values()], notes=notes, restarts=restarts)
 
 
 def _distinct(runtimes: Iterable[Runtime]) -> list[Runtime]:
@@ -153,13 +182,14 @@ def _sharing_files(runtimes: Iterable[Runtime]) -> set[Runtime]:
     return {each for runtime in runtimes for each in runtime.sharing_files}
 
 
-def _without_mirror(
-    files: HostFiles, path: str, current: bytes, backed_up: BackedUpFile | None
-) -> bytes | None:
+def _without_mirror(files: HostFiles, path: str, current: bytes, backup: Backup) -> bytes | None:
+    backed_up = backup.get(path)
+    if path in docker.OWN_FILES:
+        return None
     if backed_up is not None and backed_up.after == sha256(current):
         return backed_up.before
     if path == docker.CONFIG:
-        return docker.stripped(current, backed_up)
+        return docker.original(files, backup)
     left = toml_blocks.original(files, path)
     if left != current and not path.endswith(".yaml"):
         toml_blocks.parse(left, path)

@@ -57,7 +57,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     ]
     theirs, current = _mirrors(base), _mirrors(files.read(path))
     earlier = [name for name in current if theirs.get(name) != current[name]]
-    names = [*(mirror.registries or [_ALL]), *earlier]
+    names = [*mirror.names([_ALL]), *earlier]
     if _ALL in names:  # it does not stand for registries that have settings of their own
         others = [*(each.name for each in upstreams), *theirs]
         names += [name for name in others if not is_host_local(name)]

@@ -56,7 +56,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     """The plan; `MirrorError` when a file cannot be merged with ours. Earlier installs are kept."""
     urls = {each.url for each in backup.values() if each.runtime in runtime.sharing_files}
     earlier = sorted(name for url in urls for name in mirrored(files, url, runtime))
-    registries = list(dict.fromkeys([*(mirror.registries or WELL_KNOWN), *earlier]))
+    registries = list(dict.fromkeys([*mirror.names(WELL_KNOWN), *earlier]))
     after = {path: toml_blocks.original(files, path) for path in files.glob(*_VENDOR, *_SYSTEM)}
     for path, content in after.items():
         if isinstance(toml_blocks.parse(content, path).get("registries"), dict):

@@ -27,6 +27,8 @@ ALL_OTHERS = "all other registries"
 """Stands for the registries without settings of their own."""
 BACKUP_DIRECTORY = "/etc/eagle-node/mirror"
 RECORD = f"{BACKUP_DIRECTORY}/record.json"
+PROGRAM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
+"""Where runtimes are installed."""
 _MAX_FILE_SIZE = 4 << 20
 """Bytes; containerd's own default configuration has 8 KiB."""
 _MAX_LINKS = 40
@@ -55,15 +57,51 @@ class Runtime(enum.StrEnum):
         return shared if self in shared else {self}
 
 
-ACTIVATIONS = {
-    None: "systemctl restart eagle-node",
-    Runtime.CONTAINERD: "systemctl restart containerd   # containers keep running",
-    Runtime.CRIO: "systemctl reload crio",
-    Runtime.DOCKER: "systemctl reload docker   # or: kill -HUP $(cat /run/docker.pid)",
-    Runtime.K3S: "systemctl restart k3s   # on agents: k3s-agent",
-    Runtime.RKE2: "systemctl restart rke2-server   # on agents: rke2-agent",
+class Activation(Struct, frozen=True):
+    """How systemd makes a service read its files. Its string form is a line for a shell."""
+
+    verb: Literal["reload", "restart"]
+    units: tuple[str, ...]
+    """The service's usual name, then its name on agents."""
+    cost: str
+    """What this does to containers and pulls."""
+
+    @property
+    def command(self) -> str:
+        """The command for the usual name."""
+        return f"systemctl {self.verb} {self.units[0]}"
+
+    def __str__(self) -> str:
+        remarks = [self.cost, *(f"on agents: {unit}" for unit in self.units[1:])]
+        return f"{self.command}   # {'; '.join(remarks)}"
+
+
+_HARMLESS = "containers keep running"
+RESTARTS = {
+    None: Activation("restart", ("eagle-node",), "running pulls may fail"),
+    Runtime.CONTAINERD: Activation("restart", ("containerd",), _HARMLESS),
+    Runtime.CRIO: Activation("restart", ("crio",), _HARMLESS),
+    Runtime.DOCKER: Activation("restart", ("docker",), "containers stop unless live-restore is on"),
+    Runtime.K3S: Activation("restart", ("k3s", "k3s-agent"), _HARMLESS),
+    Runtime.RKE2: Activation("restart", ("rke2-server", "rke2-agent"), _HARMLESS),
 }
-"""Commands that make a runtime read its files; None is the node."""
+"""How each daemon is restarted; None is the node. A change of its proxy needs this."""
+ACTIVATIONS = RESTARTS | {
+    Runtime.CRIO: Activation("reload", ("crio",), _HARMLESS),
+    Runtime.DOCKER: Activation("reload", ("docker",), _HARMLESS),
+}
+"""How each daemon reads a change of its mirrors."""
+
+
+class HttpsProxy(Struct, frozen=True, kw_only=True):
+    """The node as Docker's HTTPS proxy."""
+
+    registries: tuple[str, ...]
+    """The intercepted registries, as in image references."""
+    data_dir: str
+    """The node's data directory, which holds the CA."""
+    has_drop_in: bool
+    """Whether the settings are in a drop-in of ``docker.service``, and not in ``daemon.json``."""
 
 
 class Mirror(Struct, frozen=True, kw_only=True):
@@ -72,7 +110,20 @@ class Mirror(Struct, frozen=True, kw_only=True):
     url: str = DEFAULT_PROXY
     """``http://host:port`` of the node's proxy."""
     registries: tuple[str, ...] = ()
-    """Names as in image references; empty: all of containerd's, the well-known ones of others."""
+    """Names as in image references."""
+    keeps_defaults: bool = False
+    """Whether ``registries`` are added to the defaults, and do not replace them."""
+    https_proxy: HttpsProxy | None = None
+    """None: Docker keeps the HTTPS proxy of an earlier install, if any."""
+
+    @property
+    def has_defaults(self) -> bool:
+        """Whether all of containerd's registries are mirrored, and the usual ones of others."""
+        return self.keeps_defaults or not self.registries
+
+    def names(self, defaults: Sequence[str]) -> list[str]:
+        """The registries to mirror for a runtime with these ``defaults``."""
+        return [*defaults, *self.registries] if self.has_defaults else [*self.registries]
 
 
 class RuntimeRegistry(Struct, frozen=True, kw_only=True):
@@ -113,6 +164,8 @@ class InstallPlan(Struct, frozen=True, kw_only=True):
     """The runtimes' settings for the mirrored registries."""
     forgotten: list[str] = []
     """Files to drop from the backup."""
+    restarts: list[Runtime] = []
+    """The runtimes for which a reload is not enough."""
 
     @property
     def needed(self) -> tuple[Change, ...]:
@@ -120,10 +173,14 @@ class InstallPlan(Struct, frozen=True, kw_only=True):
         return tuple(change for change in self.changes if change.current != change.after)
 
     @property
-    def activations(self) -> dict[str, str]:
+    def activations(self) -> dict[str, Activation]:
         """The commands that put the changes into effect. ``hosts.toml`` is read at each pull."""
         changed = {each.runtime for each in self.needed if not each.path.endswith("/hosts.toml")}
-        return {who or "eagle-node": how for who, how in ACTIVATIONS.items() if who in changed}
+        return {
+            who or "eagle-node": RESTARTS[who] if who in self.restarts else how
+            for who, how in ACTIVATIONS.items()
+            if who in changed or who in self.restarts
+        }
 
 
 class BackedUpFile(Struct, frozen=True):

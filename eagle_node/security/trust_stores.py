@@ -65,6 +65,10 @@ class TrustStores:
         patterns = [*_SYSTEM_STORES, *(f"{home}/certs.d/*" for home in _REGISTRY_DIRECTORIES)]
         return sorted(path for each in patterns for path in self._root.glob(f"{each}/{NAME}"))
 
+    def has_system_file(self) -> bool:
+        """Whether the system store has a local CA."""
+        return any(map(self._is_in_system_store, self.installed()))
+
     def write(self, pem: bytes, paths: Sequence[Path]) -> None:
         """Make ``paths`` the only files with the CA, and ``pem`` their content.
 

@@ -37,7 +37,7 @@ def test_a_bare_system_gets_files_that_both_major_versions_read() -> None:
     plan = planned({})
     assert parsed(plan, CONFIG) == tomllib.loads(f'{REGISTRY}config_path = "{CERTS}"')
     assert parsed(plan, DEFAULT) == {"host": {DEFAULT_PROXY: {"capabilities": ["pull", "resolve"]}}}
-    assert plan.activations[Runtime.CONTAINERD].startswith("systemctl restart containerd")
+    assert plan.activations[Runtime.CONTAINERD].command == "systemctl restart containerd"
 
 
 @pytest.mark.parametrize(

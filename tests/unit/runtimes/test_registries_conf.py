@@ -32,7 +32,8 @@ def test_unconfigured_registries_get_a_drop_in() -> None:
 
 def test_only_crio_needs_a_reload() -> None:
     assert planned({}).activations == {}
-    assert plan_for(Runtime.CRIO, {}).activations == {Runtime.CRIO: "systemctl reload crio"}
+    activations = plan_for(Runtime.CRIO, {}).activations
+    assert [each.command for each in activations.values()] == ["systemctl reload crio"]
 
 
 @pytest.mark.parametrize("mirrors", ["", '# theirs\n[[registry.mirror]]\nlocation = "old"\n'])
