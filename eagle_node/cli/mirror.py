@@ -210,17 +210,22 @@ def _plan_uninstall(files: HostFiles, runtimes: Sequence[Runtime], backup: Backu
     plan = mirrors.without_manual_proxies(files, plan, runtimes, node_urls)
     if plan.restarts:
         names = " and ".join(dict.fromkeys(plan.restarts))
-        plan.notes.append(f"the node stays the proxy of {names} until a restart: keep it running")
-    proxy = None
-    if Runtime.DOCKER in runtimes and files.is_this_host:
-        proxy = docker.installed_proxy(files)
+        plan.notes.append(f"until a restart, {names} cannot pull without the node")
+    proxy = docker.installed_proxy(files) if files.is_this_host else None
+    trusted = https_proxy.trusted_files() if files.is_this_host else []
+    if trusted and proxy is None:
+        plan.notes.append(
+            "this host trusts the local CA; to end that: eagle-node ca trust --remove"
+        )
+    if Runtime.DOCKER not in runtimes:
+        proxy = None
     return _Operation(
         files=files,
         runtimes=runtimes,
         backup=backup,
         mirror=None,
         plan=plan,
-        ca_changes=dict.fromkeys(https_proxy.trusted_files(proxy) if proxy else (), "removed"),
+        ca_changes=dict.fromkeys(trusted if proxy else (), "removed"),
         removed_proxy=proxy,
     )
 

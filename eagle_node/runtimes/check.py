@@ -27,7 +27,7 @@ from subprocess import DEVNULL, PIPE
 from typing import Any
 
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
-from eagle_node.common.errors import EagleError, Finding, error, ok, warning
+from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.net import error_text, is_host_local, new_session
 from eagle_node.runtimes import containerd, docker, proxy_variables, registries_conf
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
@@ -121,12 +121,16 @@ class _RuntimeCheck:
             text = "not tested with a pull: the system below --root does not run here"
             remedy = "run eagle-node mirror check on that host"
             return [*findings, *bypasses, warning(self._runtime, text, remedy)]
-        findings += await self._check_daemon()
-        if has_node:
+        daemon = await self._check_daemon()
+        findings += daemon
+        if has_node and not any(each.level is Level.ERROR for each in daemon):
             # A placeholder stands for all other registries.
             names = [PLACEHOLDER_REGISTRY if x == ALL_OTHERS else x for x in self._mirrored]
             hosts = [name for name in names if "/" not in name and "*" not in name]
-            tested = ([x for x in hosts if x in self._mirror.registries] or hosts)[:_MAX_REGISTRIES]
+            tested = [name for name in hosts if name in self._mirror.registries]
+            if self._mirror.has_defaults or not tested:
+                tested += [name for name in hosts if name not in tested]
+            del tested[_MAX_REGISTRIES:]
             findings += [await self._check_pull(registry) for registry in tested]
             findings += await self._check_upstreams(tested, images)
         return [*findings, *bypasses]

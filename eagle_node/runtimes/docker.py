@@ -94,7 +94,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     if proxy is not None:
         plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
         plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)
-        settings = _proxy_settings(site_proxy(files, backup, mirror.url), proxy, mirror.url)
+        intercepted = [*proxy.registries, *_with_local_ca(files)]
+        settings = _proxy_settings(site_proxy(files, backup, mirror.url), intercepted, mirror.url)
         if proxy.has_drop_in:
             plan.changes.append(_own_file(files, DROP_IN, _drop_in(settings)))
         else:
@@ -119,9 +120,8 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     if HTTPS not in variables or not is_node(variables[HTTPS].value, [url]):
         return found
     exceptions = variables[EXCEPTIONS].value if EXCEPTIONS in variables else ""
-    for path in files.glob(f"{CERTS}/*/{trust_stores.NAME}"):
-        name = path.split("/")[-2]
-        if containerd.is_registry(name) and not _covers(exceptions, name):
+    for name in _with_local_ca(files):
+        if not _covers(exceptions, name):
             found.setdefault(name, variables[HTTPS].path)
     return found
 
@@ -258,8 +258,16 @@ def _variables(files: HostFiles, config: bytes | None, *, ignored: str = "") -> 
     return variables
 
 
-def _proxy_settings(site: Mapping[str, Variable], proxy: HttpsProxy, url: str) -> dict[str, str]:
-    """The settings that send the registries of ``proxy`` to the node, and as little else as can be.
+def _with_local_ca(files: HostFiles) -> list[str]:
+    """The registries for which dockerd trusts the node's CA."""
+    paths = files.glob(f"{CERTS}/*/{trust_stores.NAME}")
+    return [name for path in paths if containerd.is_registry(name := path.split("/")[-2])]
+
+
+def _proxy_settings(
+    site: Mapping[str, Variable], registries: Collection[str], url: str
+) -> dict[str, str]:
+    """The settings that send ``registries`` to the node, and as few other hosts as possible.
 
     If the site has a proxy, its exceptions stay: other hosts may not be reachable directly.
     """
@@ -268,7 +276,7 @@ def _proxy_settings(site: Mapping[str, Variable], proxy: HttpsProxy, url: str) -
     entries = _entries(site[EXCEPTIONS].value) if EXCEPTIONS in site else []
     for entry in _DIRECT:
         is_needed = entry not in entries and not in_no_proxy(",".join(entries), entry, None)
-        if is_needed and not any(_covers(entry, name) for name in proxy.registries):
+        if is_needed and not any(_covers(entry, name) for name in registries):
             entries.append(entry)
     return {HTTPS: url, EXCEPTIONS: ",".join(entries)}
 

@@ -241,9 +241,9 @@ class Installation:
             )
 
 
-def trusted_files(settings: HttpsProxy) -> list[Path]:
-    """The files that `remove_trust` removes."""
-    return TrustStores(Path(settings.data_dir, RECORD)).installed()
+def trusted_files() -> list[Path]:
+    """The local CA's files in this host's trust stores. `remove_trust` removes them."""
+    return TrustStores(Path(RECORD)).installed()
 
 
 def remove_trust(settings: HttpsProxy) -> None:

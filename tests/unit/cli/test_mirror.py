@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support import write
 from tests.unit.cli.conftest import Cli
 
 DOCKER, K3S = Path("etc/docker/daemon.json"), Path("etc/rancher/k3s/registries.yaml")
+EXAMPLES = Path(__file__).parents[3] / "examples/https-proxy"
 
 
 def test_a_dry_run_prints_a_diff_and_changes_nothing(cli: Cli) -> None:
@@ -84,3 +87,47 @@ def test_each_action_prints_one_json_document(cli: Cli) -> None:
     assert json.loads(cli("mirror show --json --root . --runtime podman")) == {
         "runtimes": [{"runtime": "podman", "files": [path], "registries": {"ghcr.io": path}}]
     }
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--runtime docker --https-proxy", "needs a --registry other than docker.io"),
+        ("--runtime docker --https-proxy --registry localhost:5000", "needs a --registry other"),
+        ("--runtime podman --https-proxy --registry r.test", "is for Docker"),
+        ("--runtime docker --https-proxy --registry r.test --root .", "leave out --root"),
+        ("--runtime docker --restart --root .", "leave out --root"),
+        ("--runtime docker --yes", "the question of --restart"),
+        ("--runtime docker --data-dir .", "are for --https-proxy"),
+    ],
+)
+def test_flags_that_do_not_go_together_are_refused(cli: Cli, flags: str, expected: str) -> None:
+    assert expected in cli.error(f"mirror install --dry-run {flags}")
+
+
+def test_uninstall_removes_hand_written_proxies_that_name_the_node(cli: Cli) -> None:
+    """A line that also sets something else is named. Another proxy stays."""
+    write(DOCKER, (EXAMPLES / "daemon.json").read_text())
+    units = Path("etc/systemd/system")
+    drop_in = write(units / "containerd.service.d/a.conf", (EXAMPLES / "proxy.conf").read_text())
+    mixed = "[Service]\nEnvironment=A=b https_proxy=localhost:43002\n"
+    other = "[Service]\nEnvironment=HTTPS_PROXY=http://127.0.0.1:3128\n"
+    kept = {units / "crio.service.d/a.conf": mixed, units / "docker.service.d/a.conf": other}
+    for path, text in kept.items():
+        write(path, text)
+    flags = "--root . --runtime docker --runtime containerd --runtime crio"
+    cli(f"mirror install {flags}")
+    assert "proxies" in DOCKER.read_text()
+    out = cli(f"mirror uninstall {flags}")
+    assert json.loads(DOCKER.read_text()) == {}
+    assert [x for x in drop_in.read_text().splitlines() if "43002" in x and x[0] != "#"] == []
+    assert {path: path.read_text() for path in kept} == kept
+    assert "/crio.service.d/a.conf, line 2, makes the node the proxy of crio" in out
+    assert "run: systemctl restart docker" in out
+
+
+def test_check_names_a_registry_that_docker_pulls_past_the_node(cli: Cli) -> None:
+    write(Path("etc/docker/certs.d/r.test/ca.crt"), "")
+    cli("mirror install --root . --runtime docker --proxy http://127.0.0.1:9")
+    out = cli("mirror check --root . --runtime docker", status=1)
+    assert "! docker  images of r.test bypass the node" in out

@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import json
 from functools import partial
+from pathlib import Path
 
 import pytest
 
+from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import docker
-from eagle_node.runtimes.docker import CONFIG, KEY
-from eagle_node.runtimes.system_files import DEFAULT_PROXY, BackedUpFile, MirrorError, Runtime
-from tests.unit.runtimes.files import plan_for, written
+from eagle_node.runtimes.docker import CONFIG, DROP_IN, KEY
+from eagle_node.runtimes.mirrors import apply, install
+from eagle_node.runtimes.system_files import (
+    DEFAULT_PROXY,
+    BackedUpFile,
+    HostFiles,
+    HttpsProxy,
+    InstallPlan,
+    Mirror,
+    MirrorError,
+    Runtime,
+    read_backup,
+)
+from tests.unit.runtimes.files import ALL, installed, plan_for, tree, uninstalled, write, written
 
 OTHER = "https://mirror.example"
 planned = partial(plan_for, Runtime.DOCKER)
@@ -70,3 +83,62 @@ def test_uninstall_keeps_later_changes(before: bytes | None, now: object, left: 
     current = json.dumps(now).replace("/", "\\/").encode()
     result = docker.stripped(current, BackedUpFile(Runtime.DOCKER, DEFAULT_PROXY, before, ""))
     assert (result and json.loads(result)) == left
+
+
+def with_proxy(root: Path, registry: str, *, has_drop_in: bool = False) -> InstallPlan:
+    """Install the settings of the HTTPS proxy below ``root``, beside all mirrors."""
+    files = HostFiles(root)
+    proxy = HttpsProxy(registries=(registry,), data_dir="/data", has_drop_in=has_drop_in)
+    mirror = Mirror(registries=(registry,), keeps_defaults=True, https_proxy=proxy)
+    plan = install(files, ALL, mirror, read_backup(files)[0])
+    apply(files, plan, url=DEFAULT_PROXY)
+    return plan
+
+
+@pytest.mark.parametrize("registry", ["r.corp.test", "r.corp.com:5000", "corp.io", "10.0.0.7:5000"])
+def test_the_https_proxy_is_for_the_registry_and_not_for_public_ones(
+    tmp_path: Path, registry: str
+) -> None:
+    plan = with_proxy(tmp_path, registry)
+    proxies = json.loads(written(plan)[CONFIG])["proxies"]
+    assert proxies.keys() == {"https-proxy", "no-proxy"}
+    assert not in_no_proxy(proxies["no-proxy"], registry.partition(":")[0], 443)
+    for public in ("registry-1.docker.io", "production.cloudflare.docker.com", "ghcr.io"):
+        assert in_no_proxy(proxies["no-proxy"], public, 443)
+    assert plan.activations[Runtime.DOCKER].command == "systemctl restart docker"
+
+
+def test_an_old_dockerd_gets_a_drop_in(tmp_path: Path) -> None:
+    files = written(with_proxy(tmp_path, "r.test", has_drop_in=True))
+    assert "proxies" not in files[CONFIG]
+    assert f'Environment="HTTPS_PROXY={DEFAULT_PROXY}"' in files[DROP_IN]
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == {}
+
+
+@pytest.mark.parametrize(
+    "proxies", [{}, {"no-proxy": "a.test,io"}, {"https-proxy": OTHER, "http-proxy": OTHER}]
+)
+def test_the_earlier_proxy_returns_also_after_an_edit(
+    tmp_path: Path, proxies: dict[str, str]
+) -> None:
+    before = {"proxies": proxies} if proxies else {}
+    path = write(tmp_path, CONFIG, json.dumps(before))
+    with_proxy(tmp_path, "r.test")
+    edited = json.loads(path.read_text()) | {"debug": True}
+    assert ("no-proxy" in edited["proxies"]) is ("https-proxy" not in proxies)
+    path.write_text(json.dumps(edited))
+    installed(tmp_path)
+    assert json.loads(path.read_text()) == edited
+    uninstalled(tmp_path)
+    assert json.loads(path.read_text()) == before | {"debug": True}
+
+
+def test_the_local_ca_is_not_taken_for_the_ca_of_the_registry(tmp_path: Path) -> None:
+    write(tmp_path, "/etc/eagle-node/config.toml", "")
+    with_proxy(tmp_path, "r.test")
+    write(tmp_path, "/etc/docker/certs.d/r.test/eagle-node-local-ca.crt", "")
+    assert not with_proxy(tmp_path, "r.test").needed
+    write(tmp_path, "/etc/docker/certs.d/r.test/ca.crt", "")
+    table = written(with_proxy(tmp_path, "r.test"))["/etc/eagle-node/config.toml"]
+    assert 'ca-file = "/etc/docker/certs.d/r.test/ca.crt"' in table
