@@ -89,15 +89,16 @@ examples:
 """,
     "mirror": """Let container runtimes pull through the node
 Configure the container runtimes of this host to pull through the node. If the
-node is down or cannot help, they pull from the registry. Your other settings
-are kept, and uninstall restores the files.
+node is down or cannot help, they pull from the registry, except through the
+HTTPS proxy. Your other settings are kept, and uninstall restores the files.
 [options]
 examples:
   eagle-node mirror install --dry-run       Show the changes as a diff
-  eagle-node mirror install                 All runtimes and registries
+  eagle-node mirror install --restart       All runtimes; asks before a restart
+  eagle-node mirror install --https-proxy --registry registry.example --restart
   eagle-node mirror install --runtime containerd --registry ghcr.io
   eagle-node mirror check                   Test with a real pull
-  eagle-node mirror uninstall
+  eagle-node mirror uninstall --restart
 """,
     "mirror install": """Configure the runtimes
 Configure the runtimes to pull through the node:
@@ -108,17 +109,23 @@ Configure the runtimes to pull through the node:
 If a runtime reaches a registry by another address or with a private CA, the
 node's configuration gets the same settings.
 Copies of changed files are kept in /etc/eagle-node/mirror.
+
+Docker has mirrors for docker.io only. For each other --registry, --https-proxy
+makes the running node its HTTPS proxy, with a local CA. Docker then cannot
+reach these registries while the node is down.
 """,
     "mirror uninstall": """Restore the runtimes' configuration
 Restore the configuration files. If others have changed a file since, only the
-lines that install added are removed.
+lines that install added are removed. Docker's HTTPS proxy and the trust in its
+CA are removed too, and so are hand-written proxy settings that name the node.
 """,
     "mirror show": """Show which registries are pulled through the node
 Show which registries are pulled through the node, and the file that says so.
 """,
     "mirror check": """Test with a real pull
 Let each runtime pull a tiny image that only the node has. Exits with 1 if a
-runtime does not pull through the node, and says what to do.
+runtime does not pull through the node, and says what to do. Warns of each
+registry of this host's images and logins whose pulls bypass the node.
 """,
     "get": """Download an image, a blob or a file through the node
 Download an image, a blob or a file (HTTPS) through the node on this host, from
@@ -188,8 +195,8 @@ and caches what container runtimes pull over HTTPS (HTTPS_PROXY) from the hosts
 of --intercept-host. The CA stays on this host and can only sign for these
 hosts.
 [options]
-Set it up for a registry (with a configuration file: --config FILE instead of
---intercept-host):
+For Docker, eagle-node mirror install --https-proxy does all of this. For other
+programs (with a configuration file: --config FILE instead of --intercept-host):
   eagle-node ca init --intercept-host registry.example
   eagle-node ca trust --intercept-host registry.example
   eagle-node run --intercept-host registry.example
