@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal
+from urllib.parse import quote
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from eagle_node import __version__
 from eagle_node.api import schema
@@ -67,9 +70,18 @@ class Route(Struct, frozen=True):
         """``path`` without patterns, as OpenAPI has it."""
         return _PATH_PARAMETER.sub(r"{\1}", self.path)
 
+    def path_with(self, parameters: Mapping[str, str]) -> str:
+        """The percent-encoded path with these parameters. None can leave its path segment."""
+        encoded = {name: quote(value, safe=":") for name, value in parameters.items()}
+        return self.template.format_map(
+            {name: value.replace(".", "%2E") for name, value in encoded.items()}
+        )
 
-PUBLIC_PATHS = ("/healthz", "/readyz")
-"""They need no token."""
+
+PUBLIC_PATHS = ("/healthz", "/readyz", "/metrics")
+"""They need no token, and ``--metrics-listen`` serves them."""
+NODE_PREFIX = "/v1/nodes/{node}"
+"""Before the path of any route, it forwards the request to another node."""
 ROUTES = (
     Route("GET", "/healthz", "healthz", schema.Health),
     Route("GET", "/readyz", "readyz", schema.Readiness),
@@ -105,18 +117,6 @@ ROUTES = (
         "Pin, unpin or evict the blobs of an image.",
         errors=(400, 404, 409),
         body=schema.ImageRequest,
-    ),
-    *(
-        Route(
-            method,
-            "/v1/nodes/{node}/{path:.+}",
-            name,
-            None,
-            f"Forward a {method} request to another node; needs a cluster key.",
-            errors=(404, 409),
-            media_types=("*/*",),
-        )
-        for method, name in (("GET", "ask_node"), ("POST", "post_to_node"))
     ),
     Route(
         "GET",
@@ -168,7 +168,6 @@ _PARAMETER_HELP = {
     "digest": "`sha256:` and 64 hex digits.",
     "job": "Number of the job.",
     "node": "Name, IP address or id of the node.",
-    "path": "A path of this API, such as `v1/status`.",
 }
 _LAST_EVENT_ID = {
     "name": "Last-Event-ID",
@@ -196,12 +195,13 @@ _SCHEMAS = "#/components/schemas/"
 
 
 def openapi_document() -> dict[str, Any]:
+    """The OpenAPI 3.1 document of all routes."""
     kinds = {kind for route in ROUTES for kind in (route.answer, route.body) if kind}
     _, schemas = msgspec.json.schema_components(
         [*kinds, schema.Problem], ref_template=_SCHEMAS + "{name}"
     )
     paths: dict[str, Any] = {}
-    for route in ROUTES:
+    for route in (*ROUTES, *map(_forwarded, ROUTES)):
         paths.setdefault(route.template, {})[route.method.lower()] = _operation(route)
     return {
         "openapi": "3.1.0",
@@ -216,6 +216,18 @@ def openapi_document() -> dict[str, Any]:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
+
+
+def _forwarded(route: Route) -> Route:
+    """``route`` on another node."""
+    summary = route.summary or str(route.answer.__doc__)
+    return replace(
+        route,
+        path=NODE_PREFIX + route.path,
+        name=f"{route.name}_of_node",
+        summary=f"{summary} It is forwarded to another node, which needs a cluster key.",
+        errors=tuple({*route.errors, 404, 409}),
+    )
 
 
 def _operation(route: Route) -> dict[str, Any]:

@@ -97,6 +97,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     uptime_s: float
     rack: str = ""
     name: Annotated[str, about("Display name; by default the hostname.")] = ""
+    key_id: Annotated[str, about("Id of the cluster key in use; empty: there is none.")] = ""
 
 
 class MemberStatus(Struct, frozen=True, kw_only=True):

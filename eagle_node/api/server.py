@@ -24,7 +24,14 @@ from msgspec import Struct
 from yarl import URL
 
 from eagle_node.api.events import EventLog
-from eagle_node.api.routes import PUBLIC_PATHS, ROUTES, EventQuery, Route, openapi_document
+from eagle_node.api.routes import (
+    NODE_PREFIX,
+    PUBLIC_PATHS,
+    ROUTES,
+    EventQuery,
+    Route,
+    openapi_document,
+)
 from eagle_node.api.schema import EVENT_KINDS, Health, Members, Problem, Readiness, decode
 from eagle_node.common import errors
 from eagle_node.common.errors import EagleError, UsageError
@@ -37,6 +44,9 @@ from eagle_node.common.tracing import REQUEST_ID_HEADER, request_id, valid_reque
 log = logging.getLogger(__name__)
 Q = TypeVar("Q", bound=Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+RouteHandler = Callable[[Route, web.Request], Awaitable[web.StreamResponse]]
+Token = Callable[[], str | None]
+"""Returns the token that callers must send now; None if they need none."""
 _EVENT_STREAM = "text/event-stream"
 _PROBLEM = "application/problem+json"
 _MAX_BODY_BYTES = 64 * 1024
@@ -58,7 +68,7 @@ class ApiError(EagleError):
 
 
 def build_api(
-    node: Any, metrics: Metrics, events: EventLog, *, token: str | None, ask_node: Handler
+    node: Any, metrics: Metrics, events: EventLog, *, token: Token, ask_node: RouteHandler
 ) -> web.Application:
     """The aiohttp application of the control API; ``ask_node`` answers ``/v1/nodes/…``.
 
@@ -66,9 +76,6 @@ def build_api(
     arguments are the path parameters (``job`` is an int), the query and the body. It may raise
     `ApiError`, `UsageError` (400) and `Unavailable` (503).
     """
-
-    async def healthz(_: web.Request) -> web.Response:
-        return _json(Health(healthy=True))
 
     async def openapi(_: web.Request) -> web.Response:
         return _json(openapi_document())
@@ -80,13 +87,11 @@ def build_api(
         events.close()
 
     handlers: dict[str, Handler] = {
-        "healthz": healthz,
-        "readyz": partial(_readyz, node, token),
+        "healthz": _healthz,
+        "readyz": partial(_readyz, node, partial(_is_authorized, token=token)),
         "metrics": partial(_metrics, metrics),
         "openapi": openapi,
         "members": members,
-        "ask_node": ask_node,
-        "post_to_node": ask_node,
         "events": partial(_stream_events, events),
     }
     app = json_app(partial(_authorize, token), _MAX_BODY_BYTES)
@@ -95,8 +100,29 @@ def build_api(
         app.router.add_route(route.method, route.path, handler)
         if route.method == "GET" and route.name != "events":
             app.router.add_route("HEAD", route.path, handler)
+    add_forwarded_routes(app, NODE_PREFIX, ask_node)
     app.on_shutdown.append(close_events)
     return app
+
+
+def build_metrics_api(node: Any, metrics: Metrics) -> web.Application:
+    """The application of ``--metrics-listen``: metrics and health checks, for everybody."""
+
+    async def authorize(request: web.Request) -> None:
+        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
+            raise ApiError(why, status=403)
+
+    app = json_app(authorize, _MAX_BODY_BYTES)
+    app.router.add_get("/healthz", _healthz)
+    app.router.add_get("/readyz", partial(_readyz, node, lambda _: False))
+    app.router.add_get("/metrics", partial(_metrics, metrics))
+    return app
+
+
+def add_forwarded_routes(app: web.Application, prefix: str, forward: RouteHandler) -> None:
+    """Add each route of the control API below ``prefix``. No other path reaches ``forward``."""
+    for route in ROUTES:
+        app.router.add_route(route.method, prefix + route.path, partial(forward, route))
 
 
 async def _answer(route: Route, method: Callable[..., Any], request: web.Request) -> web.Response:
@@ -131,10 +157,16 @@ def _json(document: object, status: int = 200) -> web.Response:
     return web.Response(body=body, status=status, content_type="application/json", charset="utf-8")
 
 
-async def _readyz(node: Any, token: str | None, request: web.Request) -> web.Response:
+async def _healthz(_: web.Request) -> web.Response:
+    return _json(Health(healthy=True))
+
+
+async def _readyz(
+    node: Any, is_authorized: Callable[[web.Request], bool], request: web.Request
+) -> web.Response:
     """Warnings name registries and images, so they need the token."""
-    found, is_trusted = await node.problems(), _is_authorized(request, token)
-    shown = tuple(each for each in found if is_trusted or each.level == "error")
+    found = await node.problems()
+    shown = tuple(each for each in found if each.level == "error" or is_authorized(request))
     reasons = tuple(each.text for each in found if each.level == "error")
     readiness = Readiness(ready=not reasons, reasons=reasons, problems=shown)
     if readiness.ready:
@@ -264,15 +296,17 @@ def read_token(path: Path) -> str:
     return token
 
 
-async def _authorize(token: str | None, request: web.Request) -> None:
-    """Check origin, content type and, unless it is None, ``token``."""
-    names = () if token is None else None
+async def _authorize(token: Token, request: web.Request) -> None:
+    """Check origin, content type and token."""
+    is_open = token() is None
+    names = () if is_open else None
     if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
-        raise ApiError(f"{why} (--api-token-file)" if token is None else why, status=403)
+        raise ApiError(f"{why} (--api-token-file)" if is_open else why, status=403)
     if request.path not in PUBLIC_PATHS and not _is_authorized(request, token):
         raise ApiError(
-            "this API needs its token: Authorization: Bearer TOKEN, with the one in the node's "
-            "--api-token-file",
+            "this API needs the token in the node's --api-token-file: run the command as root on "
+            "its host, give it --api-token-file (EAGLE_NODE_API_TOKEN_FILE), or send the header "
+            "Authorization: Bearer TOKEN",
             status=401,
             headers={hdrs.WWW_AUTHENTICATE: 'Bearer realm="eagle-node"'},
         )
@@ -281,24 +315,21 @@ async def _authorize(token: str | None, request: web.Request) -> None:
         raise ApiError("the body must be application/json", status=415)
 
 
-def _is_authorized(request: web.Request, token: str | None) -> bool:
-    if token is None:
+def _is_authorized(request: web.Request, token: Token) -> bool:
+    if (expected := token()) is None:
         return True
     scheme, _, shown = request.headers.get(hdrs.AUTHORIZATION, "").partition(" ")
-    same = hmac.compare_digest(shown.strip().encode(errors="replace"), token.encode())
+    same = hmac.compare_digest(shown.strip().encode(errors="replace"), expected.encode())
     return scheme.lower() == "bearer" and same
 
 
-VIA = "eagle-node"
-"""The ``Via`` name of forwarded requests (RFC 9110 section 7.6.3)."""
 MAX_FORWARDED_REQUESTS = 64
 """Concurrent forwarded requests, including event streams."""
 MAX_RESPONSE_BYTES = 32 << 20
 """A page of 500 blobs has 300 KB. Event streams have no limit."""
-_GET_TIMEOUT = ClientTimeout(total=10.0, sock_connect=5.0)
-_POST_TIMEOUT = ClientTimeout(total=600.0, sock_connect=5.0)
+_TIMEOUTS_S = {hdrs.METH_GET: 10.0, hdrs.METH_POST: 600.0}
 """Verifying a large blob takes minutes."""
-_EVENTS_TIMEOUT = ClientTimeout(total=None, sock_connect=5.0, sock_read=3 * _KEEPALIVE_S)
+_CONNECT_S = 5.0
 _REQUEST_HEADERS = ("Accept", "Accept-Encoding", "Authorization", "Content-Type", "Last-Event-ID")
 _RESPONSE_HEADERS = (
     *(hdrs.CONTENT_TYPE, hdrs.CONTENT_ENCODING, hdrs.CACHE_CONTROL, hdrs.VARY),
@@ -314,47 +345,56 @@ class Forwarder:
         self._slots = asyncio.Semaphore(MAX_FORWARDED_REQUESTS)
 
     async def forward(
-        self, request: web.Request, url: URL, *, to: str, via: bool = False
+        self, route: Route, request: web.Request, base: str, *, to: str
     ) -> web.StreamResponse:
-        """Forward ``request`` to ``url``; ``to`` names the target in errors."""
+        """Forward ``request`` to the same route of the API at the URL ``base``.
+
+        The path is built from ``route``, never copied from the request. ``to`` names the target in
+        errors. Raises `NoAnswer`, or `ApiError` if too many requests are running.
+        """
         if self._slots.locked():
             raise ApiError("too many requests for other nodes at a time; try again", status=503)
+        url = URL(base + route.path_with(request.match_info), encoded=True)
         headers = {n: request.headers[n] for n in _REQUEST_HEADERS if n in request.headers}
         headers[REQUEST_ID_HEADER] = request_id.get()
-        if via:
-            headers[hdrs.VIA] = f"1.1 {VIA}"
-        timeout = _GET_TIMEOUT if request.method == hdrs.METH_GET else _POST_TIMEOUT
-        try:
-            async with (
-                self._slots,
-                self._session.request(
-                    request.method,
-                    url.with_query(request.query),
-                    data=await request.read() or None,
-                    headers=headers,
-                    timeout=_EVENTS_TIMEOUT if request.path.endswith("/v1/events") else timeout,
-                    allow_redirects=False,
-                ) as answer,
-            ):
-                return await _relay(answer, request, to)
-        except (ClientError, TimeoutError) as error:
-            raise errors.NoAnswer(f"{to} does not answer: {error_text(error)}") from error
+        is_stream = _EVENT_STREAM in route.media_types
+        silence_s = 3 * _KEEPALIVE_S if is_stream else None
+        deadline = asyncio.get_running_loop().time() + _TIMEOUTS_S[route.method]
+        async with self._slots:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    answer = await self._session.request(
+                        route.method,
+                        url.with_query(request.query),
+                        data=await request.read() or None,
+                        headers=headers,
+                        timeout=ClientTimeout(sock_connect=_CONNECT_S, sock_read=silence_s),
+                        allow_redirects=False,
+                    )
+            except (ClientError, TimeoutError) as error:
+                raise errors.NoAnswer(f"{to} does not answer: {error_text(error)}") from error
+            async with answer:
+                return await _relay(answer, request, to, None if is_stream else deadline)
 
 
-async def _relay(answer: ClientResponse, request: web.Request, to: str) -> web.StreamResponse:
+async def _relay(
+    answer: ClientResponse, request: web.Request, to: str, deadline: float | None
+) -> web.StreamResponse:
     """Pass on the answer of ``to``. A broken or oversized body closes the caller's connection."""
     passed = {n: answer.headers[n] for n in _RESPONSE_HEADERS if n in answer.headers}
-    response, left = web.StreamResponse(status=answer.status, headers=passed), MAX_RESPONSE_BYTES
+    response = web.StreamResponse(status=answer.status, headers=passed)
+    left = MAX_RESPONSE_BYTES
     with suppress(ClientError, TimeoutError):
-        await response.prepare(request)
-        async for chunk in answer.content.iter_any():
-            left -= 0 if answer.content_type == _EVENT_STREAM else len(chunk)
-            if left < 0:
-                log.warning("%s answers more than %d MiB", to, MAX_RESPONSE_BYTES >> 20)
-                break
-            await response.write(chunk)
-        else:
-            return response
+        async with asyncio.timeout_at(deadline):
+            await response.prepare(request)
+            async for chunk in answer.content.iter_any():
+                left -= 0 if answer.content_type == _EVENT_STREAM else len(chunk)
+                if left < 0:
+                    log.warning("%s answers more than %d MiB", to, MAX_RESPONSE_BYTES >> 20)
+                    break
+                await response.write(chunk)
+            else:
+                return response
     if request.transport is not None:
         request.transport.close()
     return response

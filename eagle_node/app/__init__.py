@@ -4,6 +4,8 @@
 ``parts``         what the services use: ports, cache, registry clients, downloads
 ``identity``      node id, address, roles, the lock on the data directory
 ``api``           starts the control API and webhooks
+``keys``          gives the cluster key to new hosts; takes the steps of a rotation
+``reload``        reads the configuration again
 ``control``       answers of the control API; settings that can change at run time
 ``cluster_view``  members and leases as the control API shows them
 ``activity``      transfer rates and events

@@ -1,6 +1,6 @@
 """Starts the control API and webhooks, and forwards API requests between nodes.
 
-A node forwards ``/v1/nodes/NAME/…`` to the tracker port of the named node, over mutual TLS. That
+A node forwards ``/v1/nodes/NAME/…`` to the HTTP port of the named node, over mutual TLS. That
 node passes the request to its own control API, with the client's token.
 """
 
@@ -8,49 +8,61 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aiohttp import ClientSession, DummyCookieJar, TCPConnector, hdrs, web
-from yarl import URL
+from aiohttp import TCPConnector, hdrs, web
 
-from eagle_node.api.server import VIA, ApiError, Forwarder, build_api, read_token
-from eagle_node.app.activity import PullReports
+from eagle_node.api.routes import Route
+from eagle_node.api.server import (
+    ApiError,
+    Forwarder,
+    add_forwarded_routes,
+    build_api,
+    build_metrics_api,
+    read_token,
+)
 from eagle_node.app.control import NodeControl
 from eagle_node.app.parts import Parts
 from eagle_node.common import http_server
 from eagle_node.common.errors import UsageError
-from eagle_node.common.net import Address, bound_address, is_loopback
+from eagle_node.common.net import Address, bound_address, is_loopback, new_session
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.preheat.jobs import PreheatService, parse_selection
+from eagle_node.security.trust import GET_A_KEY
 
 if TYPE_CHECKING:
     from eagle_node.cluster.swim.messages import Member
 
 log = logging.getLogger(__name__)
 _PREFIX = "/control"
-"""Path prefix of the control API on the tracker port."""
+"""Path prefix of the control API on the HTTP port between nodes."""
 _MIN_ID_PREFIX = 4
 
 
-async def start_api(parts: Parts, preheater: PreheatService, reports: PullReports) -> None:
-    """Serve the control API. Raises `UsageError` if a non-loopback listener has no token."""
-    listen, token_file = parts.config.api_listen, parts.config.api_token_file
-    if token_file is None and not is_loopback(listen.host):
+async def start_api(parts: Parts, control: NodeControl) -> None:
+    """Serve the control API and metrics. Raises `UsageError` if the API lacks a needed token."""
+    config = parts.config
+    if config.api_token_file is not None:
+        parts.api_token = read_token(config.api_token_file)
+    elif not is_loopback(config.api_listen.host):
         raise UsageError(
-            f"the control API on {listen} needs a token: set --api-token-file, or "
-            "listen on loopback (--api-listen)"
+            f"the control API on {config.api_listen} needs a token: set --api-token-file, or "
+            "listen on loopback (--api-listen); for Prometheus use --metrics-listen"
         )
-    own, others = await _forwarder(parts), None
+    own = await _forwarder(parts)
+    others = None
     if parts.identity is not None:
         others = await _forwarder(parts, parts.identity.ssl_context(server=False))
-    control = NodeControl(parts, preheater, reports)
-    token = read_token(token_file) if token_file else None
     ask_node = partial(_ask_node, parts, own, others)
-    app = build_api(control, parts.metrics, parts.events, token=token, ask_node=ask_node)
+    app = build_api(
+        control, parts.metrics, parts.events, token=lambda: parts.api_token, ask_node=ask_node
+    )
     await serve(parts, app, "api")
+    if config.metrics_listen is not None:
+        await serve(parts, build_metrics_api(control, parts.metrics), "metrics")
 
 
 async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatService) -> None:
@@ -74,8 +86,12 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
 
 
 async def serve(
-    parts: Parts, app: web.Application, port: str, tls: ssl.SSLContext | None = None
-) -> None:
+    parts: Parts,
+    app: web.Application,
+    port: str,
+    tls: ssl.SSLContext | None = None,
+    prefaces: Mapping[bytes, http_server.SocketHandler] | None = None,
+) -> http_server.HttpServer:
     """Serve ``app`` at the port of this name until the node stops, with bounded connections."""
     files, maximum = http_server.LISTENER_FILES, http_server.LISTENER_CONNECTIONS
     connections = http_server.Connections(http_server.file_limit_share(files, maximum=maximum))
@@ -92,47 +108,43 @@ async def serve(
     await runner.setup()
     parts.stack.push_async_callback(runner.cleanup)
     assert isinstance(runner.server, http_server.HttpServer)
-    accepting = http_server.accept(parts.listeners[port], runner.server, connections, tls)
+    accepting = http_server.accept(parts.listeners[port], runner.server, connections, tls, prefaces)
     (await parts.open(TaskSet())).spawn(accepting, name=f"{port} listener")
+    return runner.server
 
 
 async def add_forwarded_api(parts: Parts, app: web.Application) -> None:
     """Add the control API to ``app``, which must require the cluster key."""
     forwarder = await _forwarder(parts)
 
-    async def answer(request: web.Request) -> web.StreamResponse:
-        path = request.match_info["path"]
-        if request.method == hdrs.METH_POST:
-            log.info("node at %s asks for a change: %s", request.remote, printable(path[:200]))
-        url = _own_api(parts) / path
-        return await forwarder.forward(request, url, to="the control API", via=True)
+    async def answer(route: Route, request: web.Request) -> web.StreamResponse:
+        if route.method == hdrs.METH_POST:
+            path = printable(route.path_with(request.match_info)[:200])
+            log.info("node at %s asks for a change: %s", request.remote, path)
+        base = _own_api(parts)
+        return await forwarder.forward(route, request, base, to="the control API")
 
-    for method in (hdrs.METH_GET, hdrs.METH_POST):
-        app.router.add_route(method, _PREFIX + "/{path:.+}", answer)
+    add_forwarded_routes(app, _PREFIX, answer)
 
 
 async def _ask_node(
-    parts: Parts, own: Forwarder, others: Forwarder | None, request: web.Request
+    parts: Parts, own: Forwarder, others: Forwarder | None, route: Route, request: web.Request
 ) -> web.StreamResponse:
-    """Forward ``/v1/nodes/NODE/PATH``. Raises `ApiError` if the node cannot be asked."""
-    node, path = request.match_info["node"], request.match_info["path"]
-    if VIA in request.headers.get(hdrs.VIA, ""):
-        raise ApiError("ask your own node for other nodes", status=403)
+    """Forward ``/v1/nodes/NODE/…``. Raises `ApiError` if the node cannot be asked."""
+    node = request.match_info["node"]
     if node in (parts.own.node_id, parts.config.name, parts.own.host):
-        return await own.forward(request, _own_api(parts) / path, to="this node")
+        return await own.forward(route, request, _own_api(parts), to="this node")
     member = _find_member(parts.own.cluster.members().values() if parts.own.cluster else (), node)
-    name, host = member.meta.name or member.node_id, member.address.host
+    name = member.meta.name or member.node_id
+    host = member.address.host
     if others is None:
         raise ApiError(
-            f"{name} answers other nodes only with a cluster key (--cluster-key-file on all "
-            f"nodes); without one, run the command on {host}",
+            f"{name} answers other nodes only with a cluster key; run the command on {host}, or "
+            f"get a key: {GET_A_KEY}",
             status=409,
         )
-    if not member.meta.tracker_port:
-        why = f"{name} has no tracker port, at which nodes ask each other"
-        raise ApiError(f"{why}; run the command on {host}", status=409)
-    url = URL(f"https://{Address(host, member.meta.tracker_port)}{_PREFIX}") / path
-    return await others.forward(request, url, to=name)
+    base = f"https://{Address(host, member.meta.http_port)}{_PREFIX}"
+    return await others.forward(route, request, base, to=name)
 
 
 def _find_member(members: Collection[Member], text: str) -> Member:
@@ -149,14 +161,12 @@ def _find_member(members: Collection[Member], text: str) -> Member:
     return found[0]
 
 
-def _own_api(parts: Parts) -> URL:
+def _own_api(parts: Parts) -> str:
     """The local URL of this node's control API."""
     host = bound_address(parts.listeners["api"]).host
     local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    return URL(f"http://{Address(local, parts.ports['api'])}")
+    return f"http://{Address(local, parts.ports['api'])}"
 
 
 async def _forwarder(parts: Parts, tls: ssl.SSLContext | bool = True) -> Forwarder:
-    connector, jar = TCPConnector(ssl=tls), DummyCookieJar()
-    session = ClientSession(connector=connector, cookie_jar=jar, auto_decompress=False)
-    return Forwarder(await parts.open(session))
+    return Forwarder(await parts.open(new_session(TCPConnector(ssl=tls), auto_decompress=False)))

@@ -17,12 +17,16 @@ from functools import partial
 from time import thread_time
 
 from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
 from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
 from eagle_node.app.api import add_forwarded_api, serve, start_api, start_webhooks
+from eagle_node.app.control import NodeControl
 from eagle_node.app.identity import follow_address, lock_data_dir
+from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
+from eagle_node.app.reload import Reloader
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.net import Address, bound_address, end_lost_connections, is_loopback
@@ -47,6 +51,8 @@ from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache, ManifestQuery
 from eagle_node.registry.names import Repository
 from eagle_node.rpc.remote_registry import FilesViaSeeder
+from eagle_node.security import join
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.seeder.service import SeederService
 from eagle_node.tracker.server import TrackerServer
 
@@ -57,11 +63,13 @@ _GC_DELAY = 5000
 """... by this many collections of the middle generation for each further second."""
 
 
-async def run_node(config: Config, *, ready: Callable[[], None]) -> None:
+async def run_node(
+    config: Config, *, load: Callable[[], Config], ready: Callable[[Reloader], None]
+) -> None:
     """Run a node until cancelled; ``ready`` is called once it serves.
 
-    Raises `StartError` or `UsageError` if it cannot start. While it runs, ``ports.json`` in the
-    data directory lists its ports.
+    ``load`` reads the configuration again. Raises `StartError` or `UsageError` if the node cannot
+    start. While it runs, ``ports.json`` in the data directory lists its ports.
     """
     ports_file = config.data_dir / "ports.json"
     async with AsyncExitStack() as stack:
@@ -70,12 +78,14 @@ async def run_node(config: Config, *, ready: Callable[[], None]) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         ports_file.unlink(missing_ok=True)
         failed_tasks.set({})
-        await build(parts := Parts(config, stack))
+        parts = Parts(config, stack)
+        reloader = Reloader(parts, load)
+        await build(parts, reloader)
         stack.callback(ports_file.unlink, missing_ok=True)
         write_atomically(ports_file, json.dumps(parts.ports).encode())
         _log_start(parts)
         stack.enter_context(_short_collections())
-        ready()
+        ready(reloader)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for name, work in parts.work.items():
@@ -88,7 +98,7 @@ async def run_node(config: Config, *, ready: Callable[[], None]) -> None:
             raise
 
 
-async def build(parts: Parts) -> None:
+async def build(parts: Parts, reloader: Reloader) -> None:
     """Open all parts and start the services; an error names what is wrong."""
     await parts.open_all()
     config, own = parts.config, parts.own
@@ -105,7 +115,7 @@ async def build(parts: Parts) -> None:
     preheater, reports = await start_preheating(parts), PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, seeder, reports)
-    await start_api(parts, preheater, reports)
+    await start_api(parts, NodeControl(parts, preheater, reports, reloader))
     if config.webhook_listen is not None:
         await start_webhooks(parts, config.webhook_listen, preheater)
     if not config.advertise:
@@ -130,7 +140,7 @@ def measure_bandwidth(parts: Parts) -> None:
 
 
 async def serve_nodes(parts: Parts) -> None:
-    """Send segments over HTTP and, where the node may be a tracker, answer as one."""
+    """Serve the HTTP port: segments, the tracker, and with a key joins, rotations and the API."""
     config, listener, identity = parts.config, parts.listeners["http"], parts.identity
     on_loopback = is_loopback(bound_address(listener).host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
@@ -139,17 +149,38 @@ async def serve_nodes(parts: Parts) -> None:
         database, address = config.data_dir / "tracker.sqlite", parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
-        if identity is not None:
-            await add_forwarded_api(parts, app)
     upload, traffic = parts.limiter.upload, parts.segments.traffic
     SegmentServer(parts.downloads, upload=upload, traffic=traffic).add_to(app)
-    tls = identity.ssl_context(server=True) if identity else None
-    await serve(parts, app, "http", tls)
+    if identity is None or parts.key_file is None:
+        await serve(parts, app, "http")
+        return
+    keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
+    keys.add_to(app)
+    await add_forwarded_api(parts, app)
+    app.middlewares.insert(0, _key_middleware(identity))
+    tls = identity.ssl_context(server=True)
+    server = await serve(parts, app, "http", tls, {join.PREFACE: keys.answer_join})
+    identity.on_change.append(server.end_keep_alive)
+
+
+def _key_middleware(identity: NodeIdentity) -> Middleware:
+    """Refuse requests on a connection whose key was removed after its handshake began."""
+
+    @web.middleware
+    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = request.get_extra_info("ssl_object")
+        if connection is None or not identity.accepts_peer(connection):
+            refusal = web.HTTPForbidden(text="this connection's cluster key is not accepted")
+            refusal.force_close()
+            raise refusal
+        return await handler(request)
+
+    return guard
 
 
 async def start_seeder(parts: Parts) -> SeederService:
     """Start the gRPC services."""
-    from eagle_node.rpc.server import add_services
+    from eagle_node.rpc.server import CallerPolicy, add_services
 
     manager = DownloadManager(parts.downloads, parts.authorizations, parts.origins)
     prefetcher = Prefetcher(manager, parts.origins.scheduler, limit=parts.config.prefetch)
@@ -161,11 +192,14 @@ async def start_seeder(parts: Parts) -> SeederService:
         scheduler=parts.origins.scheduler,
         own_node=parts.own,
         upload=parts.limiter.upload,
-        remember_size=parts.registry.remember_size,
+        remember_size=parts.registry.remember_size if parts.trust.believes_nodes else None,
         registry_at=lambda url: names.get(url, url.authority),
         report=parts.announcer.report_soon,
     )
-    add_services(parts.grpc_server, service, parts.gateway, parts.file_resolver, parts.tracer)
+    policy = CallerPolicy(parts.identity, parts.trust, parts.config.registry)
+    add_services(
+        parts.grpc_server, service, parts.gateway, parts.file_resolver, parts.tracer, policy
+    )
     await parts.grpc_server.start()
     parts.stack.push_async_callback(parts.grpc_server.stop, 1.0)
     return service
@@ -176,6 +210,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
     worker = PreheatWorker(
         node_id=parts.own.node_id,
         tracker=parts.tracker,
+        trust=parts.trust,
         fetch=parts.manager.fetch,
         cached_bytes=parts.cached_bytes,
         on_image=parts.images.record_manifest,
@@ -189,7 +224,8 @@ async def start_preheating(parts: Parts) -> PreheatService:
             tracker=parts.tracker,
             node=parts.own.info,
             config=parts.config,
-            own_report=worker.report,
+            trust=parts.trust,
+            worker=worker,
             on_change=JobEvents(parts.events).publish,
         )
     )
@@ -205,7 +241,7 @@ async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullR
     )
     parts.stack.push_async_callback(prefetch.aclose)
     files_via_seeder = FilesViaSeeder(
-        parts.file_resolver, parts.seeder_client, parts.seeders_for, parts.trust
+        parts.file_resolver, parts.seeder_client, parts.seeders_for, parts.forwarding
     )
 
     def on_manifest(query: ManifestQuery, digest: Digest | None, named: ManifestContent) -> None:
@@ -244,8 +280,8 @@ async def _prefetch(
         effective = await parts.registry.effective_credentials(repository.registry, credentials)
         own.prefetch(repository, blobs, effective)
     elif parts.own.shares(repository.registry):
-        forwardable = await parts.trust.forwardable(repository.registry, credentials)
-        forwarded = parts.trust.for_node(forwardable, seeder)
+        forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
+        forwarded = parts.forwarding.for_node(forwardable, seeder)
         await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
 
 
@@ -269,11 +305,8 @@ def _roles_changed(parts: Parts) -> None:
 def _log_start(parts: Parts) -> None:
     listed = " ".join(f"{name}={port}" for name, port in parts.ports.items() if port)
     log.info("advertising %s; ports: %s", parts.own.host, listed)
-    if parts.identity is None and len(parts.own.seeders()) + len(parts.own.trackers()) > 2:
-        log.warning(
-            "no --cluster-key-file: any host that reaches the ports of this node can "
-            "join and read blobs"
-        )
+    if no_key := parts.trust.finding():
+        log.warning("%s; %s", no_key.text, no_key.remedy)
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from eagle_node.app.activity import PullReports, TransferRates
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts
+from eagle_node.app.reload import Reloader
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cluster.lease_store import ROLE_COUNTS
@@ -44,6 +45,8 @@ from eagle_node.config.config import OPTIONS
 from eagle_node.config.values import did_you_mean
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.client import RegistryClient
+from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_SUMMARY
 
@@ -58,13 +61,15 @@ _COUNTS = {f"{role}s": count for role, count in ROLE_COUNTS.items()}
 _RATE_SAMPLES = 5
 """A rate in a summary is the average of this many samples."""
 _MAX_PROBLEM_LENGTH = 300
-_WITHOUT_KEY = "other nodes report this only with a cluster key (--cluster-key-file)"
+_WITHOUT_KEY = "other nodes report this only with a cluster key (eagle-node init)"
 
 
 class NodeControl:
     """Has one method per route of the control API; `api.routes` describes them."""
 
-    def __init__(self, parts: Parts, preheater: PreheatService, reports: PullReports) -> None:
+    def __init__(
+        self, parts: Parts, preheater: PreheatService, reports: PullReports, reloader: Reloader
+    ) -> None:
         config, own, cache = parts.config, parts.own, parts.cache
         self._parts, self._cache, self._preheater = parts, cache, preheater
         self._started_at = monotonic()
@@ -81,6 +86,9 @@ class NodeControl:
             upstream=parts.registry,
             containerd_store=parts.containerd_store,
             failed_pulls=reports.failed,
+            trust=parts.trust,
+            key_file=parts.key_file,
+            configuration=reloader.problems,
         )
         self._rates = TransferRates(parts)
         parts.work["activity"] = self._rates.run
@@ -113,6 +121,7 @@ class NodeControl:
             uptime_s=round(monotonic() - self._started_at, 3),
             rack=parts.config.rack,
             name=parts.config.name,
+            key_id=parts.key_file.keys.key_id() if parts.key_file else "",
         )
         return schema.Status(
             node=node,
@@ -302,7 +311,7 @@ def _settings(parts: Parts) -> dict[str, schema.Setting]:
             key=key,
             value=cluster.state.settings.get(key, "") if cluster and cluster.state else "",
             scope="cluster",
-            changeable=cluster is not None,
+            changeable=cluster is not None and cluster.has_settings,
             help=f"Number of {key} in the cluster",
             default=str(_COUNTS[key]) if cluster else "",
         )
@@ -325,6 +334,11 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
             case "trackers" | "seeders":
                 if parts.own.cluster is None:
                     why = "the roles of this cluster are static"
+                    raise ApiError(f"{key} cannot be changed: {why}", status=409)
+                if not parts.own.cluster.has_settings:
+                    why = (
+                        f"without a cluster key, settings of the cluster do not count; {GET_A_KEY}"
+                    )
                     raise ApiError(f"{key} cannot be changed: {why}", status=409)
                 if not re.fullmatch(r"0*[0-9]{0,2}", value):
                     raise ValueError(f"{value[:40]!r} is not a number from 0 to 99")
@@ -353,6 +367,9 @@ class Problems(Struct, frozen=True, kw_only=True):
     upstream: RegistryClient
     containerd_store: ContainerdStore | None
     failed_pulls: Callable[[], Mapping[str, str]]
+    trust: Trust
+    key_file: ClusterKeyFile | None
+    configuration: Callable[[], Iterator[Finding]]
     failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
     """The failed tasks of the context in which it is created."""
 
@@ -396,6 +413,12 @@ class Problems(Struct, frozen=True, kw_only=True):
                 "(--docker-config)"
             )
             yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
+        yield from self.configuration()
+        if self.key_file is not None and self.key_file.error:
+            remedy = "restore the file from another host before this node restarts"
+            yield warning("cluster key", self.key_file.error, remedy)
+        if no_key := self.trust.finding():
+            yield no_key
 
     def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
         """Check that this node and the others can reach each other's advertised addresses."""

@@ -22,7 +22,18 @@ from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
-PORT_NAMES = ("proxy", "api", "torrent", "seeder", "tracker", "gossip", "raft", "webhook", "http")
+PORT_NAMES = (
+    "proxy",
+    "api",
+    "torrent",
+    "seeder",
+    "tracker",
+    "gossip",
+    "raft",
+    "webhook",
+    "http",
+    "metrics",
+)
 """The keys of ``ports.json``."""
 
 

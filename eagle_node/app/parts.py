@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from aiohttp import ClientSession, DummyCookieJar, TCPConnector
+from aiohttp import ClientSession, TCPConnector
 
 from eagle_node import __version__
 from eagle_node.api.events import EventLog, log_events
@@ -35,13 +35,14 @@ from eagle_node.download.own_node import OwnNode, is_local
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import SeederTrust
+from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.remote_registry import RegistryViaSeeder
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
 from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.peers import LocalTracker
@@ -71,6 +72,11 @@ class Parts:
         """0: not listening."""
         self.listeners: dict[str, socket.socket] = {}
         """Bound sockets by the name of their port; connections queue until they are served."""
+        self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
+        self.key_file: ClusterKeyFile | None = None
+        self.identity: NodeIdentity | None = None
+        """Certificates derived from the cluster key; None without a key."""
+        self.api_token: str | None = None
         self.tracer: Tracer | None = None
         self.containerd_store: ContainerdStore | None = None
 
@@ -100,9 +106,11 @@ class Parts:
         identifier, host = node_id(config.data_dir), advertised_host(config)
         name, roles = f"{config.name} ({identifier[:8]})", ", ".join(sorted(config.roles))
         log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
-        keys = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
-        self.identity = node_identity(keys.keys) if keys else None
-        """Certificates derived from the cluster key; None without a key."""
+        if config.cluster_key_file is not None:
+            self.key_file = ClusterKeyFile(config.cluster_key_file)
+            self.identity = NodeIdentity(self.key_file.keys)
+            self.key_file.on_change.append(self.identity.use)
+            self.work["cluster key file"] = self.key_file.watch
         self._open_ports()
         cluster = None
         if config.in_cluster:
@@ -112,8 +120,8 @@ class Parts:
                 config,
                 node_id=identifier,
                 host=host,
-                trust=self.identity,
-                keys=keys,
+                identity=self.identity,
+                keys=self.key_file,
                 metrics=self.metrics,
                 ports=self.ports,
             )
@@ -141,6 +149,8 @@ class Parts:
         self._listen("api", config.api_listen, "--api-listen")
         if self.runs(Role.PROXY):
             self._listen("proxy", config.proxy_listen, "--proxy-listen")
+        if config.metrics_listen is not None:
+            self._listen("metrics", config.metrics_listen, "--metrics-listen")
         if config.webhook_listen is not None:
             self._listen("webhook", config.webhook_listen, "--webhook-listen")
 
@@ -215,10 +225,11 @@ class Parts:
     async def _open_seeders(self) -> None:
         """The clients that ask registries through seeders."""
         config, identity = self.config, self.identity
-        tls = identity.grpc_channel_credentials() if identity else None
-        self.seeder_client = await self.open(SeederClient(self.own.node_id, credentials=tls))
+        self.seeder_client = await self.open(
+            SeederClient(self.own.node_id, identity=identity, trust=self.trust)
+        )
         self.work["load gRPC"] = self.seeder_client.prepare
-        self.trust = SeederTrust(
+        self.forwarding = CredentialForwarding(
             own_login=self.registry.own_login,
             is_encrypted=bool(identity),
             is_own=self.own.is_self,
@@ -229,7 +240,7 @@ class Parts:
             self.seeder_client,
             self.gateway,
             order=self.seeders_for,
-            trust=self.trust,
+            forwarding=self.forwarding,
             tags=config.tag_ttl > 0,
             metrics=self.metrics,
         )
@@ -248,7 +259,9 @@ class Parts:
         )
         self.downloads.seeding.http_port = self.ports["http"]
         self.work["seed-cache"] = self.downloads.seeding.seed_cache
-        self.tracker = await self.open(TrackerClient(own.trackers(), open_session=self._http))
+        self.tracker = await self.open(
+            TrackerClient(own.trackers(), open_session=self._http, trust=self.trust)
+        )
         self.announcer = Announcer(own.info, self.tracker, self.downloads, config.announce_interval)
         self.work["announcer"] = self.announcer.run
         self.segments = SegmentClient(
@@ -259,7 +272,9 @@ class Parts:
             silence_s=config.source_timeout,
             traffic=HttpTraffic(metrics),
         )
-        self.local_tracker = await self.open(LocalTracker(self.session.host))
+        self.local_tracker = await self.open(
+            LocalTracker(self.session.host, self.session.plain_info_hash)
+        )
         context = DownloadContext(
             own_node=own,
             session=self.session,
@@ -270,6 +285,7 @@ class Parts:
             config=config,
             metrics=metrics,
             trust=self.trust,
+            forwarding=self.forwarding,
             announcer=self.announcer,
         )
         self.manager = DownloadManager(self.downloads, self.authorizations, self.origins, context)
@@ -303,7 +319,6 @@ class Parts:
                 downloads=self.downloads,
                 metrics=self.metrics,
                 index=self.config.data_dir / "containerd-store.sqlite",
-                root_certificate=self.session.root_certificate,
             )
         )
         self.work["containerd store"] = self.containerd_store.run

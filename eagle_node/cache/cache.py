@@ -351,7 +351,7 @@ class BlobCache:
         if digest not in self._partial_blobs:
             return
         have, ranges = frozenset(partial_blob.have), tuple(partial_blob.ranges)
-        if isinstance(partial_blob.error, DigestMismatch):
+        if isinstance(partial_blob.error, DigestMismatch) or not partial_blob.is_resumable:
             have, ranges = frozenset(), ()
         kept = SuspendedBlob(partial_blob.layout.size, partial_blob.origin, have, ranges)
         _notify(self.on_drop, digest)

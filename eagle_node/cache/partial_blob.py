@@ -89,6 +89,8 @@ class PartialBlob:
         self.source: Source = "registry"
         self.accepts_ranges = True
         """Whether the source can send ranges. Otherwise whole segments are fetched."""
+        self.is_resumable = True
+        """Whether its segments are kept for a later download. Those of untrusted nodes are not."""
         self.received = 0
 
         self.have = set(resumed.segments)
@@ -307,7 +309,8 @@ class PartialBlob:
         if not self.is_downloading or index in self.have:
             return
         self.have.add(index)
-        self.directory.record_segment(index, is_complete=True)
+        if self.is_resumable:
+            self.directory.record_segment(index, is_complete=True)
         self.writing.discard(index)
         self.ranges.discard(self._range_of(index))
         self._reserved_ranges.discard(self._range_of(index))

@@ -2,11 +2,12 @@
 
 ``main``            entry point; maps errors to exit codes
 ``arguments``       the parsers, ``completion`` and ``man``; ``help_texts`` has descriptions
+``join``            ``init`` and ``join``; ``service`` starts the packaged service
 ``run``             ``run``; signals, systemd notification, log format
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``
 ``images``          ``images`` and ``preheat``
 ``get``             ``get``; ``download_image`` does the work
-``keys``            ``keys`` and ``ca``
+``keys``            ``keys`` and ``ca``; ``rotate`` is ``keys rotate``
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host
 ``demo``            three nodes on this machine; ``demo_registry`` is their registry

@@ -22,7 +22,6 @@ from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
 API_VARIABLE = "EAGLE_NODE_API"
 TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
-DEFAULT_API = "http://127.0.0.1:43003"
 _DEFAULT_WEB = "127.0.0.1:43080"
 _MAX_LISTED_CHOICES = 5
 """Up to this many choices are listed in full after a wrong one."""
@@ -156,9 +155,10 @@ def _add_node(parser: Parser) -> None:
 
 def _add_api(parser: Parser) -> None:
     """The options of a command that asks a running node."""
-    help_text = f"Control API of the node (also {API_VARIABLE}; default: {DEFAULT_API})"
+    parser.add("--config", "FILE", "Configuration of the node (default: the service's)")
+    help_text = f"Control API of the node (also {API_VARIABLE})"
     parser.add("--api", "URL", help_text)
-    help_text = f"File with the token of the control API, if it needs one (also {TOKEN_VARIABLE})"
+    help_text = f"File with the API's token (also {TOKEN_VARIABLE})"
     parser.add("--api-token-file", "PATH", help_text)
 
 
@@ -183,6 +183,33 @@ def _run(parser: Parser) -> None:
         group = parser.add_argument_group(heading)
         for option in options:
             _add_option(group, option)
+
+
+def _add_set_up(parser: Parser) -> None:
+    """The options that ``init`` and ``join`` share."""
+    parser.add_switch("--mirror", "Configure the container runtimes, restart and test them")
+    help_text = "As --mirror, and for this private registry too; repeatable"
+    parser.add("--registry", "NAME", help_text, action="append", dest="registries")
+    parser.add_switch("--yes", "Restart the runtimes without asking")
+    _add_config(parser, str(SERVICE_FILE))
+    group = parser.add_argument_group("written to the configuration")
+    for name in ("name", "zone", "rack", "advertise", "data-dir"):
+        _add_option(group, OPTIONS[name])
+
+
+def _init(parser: Parser) -> None:
+    seconds = _between(float, 1, 366 * 86400, "a time for a token; write 1 to 31622400 seconds")
+    help_text = "How long the token is valid (default: 86400, a day)"
+    parser.add("--ttl", "SECONDS", help_text, type=seconds, default=86400)
+    parser.add_json()
+    _add_set_up(parser)
+
+
+def _join(parser: Parser) -> None:
+    parser.add("address", "ADDRESS", "Any running node of the cluster, as HOST or HOST:PORT")
+    parser.add("token", "TOKEN", "The token that init has printed; - reads standard input")
+    parser.add_switch("--force", "Replace this host's key if it is that of another cluster")
+    _add_set_up(parser)
 
 
 def _doctor(parser: Parser) -> None:
@@ -233,7 +260,7 @@ def _get(parser: Parser) -> None:
     help_text = "Header for the registry or server, such as 'Authorization: …'"
     parser.add("-H --header", "HEADER", help_text, action="append")
     parser.add_json()
-    help_text = f"Proxy of the node (also {PROXY_VARIABLE}; default: {DEFAULT_PROXY})"
+    help_text = f"Proxy of the node (also {PROXY_VARIABLE})"
     parser.add("--proxy", "URL", help_text)
     _add_api(parser)
 
@@ -281,12 +308,17 @@ def _demo(parser: Parser) -> None:
 def _keys(parser: Parser) -> None:
     actions = parser.add_commands()
     for name, action in actions.items():
-        action.add("file", "FILE", "Cluster key file")
+        if name != "rotate":
+            action.add("file", "FILE", "Cluster key file")
         action.add_json()
         if name in ("use", "remove"):
             action.add("key", "KEY", "Id of the key, or its first digits")
     help_text = "Add the keys of this file (default: a new random key)"
     actions["add"].add("--from", "FILE", help_text, dest="source")
+    help_text = "Keep the new key from this node, by name, address or id; repeatable"
+    actions["rotate"].add("--exclude", "NODE", help_text, action="append")
+    actions["rotate"].add_switch("--force", "Leave behind the nodes that cannot follow")
+    _add_config(actions["rotate"])
 
 
 def _ca(parser: Parser) -> None:
@@ -352,6 +384,8 @@ def _help(parser: Parser) -> None:
 
 
 COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
+    "init": ("join.init", _init),
+    "join": ("join.join", _join),
     "run": ("run.run", _run),
     "status": ("status.show_status", _status),
     "tui": ("status.dashboard", _tui),

@@ -14,17 +14,14 @@ from email.utils import parsedate_to_datetime
 import aiohttp
 from yarl import URL
 
-from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import Readiness, Status
-from eagle_node.api.server import read_token
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.doctor_host import (
     SET_CLOCK,
-    RunningNode,
     check_host,
     has_pem_files,
-    running_node,
 )
+from eagle_node.cli.node_api import RunningNode, own_client, own_url, running_node
 from eagle_node.cli.output import Exit, report
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
@@ -170,17 +167,10 @@ async def check_status(config: Config, running: RunningNode | None) -> list[Find
         text = f"no node runs on {config.data_dir}"
         return [warning("node", text, "start it: eagle-node run, or systemctl start eagle-node")]
     try:
-        token = read_token(config.api_token_file) if config.api_token_file else None
-        async with ApiClient(_url(config.api_listen, running.ports.get("api")), token=token) as api:
+        async with own_client(config) as api:
             return list(_reported(await api.status(), await api.ready()))
     except EagleError as failure:
         return [error("node", str(failure), "read its log; restart it if it hangs")]
-
-
-def _url(listen: Address, actual_port: int | None) -> str:
-    """Where to connect to a listener of this host."""
-    host = "127.0.0.1" if listen.host in ("0.0.0.0", "::") else listen.host
-    return f"http://{Address(host, actual_port or listen.port)}"
 
 
 def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
@@ -214,6 +204,6 @@ async def _check_runtimes(config: Config, running: RunningNode | None) -> list[F
     files = HostFiles()
     if not (installed := installed_runtimes(files)):
         return [ok("runtimes", "no container runtime is installed on this host")]
-    url = _url(config.proxy_listen, running.ports.get("proxy") if running else None)
+    url = own_url(config, "proxy")
     found = await check(files, installed, Mirror(url=url), os.environ)
     return [each for each in found if running or each.subject != "node" or each.level is Level.OK]

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import ctypes
 import datetime
-import fcntl
 import glob
 import os
 import re
 import resource
 import socket
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from msgspec import Struct
-
-from eagle_node.cli.node_api import read_ports
+from eagle_node.cli.node_api import RunningNode
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
@@ -25,6 +22,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.runtimes.containerd_store import StoreUnreadable, configured_root, list_store
 from eagle_node.security.cluster_key import load_key_file
+from eagle_node.security.trust import GET_A_KEY, Trust
 
 SET_CLOCK = "timedatectl set-ntp true (or run chrony, ntpd)"
 _REMOTE = ("nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "fuse.sshfs", "fuse.glusterfs")
@@ -42,24 +40,6 @@ _TCP_LISTEN = "0A"
 _PEM_KEY = "PRIVATE KEY-----"
 
 
-class RunningNode(Struct, frozen=True, kw_only=True):
-    pid: int | None
-    """None if the lock file has none."""
-    ports: Mapping[str, int]
-    """Empty while the node starts."""
-
-
-def running_node(data_dir: Path) -> RunningNode | None:
-    """The process that holds ``data_dir``; None: there is none, or it cannot be seen."""
-    with suppress(OSError), (data_dir / "lock").open("rb") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            pid = lock.read(32).strip()
-            return RunningNode(pid=int(pid) if pid.isdigit() else None, ports=read_ports(data_dir))
-    return None
-
-
 def check_host(config: Config, running: RunningNode | None) -> list[Finding]:
     """All checks of this module. A running node reports on the content store itself."""
     return [
@@ -69,7 +49,7 @@ def check_host(config: Config, running: RunningNode | None) -> list[Finding]:
         *(() if running else _check_content_store(config)),
         _check_file_limit(running.pid if running else None),
         _check_clock(),
-        *check_secrets(config, now=datetime.datetime.now(datetime.UTC)),
+        *check_secrets(config, now=datetime.datetime.now(datetime.UTC), is_running=bool(running)),
     ]
 
 
@@ -91,6 +71,8 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
         yield "torrent", "--torrent-port", Address(host, config.torrent_port)
     if Role.PROXY in roles:
         yield "proxy", "--proxy-listen", config.proxy_listen
+    if config.metrics_listen:
+        yield "metrics", "--metrics-listen", config.metrics_listen
     if config.webhook_listen:
         yield "webhook", "--webhook-listen", config.webhook_listen
     for name, port, is_used in (
@@ -298,16 +280,21 @@ def _check_clock() -> Finding:
     return ok("clock", "the clock is synchronised")
 
 
-def check_secrets(config: Config, *, now: datetime.datetime) -> Iterator[Finding]:
-    """Findings about each file that the configuration names, and about the local CA."""
+def check_secrets(
+    config: Config, *, now: datetime.datetime, is_running: bool = False
+) -> Iterator[Finding]:
+    """Findings about each file that the configuration names, and about the local CA.
+
+    A running node reports a missing cluster key itself.
+    """
     from eagle_node.security import local_ca
 
     if config.cluster_key_file:
         yield from _check_cluster_key(config.cluster_key_file)
-    elif config.in_cluster or config.seeder or config.tracker:
-        text = "there is none: any host that reaches the nodes' ports can join and read blobs"
-        remedy = "eagle-node keys generate FILE, copy it to every node, --cluster-key-file FILE"
-        yield warning("cluster key", text, remedy)
+    elif not is_running and (
+        no_key := Trust.of(has_key=False, uses_gossip=config.in_cluster).finding()
+    ):
+        yield no_key
     if config.api_token_file:
         yield _check_private_file("api token", config.api_token_file)
     if config.docker_config:
@@ -327,8 +314,8 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
     try:
         keys = load_key_file(path)
     except EagleError as failure:
-        create = f"copy that of another node, or make the first: eagle-node keys generate {path}"
-        yield error("cluster key", str(failure), f"chmod o= {path}; without one, {create}")
+        remedy = f"chmod o= {path}; if there is no such file, {GET_A_KEY}"
+        yield error("cluster key", str(failure), remedy)
         return
     others = f", {len(keys.others)} more accepted" if keys.others else ""
     yield ok("cluster key", f"{path}: key {keys.key_id()} is in use{others}")

@@ -5,14 +5,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
-from eagle_node.cli.arguments import PROXY_VARIABLE
 from eagle_node.cli.download_image import (
     Destination,
     Fetcher,
@@ -22,18 +20,15 @@ from eagle_node.cli.download_image import (
     file_source,
     resolve_image,
 )
-from eagle_node.cli.node_api import api_client
+from eagle_node.cli.node_api import api_client, proxy_url
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, Unavailable, UsageError
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
-from eagle_node.config.load import parse_value
-from eagle_node.config.values import parse_http_url
 from eagle_node.registry.images import parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName, ImageReference
-from eagle_node.runtimes.system_files import DEFAULT_PROXY
 
 _STDOUT = "-"
 _SOURCES = {"cache": "the cache", "peers": "peers", "registry": "the registry"}
@@ -49,8 +44,7 @@ def get(arguments: argparse.Namespace) -> Exit:
     authorization = _authorization(arguments.header or [])
     is_url = arguments.what.startswith(("http://", "https://"))
     wanted, out = _file(arguments) if is_url else _image_or_blob(arguments)
-    proxy = arguments.proxy or os.environ.get(PROXY_VARIABLE) or DEFAULT_PROXY
-    proxy = parse_value(parse_http_url, proxy, "--proxy")
+    proxy = proxy_url(arguments)
     work = _GetCommand(arguments, out).run(wanted, proxy, authorization)
     return asyncio.run(until_signal(work, on_sigterm=Exit.INTERRUPTED))
 

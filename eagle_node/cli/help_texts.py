@@ -5,8 +5,8 @@ eagle-node is a peer-to-peer registry mirror: container hosts share image layers
 with each other, so the registry sends each layer once.
 
   eagle-node demo             Try it: three nodes on this machine pull an image
-  eagle-node run              Run a node on this host
-  eagle-node mirror install   Let containerd, Docker and Podman pull through it
+  eagle-node init --mirror    Start a cluster, and let the runtimes here use it
+  eagle-node join HOST TOKEN  Add a host: init prints this line
   eagle-node status           Show whether the node works and what it saves
   eagle-node doctor           Find problems and their solutions
 
@@ -23,7 +23,8 @@ other, so the registry sends each layer once.
 [options]
 examples:
   eagle-node demo                  Three nodes on this machine pull an image
-  eagle-node run --role auto       The same on every host: nodes find each other
+  eagle-node init                  Start a cluster; prints how other hosts join
+  eagle-node run --role auto       A node in the foreground, without a key
   eagle-node mirror install        Container runtimes pull through the node
   eagle-node status                Does the node work, and what does it save?
   eagle-node preheat nginx:1.27    Send an image to all nodes in advance
@@ -36,9 +37,32 @@ exit codes:
 
 Help for a command: eagle-node help COMMAND, or eagle-node COMMAND --help
 """,
+    "init": """Start a cluster on this host
+Make the cluster key, write the configuration, start the service, and print the
+line that joins other hosts. On a host that has a key, it keeps the key and
+prints a new line: any host of the cluster can do that.
+
+The token in the line is a secret. It admits any number of hosts until it
+expires or the key is rotated.
+[options]
+examples:
+  eagle-node init --mirror
+  eagle-node init --registry registry.example --zone eu-1 --yes
+  eagle-node init --ttl 600 --json | jq -r .command
+""",
+    "join": """Add this host to a cluster
+Verify the cluster at ADDRESS with the token, get its key, write the
+configuration and start the service. If the cluster cannot be verified or
+refuses, nothing is changed. eagle-node init prints the whole line.
+[options]
+examples:
+  eagle-node join 10.0.0.1 eagle1-… --mirror
+  eagle-node join 10.0.0.1 - --registry registry.example --yes
+""",
     "run": """Run a node
 Run a node until it is stopped (SIGTERM or Ctrl-C). Container runtimes pull
-through --proxy-listen: see eagle-node mirror.
+through --proxy-listen: see eagle-node mirror. SIGHUP reads the configuration
+again; the log names the options that need a restart.
 [options]
 An option is a flag, an environment variable or a key in the configuration file:
   --upload-limit 50MB   EAGLE_NODE_UPLOAD_LIMIT=50MB   upload-limit = "50MB"
@@ -167,16 +191,27 @@ examples:
   eagle-node preheat nginx --nodes node=host-b
   eagle-node preheat --list
 """,
-    "keys": """Create and rotate the cluster key
-Manage the cluster key file. The first key encrypts gossip and signs
+    "keys": """Rotate the cluster key, or edit a key file
+Manage the cluster key. The first key in its file encrypts gossip and signs
 certificates; all keys in the file are accepted.
 [options]
-Rotate the key without an outage. Gossip reads the changed file within seconds,
-TLS does not: restart the nodes one by one after each step.
-  eagle-node keys add FILE                On one node
-  eagle-node keys add FILE --from OTHER   On all others, with that node's file
-  eagle-node keys use FILE KEY            On every node: use the new key
-  eagle-node keys remove FILE KEY         On every node: remove the old key
+One command replaces the key on all nodes: eagle-node keys rotate.
+
+Where configuration management or Kubernetes distributes the file, change it in
+three steps. Nodes read it within seconds, without a restart. Let each step
+reach all nodes before the next:
+  eagle-node keys add FILE                Accept a new key
+  eagle-node keys use FILE KEY            Use the new key
+  eagle-node keys remove FILE KEY         Remove the old key
+""",
+    "keys rotate": """Replace the key on all nodes
+Replace the key of the whole cluster, without restarts. Run it as root on any
+host. If a node cannot follow, it is named and the old key stays in use.
+All join tokens end with the old key.
+[options]
+examples:
+  eagle-node keys rotate
+  eagle-node keys rotate --exclude host-3     Remove a host from the cluster
 """,
     "keys generate": """Create a file with a new key
 Create a file with a new random key. Existing files are not replaced.

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from eagle_node.cli.arguments import given_options
-from eagle_node.cli.output import print_json
+from eagle_node.cli.output import Exit, print_json
+from eagle_node.cli.service import give_to_service
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
@@ -22,11 +23,17 @@ from eagle_node.security.trust_stores import RECORD, TrustStores
 _RESTART_HINT = "restart containerd and dockerd: they read the system's CAs only when they start"
 
 
-def keys(arguments: argparse.Namespace) -> None:
+def keys(arguments: argparse.Namespace) -> Exit:
     """Run an action of ``keys``. The first key in the file is in use."""
-    path, done = Path(arguments.file), ""
+    if arguments.action == "rotate":
+        from eagle_node.cli.rotate import rotate
+
+        return rotate(arguments)
+    path = Path(arguments.file)
+    done = ""
     if arguments.action == "generate":
         done = f"new key {cluster_key.create_key_file(path).key_id()}; copy the file to every node"
+        give_to_service(path)
     elif arguments.action != "list":
         (first, *others), done = _change(arguments, path, load_key_file(path).ring())
         ring = KeyRing(primary=first.primary, others=tuple(each.primary for each in others))
@@ -41,6 +48,7 @@ def keys(arguments: argparse.Namespace) -> None:
         print(f"{path}: {done}")
     else:
         print("\n".join(f"{key['id']}  {key['state']}" for key in listed))
+    return Exit.OK
 
 
 def _change(

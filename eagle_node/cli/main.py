@@ -19,7 +19,6 @@ from eagle_node.common.text import printable_lines
 
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 """Errors of writing to standard output, other than a broken pipe."""
-_NO_ANSWER = "; start one with eagle-node run, or name another with --api"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -64,9 +63,19 @@ def _run_command(argv: Sequence[str] | None) -> Exit | None:
 
 
 def _report(error: BaseException) -> Exit:
-    remedy = _NO_ANSWER if isinstance(error, NoAnswer) else ""
+    remedy = f"; {_remedy(error)}" if isinstance(error, NoAnswer) else ""
     print(printable_lines(f"eagle-node: {error}{remedy}"), file=sys.stderr)
     return Exit.USAGE if isinstance(error, UsageError) else Exit.FAILURE
+
+
+def _remedy(error: NoAnswer) -> str:
+    from eagle_node.cli.service import has_service
+
+    if isinstance(error.__cause__, TimeoutError):
+        return "the node is busy or hangs: try again, or read its log"
+    if has_service():
+        return "systemctl status eagle-node says why, and eagle-node init or join starts it"
+    return "start one with eagle-node run, or name another with --api"
 
 
 def show_help(arguments: argparse.Namespace) -> None:

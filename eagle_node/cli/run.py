@@ -19,14 +19,19 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import escaped, without_secrets
 from eagle_node.common.tracing import request_id
 from eagle_node.config.config import Config
 from eagle_node.config.load import load
+
+if TYPE_CHECKING:
+    from eagle_node.app.reload import Reloader
 
 log = logging.getLogger(__name__)
 _SIGNAL_DEBOUNCE_S = 1.0
@@ -38,8 +43,13 @@ _NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
 
 
 def run(arguments: argparse.Namespace) -> Exit:
-    """Run a node; returns once a signal has stopped it, raises `StartError` or `UsageError`."""
-    config = load(given_options(arguments), file=arguments.config, environment=os.environ)
+    """Run a node; returns once a signal has stopped it. SIGHUP reloads the configuration.
+
+    Raises `StartError` or `UsageError`.
+    """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node is ready
+    read = partial(load, given_options(arguments), file=arguments.config, environment=os.environ)
+    config = read()
     _configure_logging(config)
     gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
     # aiohttp would read the system's certificates when it is imported: twice, for 0.2 s. Its own
@@ -53,7 +63,18 @@ def run(arguments: argparse.Namespace) -> Exit:
         os.environ["SSL_CERT_FILE"] = certificates
     faulthandler.enable()  # systemd's watchdog sends SIGABRT
     manager = ServiceManager(os.environ)
-    work = run_node(config, ready=manager.ready)
+    reloads = TaskSet()
+
+    async def reload(reloader: Reloader) -> None:
+        manager.show(await reloader.reload())
+
+    def ready(reloader: Reloader) -> None:
+        asyncio.get_running_loop().add_signal_handler(
+            signal.SIGHUP, lambda: reloads.spawn(reload(reloader), name="reload")
+        )
+        manager.ready()
+
+    work = run_node(config, load=read, ready=ready)
     return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=manager.stopping))
 
 
@@ -121,6 +142,10 @@ class ServiceManager:
         self._notify("READY=1")
         if self._address and self._watchdog_s:
             self._ping()
+
+    def show(self, text: str) -> None:
+        """Set the line that ``systemctl status`` shows."""
+        self._notify(f"STATUS={escaped(text)}")
 
     def stopping(self) -> None:
         log.info("stopping on a signal: running requests get a few seconds to finish")

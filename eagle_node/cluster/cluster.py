@@ -40,6 +40,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.trust import Trust
 
 log = logging.getLogger(__name__)
 _DISCOVERY_TIMEOUT_S = 3.0
@@ -133,6 +134,7 @@ def node_metadata(
         version=__version__,
         upload_rate=min(rates, default=0),
         vip="" if config.vip is None else str(config.vip.ip),
+        http_port=ports.get("http", 0),
     )
 
 
@@ -210,7 +212,7 @@ class Cluster:
         *,
         node_id: NodeId,
         host: str,
-        trust: NodeIdentity | None,
+        identity: NodeIdentity | None,
         keys: ClusterKeyFile | None,
         metrics: Metrics,
         ports: Mapping[str, int],
@@ -222,7 +224,8 @@ class Cluster:
         self._config = config
         self._node_id = node_id
         self._host = host
-        self._trust = trust
+        self._identity = identity
+        self._trust = Trust.of(has_key=identity is not None, uses_gossip=True)
         self._keys = keys
         self._metrics = metrics
         self._ports = dict(ports)
@@ -278,8 +281,6 @@ class Cluster:
             await stack.enter_async_context(self._discovery)
             tasks = await stack.enter_async_context(TaskSet())
             tasks.spawn(self._join(), name="cluster join", essential=True)
-            if self._keys is not None:
-                tasks.spawn(self._keys.watch(), name="cluster key file", essential=True)
             self._update_candidates()
             self._update_roles()
             self._stack = stack.pop_all()
@@ -307,6 +308,11 @@ class Cluster:
     def roles(self) -> frozenset[Role]:
         """Elected roles of this node."""
         return frozenset(r for r, nodes in self.holders.holders.items() if self._node_id in nodes)
+
+    @property
+    def has_settings(self) -> bool:
+        """Whether settings of the whole cluster count. Any member can write those in raft."""
+        return self._trust.believes_nodes or self._config.lease_store is not None
 
     def members(self) -> Mapping[NodeId, Member]:
         """Live nodes, this one among them."""
@@ -439,7 +445,8 @@ class Cluster:
             listener=self._raft_listener,
             address=Address(self._host, self._ports["raft"]),
             path=config.data_dir / "raft.sqlite",
-            trust=self._trust,
+            identity=self._identity,
+            has_settings=self.has_settings,
         )
 
     # Changes

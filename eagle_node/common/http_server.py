@@ -39,6 +39,8 @@ _HOST_SHARE = 4
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+SocketHandler = Callable[[socket.socket], Awaitable[None]]
+"""Serves a connection, and closes it."""
 
 
 def file_limit_share(part: int, *, maximum: int) -> int:
@@ -108,11 +110,12 @@ class Connections:
             await asyncio.sleep(_IDLE_AFTER_S)
 
     def close_waiting(self) -> None:
-        """Close all idle connections, at shutdown."""
+        """Close all idle connections."""
         while self._idle:
             self._close(next(iter(self._idle)))
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
 
     def _notify_if_idle(self) -> None:
         if len(self._hosts) == len(self._idle):
@@ -163,6 +166,12 @@ class HttpServer(web.Server):
         if timer := self._abort_timers.pop(handler, None):
             timer.cancel()
 
+    def end_keep_alive(self) -> None:
+        """Close the idle connections now, and the others after their responses."""
+        for connection in self.connections:
+            connection.close()
+        self._open.close_waiting()
+
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection, is_answered = request.protocol, False
 
@@ -194,14 +203,23 @@ async def accept(
     server: HttpServer,
     connections: Connections,
     tls: ssl.SSLContext | None,
+    prefaces: Mapping[bytes, SocketHandler] | None = None,
 ) -> None:
-    """Serve what connects to ``listener`` until cancelled; TLS handshakes count as connections."""
+    """Serve what connects to ``listener`` until cancelled; TLS handshakes count as connections.
+
+    A connection whose first byte is a key of ``prefaces`` goes to that handler, without this byte.
+    """
     loop = asyncio.get_running_loop()
 
     async def connect(accepted: socket.socket) -> None:
         try:
-            with suppress(OSError):  # the TLS handshake has failed
+            if prefaces and (handler := prefaces.get(await _first_byte(accepted))):
+                accepted.recv(1)
+                await handler(accepted)
+            else:
                 await loop.connect_accepted_socket(server, accepted, ssl=tls)
+        except OSError:  # mostly a failed TLS handshake
+            accepted.close()
         except asyncio.CancelledError:
             accepted.close()
             raise
@@ -217,6 +235,18 @@ async def accept(
             handshake = handshakes.spawn(connect(accepted), name="connection")
             connections.opened(handshake, str(peer[0]), handshake.cancel)
             handshake.add_done_callback(connections.closed)
+
+
+async def _first_byte(connection: socket.socket) -> bytes:
+    """Wait for the first byte, and leave it unread. Empty if the connection ends before it."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(connection, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connection)
+    return connection.recv(1, socket.MSG_PEEK)
 
 
 _MAX_SEND_BYTES = 4 << 20

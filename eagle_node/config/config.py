@@ -115,7 +115,8 @@ class Config:
     )
     cluster_key_file: Path | None = option(
         values.PATH,
-        "File with the cluster key; nodes then use TLS and accept only nodes with the same key",
+        "File with the cluster key (see eagle-node init); nodes then use TLS and accept only "
+        "nodes with the same key",
         example='"cluster.key"',
     )
     join: tuple[values.JoinTarget, ...] = option(
@@ -222,13 +223,18 @@ class Config:
         heading="listeners (port 0 = choose a free port)",
     )
     api_listen: Address = option(
-        values.address(43003), "Control API: status and metrics", default="127.0.0.1:43003"
+        values.address(43003), "Control API: status and actions", default="127.0.0.1:43003"
     )
     api_token_file: Path | None = option(
         values.PATH,
         "File with the token for the control API; required if it does not listen on loopback "
         "(default: none)",
         example='"/etc/eagle-node/api-token"',
+    )
+    metrics_listen: Address | None = option(
+        values.address(43005),
+        "Address that serves only /metrics, /healthz and /readyz, without a token (default: off)",
+        example='"0.0.0.0:43005"',
     )
     webhook_listen: Address | None = option(
         values.address(43004),

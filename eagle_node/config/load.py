@@ -45,18 +45,23 @@ _BASE_ROLES = frozenset({Role.PROXY, Role.PEER})
 
 
 def load(
-    flags: Mapping[str, Sequence[str]], *, file: str | None, environment: Mapping[str, str]
+    flags: Mapping[str, Sequence[str]],
+    *,
+    file: str | None,
+    environment: Mapping[str, str],
+    text: str | None = None,
 ) -> Config:
     """Load and validate the configuration. Raises `UsageError`.
 
     ``flags`` holds the texts of the command line by option name, ``file`` is ``--config``.
+    ``text`` stands in for the file's content.
     """
     file = file or environment.get(FILE_VARIABLE)
     own_variables = {name: [option.variable] for name, option in OPTIONS.items()}
     settings: Mapping[str, Any] = ChainMap(
         {name: _parse_texts(OPTIONS[name], texts, f"--{name}") for name, texts in flags.items()},
         _from_variables(own_variables, environment),
-        _from_file(Path(file)) if file else {},
+        _from_file(Path(file), text) if file else {},
         _from_variables(_STANDARD_VARIABLES, environment),
         {"name": socket.gethostname(), "data-dir": _default_data_dir(environment)},
     )
@@ -108,9 +113,14 @@ def _default_data_dir(environment: Mapping[str, str]) -> Path:
     return (base if base.is_absolute() else Path.home() / ".local" / "share") / "eagle-node"
 
 
-def _from_file(path: Path) -> dict[str, object]:
+def _from_file(path: Path, text: str | None) -> dict[str, object]:
+    return parse_toml(read_file(path) if text is None else text, path)
+
+
+def read_file(path: Path) -> str:
+    """The text of a configuration file. Raises `UsageError`."""
     try:
-        return parse_toml(path.read_text(encoding="utf-8"), path)
+        return path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
         raise UsageError(f"cannot read configuration file {path}: {reason}") from error

@@ -3,6 +3,7 @@
 ``manager``            opens a blob for a client whom the registry would serve
 ``download``           one download for each digest, from the first request to the commit;
                        it limits the ranges that are fetched at a time
+``verified_reader``    holds back the bytes of untrusted nodes until the digest proves them
 ``p2p_source``         other nodes: segments, from the parents that the trackers plan
 ``segment_scheduler``  which segments are fetched, what is tried next (no IO)
 ``transports``         moves each active segment from its parent, over HTTP or by BitTorrent

@@ -11,8 +11,9 @@ from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import SegmentClient
-from eagle_node.registry.credentials import SeederTrust
+from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.rpc.client import SeederClient
+from eagle_node.security.trust import Trust
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.client import TrackerClient
@@ -30,7 +31,8 @@ class DownloadContext(Struct, frozen=True, kw_only=True):
     segments: SegmentClient
     config: Config
     metrics: Metrics
-    trust: SeederTrust
+    trust: Trust
+    forwarding: CredentialForwarding
     receiving: set[Download] = set()
     """The downloads that have a plan, and share this node's link."""
     clock: Clock = monotonic

@@ -78,6 +78,8 @@ class Download:
         """Its name in the first client's request."""
         self.started_for: Hashable = None
         """The credentials of the first client."""
+        self.is_untrusted = False
+        """Whether its bytes may come from untrusted nodes. Clients get none before the digest."""
         self.authorized_at = math.inf
         """When (`monotonic`) an origin allowed the blob to the first client."""
         self.requested: asyncio.Future[None] = loop.create_future()
@@ -254,6 +256,7 @@ class Download:
         async with self._beginning:
             if not self._has_partial_blob:
                 self.partial_blob = await self._cache.begin(self.digest, size, self.origin)
+                self.partial_blob.is_resumable = not self.is_untrusted
                 self._has_partial_blob = True
             partial_blob = self.partial_blob
             if (known := partial_blob.layout.size) != size:
@@ -358,7 +361,6 @@ class Download:
                 make_torrent,
                 self.partial_blob.directory,
                 self.partial_blob.layout.segments[index],
-                root_certificate=self._session.root_certificate,
             )
             self._offer(torrent)
 
@@ -442,13 +444,14 @@ class Downloads:
         blob: BlobRef | None = None,
         credentials: Hashable = None,
         origins: Sequence[Origin] = (UNKNOWN,),
+        untrusted: Source | None = None,
     ) -> Download | None:
         """The download of ``digest``; None if the blob is cached by now.
 
         A new one uses ``source``. A running one keeps it as a fallback for when its own
         ``credentials`` are refused. ``prefetch``: no client wants the blob yet. ``origins`` name
         the registry of ``source``. A download from another registry must end first, because this
-        client may not read its bytes.
+        client may not read its bytes. ``untrusted`` replaces ``source`` in a new download.
         """
         while (download := self._running.get(digest)) is not None and (
             download.closing or download.origin not in origins
@@ -459,6 +462,8 @@ class Downloads:
                 return None
             download = Download(digest, self.cache, self._session, origins[0])
             download.blob, download.started_for = blob, credentials
+            download.is_untrusted = untrusted is not None
+            source = untrusted or source
             self._running[digest] = download
             for listener in self.on_start:
                 listener(download)

@@ -21,22 +21,25 @@ from eagle_node.cache.reader import (
     OriginCheckReader,
     UnverifiedOrigin,
 )
-from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Downloads, Source
 from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.p2p_source import P2PSource, SeederOriginCheck
 from eagle_node.download.range_source import read_from_seeders
 from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover, SeederOrder
+from eagle_node.download.verified_reader import VerifiedReader
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission
 
 log = logging.getLogger(__name__)
+_MAX_FAILED = 1024
 _OWN_DOWNLOAD_TIMEOUT_S = 15.0
 """How long a client's own download is waited for, before the registry is asked beside it."""
 
@@ -53,7 +56,7 @@ class UncachedBlob(Struct, frozen=True):
 
     def chunks(self, run: ByteRange) -> AsyncGenerator[bytes, None]:
         """The bytes of ``run``, as `read_from_seeders` gives them."""
-        forwarded = partial(self.context.trust.for_node, self.credentials)
+        forwarded = partial(self.context.forwarding.for_node, self.credentials)
         return read_from_seeders(self.context, self.seeders, self.blob, forwarded, run)
 
 
@@ -76,6 +79,9 @@ class DownloadManager:
         self._authorizations = authorizations
         self._origin = origin
         self._context = context
+        self._is_untrusted = context is not None and not context.trust.believes_nodes
+        self._from_origin = BoundedDict[Digest, None](_MAX_FAILED)
+        """Blobs of which untrusted nodes have sent wrong bytes."""
 
     async def open(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
         """A pinned reader of ``blob``; raises `Denied` or `Unavailable` before the first byte.
@@ -90,6 +96,8 @@ class DownloadManager:
         if running is not None and running.origin not in origins and not is_committed:
             await self.authorize(blob, credentials)
             raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
+        if not whole and running is not None and running.is_untrusted and not is_committed:
+            raise UnverifiedOrigin(f"no digest proves a range of {blob} yet")
         download = await self._opened(blob, credentials, whole=whole)
         reader = self._cache.open(blob.digest)
         if reader is None:
@@ -97,9 +105,18 @@ class DownloadManager:
                 return await self.open(blob, credentials, whole=whole)
             lost = Unavailable(f"{blob.digest} was lost while it was opened")
             raise download.partial_blob.error or lost
+        if download is not None and download.is_untrusted:
+            first_bytes = partial(self._origin.read, blob, credentials)
+            reopen = partial(self._reopen, blob, credentials, whole=whole)
+            return VerifiedReader(reader, download, first_bytes, reopen)
         if self.has_same_origin(blob):
             return reader
         return await self._with_origin_check(reader, blob, credentials, whole=whole)
+
+    async def _reopen(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
+        """`open` from the registry, after other nodes have failed."""
+        self._from_origin[blob.digest] = None
+        return await self.open(blob, credentials, whole=whole)
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         """Download a blob into the cache. A cached one needs no permission: nobody reads it."""
@@ -107,7 +124,13 @@ class DownloadManager:
             return
         credentials = await self._authorizations.effective_credentials(blob, credentials)
         if (download := await self._opened(blob, credentials, whole=True)) is not None:
-            await download.wait_finished()
+            try:
+                await download.wait_finished()
+            except DigestMismatch:
+                if not download.is_untrusted:
+                    raise
+                self._from_origin[blob.digest] = None
+                await self.fetch(blob, credentials)
         if blob.digest not in self._cache:
             raise Unavailable(f"{blob} was evicted as soon as it was here: the cache is too small")
 
@@ -137,20 +160,28 @@ class DownloadManager:
         """
         digest, origins = blob.digest, self._authorizations.origins(blob)
         await self.downloads.ready(digest)
-        if is_known := self.downloads.has(digest):
-            authorized_at = await self._authorized_at(blob, credentials)
+        source = self._source(blob, credentials)
+        untrusted = None
+        if is_checked := self.downloads.has(digest) or self._is_untrusted:
+            permission = await self.authorize(blob, credentials)
+            authorized_at = monotonic() - permission.age_s
             if digest in self._cache and self.downloads.get(digest) is None:
                 return None, authorized_at
+            if self._is_untrusted and isinstance(source, P2PSource):
+                if whole and permission.size and digest not in self._from_origin:
+                    untrusted = partial(_with_size, source, permission.size)
+                source = partial(self._origin.fetch, blob, credentials)
         download = await self.downloads.start(
             digest,
-            self._source(blob, credentials),
+            source,
             whole=whole,
             prefetch=prefetch,
             blob=blob,
             credentials=credentials,
             origins=origins,
+            untrusted=untrusted,
         )
-        if is_known:
+        if is_checked:
             return download, authorized_at
         if download is None:
             # Another download has cached the blob meanwhile, so this client is still unchecked.
@@ -222,14 +253,14 @@ class DownloadManager:
         """A reader that streams from other seeders, without the cache; None if there are none."""
         credentials = await self._authorizations.effective_credentials(blob, credentials)
         permission = await self.authorize(blob, credentials)
-        if self._context is None or not permission.size:
+        if self._context is None or self._is_untrusted or not permission.size:
             return None
-        own_node, trust = self._context.own_node, self._context.trust
-        forwardable = await trust.forwardable(blob.repository.registry, credentials)
+        own_node, forwarding = self._context.own_node, self._context.forwarding
+        forwardable = await forwarding.forwardable(blob.repository.registry, credentials)
         others = [
             each
             for each in _owners(self._context, blob)
-            if not own_node.is_self(each) and not trust.would_hide(forwardable, each)
+            if not own_node.is_self(each) and not forwarding.would_hide(forwardable, each)
         ]
         if not others:
             return None
@@ -258,12 +289,18 @@ class DownloadManager:
         return P2PSource(context, blob, credentials, failover, origin)
 
 
+async def _with_size(source: Source, size: int, download: Download) -> None:
+    """Run ``source`` with the size that the registry has stated. No seeder can change it."""
+    await download.begin(size)
+    await source(download)
+
+
 def _owners(context: DownloadContext, blob: BlobRef) -> list[Address]:
     """The seeders that may fetch ``blob`` for this node, in the order to ask them."""
     if not context.own_node.shares(blob.repository.registry):
         return []
     owners = context.own_node.owners(blob.owner_key or blob.digest)
-    return [each for each in owners if context.trust.may_see_url(each, blob.url_path)]
+    return [each for each in owners if context.forwarding.may_see_url(each, blob.url_path)]
 
 
 def _seeder_order(context: DownloadContext, blob: BlobRef) -> SeederOrder:

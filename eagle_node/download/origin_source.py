@@ -302,6 +302,15 @@ class OriginSource:
             async for chunk in chunks:
                 await check.compare(chunk)
 
+    async def read(self, blob: BlobRef, credentials: Credentials, stop: int) -> bytes:
+        """The first ``stop`` bytes of a blob from the registry. Raises `Denied`, `Unavailable`."""
+        data = b""
+        async with self._registry(blob, credentials)(0, stop) as stream:
+            async for chunk in stream.chunks:
+                if len(data := data + chunk) >= stop:
+                    break
+        return data[:stop]
+
     def _registry(self, blob: BlobRef, credentials: Credentials) -> ByteSource:
         open_blob = partial(self._registry_client.open_blob, blob, credentials=credentials)
         return lambda start, stop: registry_stream(open_blob(start=start, stop=stop))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-import math
 from collections.abc import Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any
@@ -70,6 +69,8 @@ _RATE_EACH = 1_000_000
 """Bytes/s of a download limit for each segment that downloads at the same time."""
 _FIRST_PLAN_S = 1.0
 """How long the first plan may take: then the seeder itself is the parent."""
+_UNTRUSTED_WAIT_S = 15.0
+"""How long an untrusted seeder's heartbeats count without a new segment."""
 _URGENT_SEGMENTS = 16
 """Segments that a seeder is asked to announce first."""
 
@@ -107,8 +108,8 @@ class P2PSource:
         self.ranges = RangeSource(context, blob, failover, self.forwarded)
 
     async def __call__(self, download: Download) -> None:
-        trust, registry = self.context.trust, self.blob.repository.registry
-        self._forwardable = await trust.forwardable(registry, self._credentials)
+        forwarding, registry = self.context.forwarding, self.blob.repository.registry
+        self._forwardable = await forwarding.forwardable(registry, self._credentials)
         if not self._is_private:
             match await self._fetch_only_ranges(download) or await P2PRun(self, download).run():
                 case Finish():
@@ -130,12 +131,12 @@ class P2PSource:
 
     def forwarded(self, seeder: Address) -> Credentials:
         """The credentials that ``seeder`` may get."""
-        return self.context.trust.for_node(self._forwardable, seeder)
+        return self.context.forwarding.for_node(self._forwardable, seeder)
 
     def _would_hide_credentials(self) -> bool:
         """Whether some seeder does not get this client's credentials."""
-        trust = self.context.trust
-        return any(trust.would_hide(self._forwardable, each) for each in self.failover.order())
+        forwarding = self.context.forwarding
+        return any(forwarding.would_hide(self._forwardable, each) for each in self.failover.order())
 
     async def _fetch_only_ranges(self, download: Download) -> Ending | None:
         """Fetch the requested ranges. None as soon as the size or a whole segment is needed."""
@@ -177,6 +178,8 @@ class P2PRun:
         self._requests: tuple[tuple[int, ...], bool] | None = None
         """Missing segments that are wanted, and whether ranges of others are."""
         self._wrong_pieces = 0
+        self._announced_at = context.clock()
+        """When a seeder last announced a new segment."""
         self._ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> Ending:
@@ -414,18 +417,21 @@ class P2PRun:
                 await self._begin(seeder, size, age_ms, has_torrents=True)
                 self._spawn(self._use_seeder(seeder, reply), name="download-first-parent")
             case SegmentEvent(index=index, root=root):
+                if index not in self._download.announced:
+                    self._announced_at = self._context.clock()
                 self._add_torrent(index, root)
                 self._perform(self._scheduler.metainfo_arrived(index))
             case InlineEvent(data=data, age_ms=age_ms):
                 await self._begin(seeder, len(data), age_ms, has_torrents=False)
                 await self._write_inline(data)
             case HeartbeatEvent(received=received, queued=queued):
-                self._failover.heartbeat(received, queued=queued)
+                waited_s = self._context.clock() - self._announced_at
+                if self._context.trust.believes_nodes or waited_s < _UNTRUSTED_WAIT_S:
+                    self._failover.heartbeat(received, queued=queued)
 
     async def _begin(self, seeder: Address, size: int, age_ms: int, *, has_torrents: bool) -> None:
-        """The client's permission is ``age_ms`` old; from an untrusted seeder it has expired."""
-        is_trusted = self._context.trust.may_authorize(seeder)
-        self._download.set_authorized(age_ms / 1000 if is_trusted else math.inf)
+        """The client's permission is ``age_ms`` old."""
+        self._download.set_authorized(age_ms / 1000)
         partial_blob = await self._download.begin(size)
         partial_blob.source = "peers"
         segments = len(partial_blob.layout.segments)
@@ -458,11 +464,8 @@ class P2PRun:
         segments = self._download.partial_blob.layout.segments
         if index >= len(segments):
             raise Unavailable(f"a seeder named segment {index} of {len(segments)}")
-        certificate = self._context.session.root_certificate
         try:
-            torrent = torrent_from_root(
-                root, self._digest, segments[index], root_certificate=certificate
-            )
+            torrent = torrent_from_root(root, self._digest, segments[index])
         except DigestMismatch as error:
             raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
         self._download.add_announced(torrent)
@@ -534,9 +537,9 @@ class SeederOriginCheck(Struct, frozen=True):
         await self.otherwise(check)
 
     async def _ask(self, seeder: Address, check: OriginCheck, roots: Sequence[bytes]) -> None:
-        trust = self.context.trust
-        forwardable = await trust.forwardable(self.blob.repository.registry, self.credentials)
-        request = FetchRequest(blob=self.blob, credentials=trust.for_node(forwardable, seeder))
+        forwarding = self.context.forwarding
+        forwardable = await forwarding.forwardable(self.blob.repository.registry, self.credentials)
+        request = FetchRequest(blob=self.blob, credentials=forwarding.for_node(forwardable, seeder))
         unmatched = {each.index: each.start for each in layout_of(check.size).segments}
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:

@@ -145,9 +145,9 @@ class RangeSource:
     ) -> bool:
         """Write the wanted part of ``run``, and return whether that succeeded. Raises `NoSpace`."""
         context, digest = self._context, self._blob.digest
-        root, certificate = self._roots.roots.get(segment.index), context.session.root_certificate
+        root = self._roots.roots.get(segment.index)
         try:
-            torrent = torrent_from_root(root or b"", digest, segment, root_certificate=certificate)
+            torrent = torrent_from_root(root or b"", digest, segment)
         except DigestMismatch:
             return False  # no seeder has the segment
         for holder in self._holders_of(segment)[:_MAX_HOLDERS]:

@@ -147,9 +147,9 @@ class Seeding:
         """The stored torrents of a blob, else new ones, which are then stored; blocks."""
         if size <= INLINE_LIMIT:
             return []
-        stored, root = self._cache.directory(digest).torrents, self._session.root_certificate
+        stored = self._cache.directory(digest).torrents
         with suppress(OSError):
-            if found := unpack_torrents(stored.read_bytes(), digest, size, root_certificate=root):
+            if found := unpack_torrents(stored.read_bytes(), digest, size):
                 return found
         found = [self._hash(digest, segment) for segment in layout_of(size).segments]
         with suppress(OSError):
@@ -157,8 +157,7 @@ class Seeding:
         return found
 
     def _hash(self, digest: Digest, segment: Segment) -> SegmentTorrent:
-        directory, root = self._cache.directory(digest), self._session.root_certificate
-        return make_torrent(directory, segment, root_certificate=root)
+        return make_torrent(self._cache.directory(digest), segment)
 
     def _trim(self, newest: Digest) -> None:
         """Stop offering the least recently used blobs until the torrent limit is met."""

@@ -24,10 +24,12 @@ from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
+from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, authorization_of
 from eagle_node.registry.images import parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName
+from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import NodeInfo, PreheatTask, TaskBlob, TaskReport
 
@@ -45,6 +47,7 @@ _MAX_EMPTY_POLLS = 20
 """A new job fails after so many polls in which no tracker lists a node."""
 _POLL_S = 1.0
 """The targets' reports are polled at this interval."""
+_NEEDS_KEY = f"it takes jobs of other nodes only with a cluster key; {GET_A_KEY}"
 MAX_HISTORY = 200
 """Jobs that are kept."""
 
@@ -186,8 +189,9 @@ class JobProgress:
 class PreheatService(Struct, frozen=True, kw_only=True):
     """Runs jobs; an async context manager that resumes unfinished jobs.
 
-    This node sends a request's ``credentials`` to the registry. The targets get them only with a
-    cluster key (TLS to the trackers), and otherwise use their own logins.
+    This node sends a request's ``credentials`` to the registry. The other targets get them only
+    with a cluster key. Without one they fetch public images, and only if gossip does not name the
+    trackers.
     """
 
     store: JobStore
@@ -195,8 +199,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     tracker: TrackerClient
     node: Callable[[], NodeInfo]
     config: Config
-    own_report: Callable[[str], TaskReport | None]
-    """Returns this node's progress. The trackers' reports about this node are ignored."""
+    trust: Trust
+    worker: PreheatWorker
+    """Runs this node's part of a job. The trackers' reports about this node are ignored."""
     on_change: Callable[[PreheatJob], None]
     _jobs: dict[int, PreheatJob] = {}
     _running: dict[int, asyncio.Task[None]] = {}
@@ -287,9 +292,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             async with self._slots:
                 await self._update(number, state="running")
                 task = await self._prepare(self._jobs[number], options)
+                if self.node().node_id in task.targets:
+                    self.worker.start(task, options.credentials)
                 try:
                     await self._until_ended(number, task)
                 finally:
+                    self.worker.cancel(task.id)
                     self._tasks.spawn(self.tracker.cancel_task(task.id), name="preheat-task-cancel")
                 await self._update(number, state="succeeded")
         except EagleError as error:
@@ -355,14 +363,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         """Renew the task until all targets have ended. Raises `Unavailable` if one fails."""
         progress = JobProgress(self._jobs[number].targets, len(task.blobs), monotonic())
         while True:
-            reports, live = {}, None
-            try:
-                reports = await self.tracker.add_task(task)
-                live = {node.node_id for node in await self.tracker.nodes()}
-            except Unavailable as error:
-                log.debug("preheat job %d: %s", number, error)
-            reports.pop(own := self.node().node_id, None)
-            if (report := self.own_report(task.id)) is not None:
+            reports, live = await self._poll(task)
+            own = self.node().node_id
+            reports.pop(own, None)
+            if (report := self.worker.report(task.id)) is not None:
                 reports[own] = report
             progress.update(reports, live, monotonic())
             if (targets := tuple(progress.targets.values())) != self._jobs[number].targets:
@@ -370,6 +374,21 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             if progress.has_succeeded(monotonic()):
                 return
             await asyncio.sleep(_POLL_S)
+
+    async def _poll(self, task: PreheatTask) -> tuple[dict[NodeId, TaskReport], set[NodeId] | None]:
+        """The targets' reports, and the live nodes: None if no tracker answers."""
+        if not self.trust.believes_nodes:
+            refusal = TaskReport(
+                preheat_task=task.id, blobs=0, have_bytes=0, ended=True, error=_NEEDS_KEY
+            )
+            return dict.fromkeys(task.targets, refusal), None
+        reports = {}
+        try:
+            reports = await self.tracker.add_task(task)
+            return reports, {node.node_id for node in await self.tracker.nodes()}
+        except Unavailable as error:
+            log.debug("preheat task %s: %s", task.id, error)
+            return reports, None
 
     async def _update(self, number: int, **changes: Any) -> None:
         await self._save(replace(self._jobs[number], updated_at=wall_clock(), **changes))

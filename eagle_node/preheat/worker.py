@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
-from eagle_node.registry.credentials import Credentials, client_credentials
+from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import (
     BlobRef,
@@ -21,8 +21,10 @@ from eagle_node.registry.names import (
     parse_registry,
     parse_repository_name,
 )
+from eagle_node.security.trust import Trust
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PreheatTask, TaskReport
+from eagle_node.tracker.preheat_tasks import owner_of
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +53,7 @@ class _RunningTask(Struct):
 class PreheatWorker(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     tracker: TrackerClient
+    trust: Trust
     fetch: Callable[[BlobRef, Credentials], Awaitable[None]]
     """Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
     cached_bytes: Callable[[Digest], int]
@@ -114,22 +117,40 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             if all(task.id in ended for task in waiting):
                 del self._polled[url]
         for task in wanted.values():
-            self._start(task)
-        for task_id, running in list(self._started.items()):
-            if all_answered and task_id not in wanted and not running.ended and running.work:
-                running.work.cancel()
-                del self._started[task_id]
+            if owner_of(task.id) != self.node_id:
+                self.start(task, self._credentials_of(task))
+        for task_id in list(self._started):
+            if all_answered and task_id not in wanted and owner_of(task_id) != self.node_id:
+                self.cancel(task_id)
 
-    def _start(self, task: PreheatTask) -> None:
+    def _credentials_of(self, task: PreheatTask) -> Credentials:
+        """Without a key anybody can queue a task, so it runs without this node's login."""
+        if not self.trust.knows_callers:
+            return ANONYMOUS
+        return client_credentials(task.authorization or None)
+
+    def cancel(self, task_id: str) -> None:
+        """Stop a task, unless it has ended."""
+        running = self._started.get(task_id)
+        if running is not None and running.work is not None and not running.ended:
+            running.work.cancel()
+            del self._started[task_id]
+
+    def start(self, task: PreheatTask, credentials: Credentials) -> None:
+        """Start a task, unless it is known. This node's own jobs call it without a tracker."""
         is_full = sum(not each.ended for each in self._started.values()) >= _MAX_REMEMBERED
         if task.id in self._started or not task.blobs or is_full:
             return
         log.info("preheat task: fetching %d blobs of %s", len(task.blobs), task.repository)
         running = self._started[task.id] = _RunningTask()
-        running.work = self._tasks.spawn(self._work(task, running), name=f"preheat-{task.id}")
+        running.work = self._tasks.spawn(
+            self._work(task, running, credentials), name=f"preheat-{task.id}"
+        )
 
-    async def _work(self, task: PreheatTask, running: _RunningTask) -> None:
-        credentials, left = client_credentials(task.authorization or None), iter(task.blobs)
+    async def _work(
+        self, task: PreheatTask, running: _RunningTask, credentials: Credentials
+    ) -> None:
+        left = iter(task.blobs)
 
         async def fetch_blobs(repository: Repository) -> None:
             for blob in left:

@@ -303,12 +303,8 @@ class DockerCredentials:
             raise Unavailable(f"{program} gave no credential for {registry}") from None
 
 
-class SeederTrust(Struct, kw_only=True):
-    """Which seeders are trusted, and with what.
-
-    With a cluster key all seeders are trusted. Without one any host can claim the role in the
-    gossip, so only this process and the seeders of ``--seeder`` are trusted.
-    """
+class CredentialForwarding(Struct, kw_only=True):
+    """Which credentials go to which seeder: with a cluster key all, else none leave this host."""
 
     own_login: Callable[[str], Awaitable[RegistryLogin | None]]
     """Returns this node's login for a registry. Raises like `DockerCredentials.get`."""
@@ -329,10 +325,6 @@ class SeederTrust(Struct, kw_only=True):
         """Whether ``url_path`` may be sent to ``seeder``. A signed URL is a credential."""
         return self.may_see_credentials(seeder) or not is_signed(url_path)
 
-    def may_authorize(self, seeder: Address) -> bool:
-        """Whether this node serves cached content on a permission that ``seeder`` reports."""
-        return self.is_encrypted or seeder in self.named or self.is_own(seeder)
-
     async def forwardable(self, registry: str, credentials: Credentials) -> Credentials:
         """Replace `NODE_CREDENTIALS` with the node's login: a seeder does not use its own.
 
@@ -352,7 +344,7 @@ class SeederTrust(Struct, kw_only=True):
             self._has_warned = True
             log.warning(
                 "credentials stay on this node, because traffic between nodes is not encrypted: "
-                "private images come straight from their registry; with --cluster-key-file, "
+                "private images come straight from their registry; with a cluster key, "
                 "seeders fetch them once for all nodes"
             )
         return ANONYMOUS

@@ -262,7 +262,7 @@ class ManifestCache:
         """Add the stored body to ``result`` if ``query`` needs one. None: it is not stored."""
         if result.body or query.method == "HEAD":
             return result
-        if result.digest is None or not result.authorizes:
+        if result.digest is None:
             return None
         stored = await self._store.get(result.digest, query.registry)
         return stored and replace(
@@ -296,10 +296,9 @@ class ManifestCache:
     async def _save(self, query: ManifestQuery, result: Manifest, digest: Digest) -> None:
         if result.body and result.source != "cache":
             await self._store.put(result, query.registry)
-        if result.authorizes:
-            self._authorizations.put_allowed(
-                _blob(query, digest), query.credentials, age_s=result.age_s
-            )
+        self._authorizations.put_allowed(
+            _blob(query, digest), query.credentials, age_s=result.age_s
+        )
         if not query.is_digest:
             response = TagResponse(digest, result.media_type, accepted(query.accept))
             await self._store.tag(query.repository, query.reference, response)

@@ -25,6 +25,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.metrics import Source
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.registry.transport import Reply
+from eagle_node.security.trust import from_anybody
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -207,7 +208,7 @@ _MAX_WARNINGS = 4
 class BlobPermission(Struct, frozen=True, kw_only=True):
     """The permission to read a blob or a manifest."""
 
-    size: int | None
+    size: int | None = None
     """Its size, if the registry sent it."""
     age_s: float = 0.0
     """Seconds since the registry gave the permission."""
@@ -217,17 +218,16 @@ class BlobPermission(Struct, frozen=True, kw_only=True):
     """Whether it is stale because of a rate limit. Other nodes should not retry then."""
 
 
+@from_anybody("body")
 class Manifest(BlobPermission, frozen=True, kw_only=True):
     """A manifest that the client may read. After a HEAD it has only metadata."""
 
-    digest: Digest | None
+    digest: Digest | None = None
     """None if a HEAD response has no digest."""
-    media_type: str
+    media_type: str = ""
     """Without parameters; empty if the registry sent none."""
     body: bytes = b""
     """Matches the digest. It may be empty only after a HEAD."""
-    authorizes: bool = True
-    """Whether its sender is trusted to authorize the client for cached copies of this digest."""
     warnings: tuple[str, ...] = ()
     """The registry's ``Warning`` headers, such as deprecation notices."""
     source: Source = "registry"

@@ -39,7 +39,7 @@ from eagle_node.common.dial import (
 from eagle_node.common.errors import EagleError, NoResponse, Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text, first_line, parse_url, new_session
+from eagle_node.common.net import Address, error_text, first_line, new_session, parse_url
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config

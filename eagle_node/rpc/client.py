@@ -6,19 +6,21 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self, TypeVar
 
-from eagle_node.common.errors import EagleError, NoSpace, Unavailable, Unreachable
+from msgspec.structs import asdict
+
+from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, Unreachable
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.tracing import peer_attributes, request_id, span, trace_headers
 from eagle_node.common.values import NodeId, parse_digest
 from eagle_node.registry.credentials import Credentials, authorization_of
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.manifests import ManifestQuery, verify_manifest
+from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
 from eagle_node.rpc.messages import (
@@ -37,12 +39,11 @@ from eagle_node.rpc.messages import (
     parsed,
     serialized,
 )
-from eagle_node.security.certificates import SERVER_NAME
-
-if TYPE_CHECKING:
-    import grpc
+from eagle_node.security.certificates import SERVER_NAME, NodeIdentity
+from eagle_node.security.trust import Trust
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 AVOID_S = 5.0
 """An unreachable seeder is tried last for this long."""
 HEARTBEAT_TIMEOUT_S = 4.0
@@ -53,6 +54,8 @@ ACK_TIMEOUT_S = 5.0
 """Time for a seeder to acknowledge a call with its initial metadata."""
 CALL_TIMEOUT_S = 40.0
 """Deadline of a unary call. It is longer than the registry timeout."""
+_OLD_CHANNEL_S = 3600.0
+"""Time for the running calls of a channel whose key has changed."""
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
     # Keep-alive covers calls without heartbeats; see `HEARTBEAT_TIMEOUT_S` for the others.
     ("grpc.keepalive_time_ms", 10_000),
@@ -73,20 +76,24 @@ class SeederClient:
     """Calls to seeders, over one channel each; an async context manager.
 
     The caller passes only credentials that the seeder may see. A call raises the seeder's error,
-    `Unreachable` if the connection fails or times out, or `Unavailable`.
+    `Unreachable` if the connection fails or times out, or `Unavailable`. Replies and errors count
+    as far as ``trust`` says.
     """
 
     def __init__(
         self,
         node_id: str = "",
         *,
-        credentials: grpc.ChannelCredentials | None = None,
+        identity: NodeIdentity | None = None,
+        trust: Trust = Trust.CONFIGURED,
         connect_timeout_s: float = 2.0,
         heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
-        self._credentials = credentials
+        self.trust = trust
+        self._identity = identity
+        self._closing = TaskSet()
         self._connect_timeout_s = connect_timeout_s
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._clock = clock
@@ -94,9 +101,24 @@ class SeederClient:
         self._failed_at: dict[Address, float] = {}
 
     async def __aenter__(self) -> Self:
+        if self._identity is not None:
+            self._identity.on_change.append(self._keys_changed)
         return self
 
+    def _keys_changed(self) -> None:
+        """New calls get new channels. Running ones may end on theirs."""
+
+        async def close(channel: Any) -> None:
+            try:
+                await channel.close(grace=_OLD_CHANNEL_S)
+            finally:
+                await channel.close()
+
+        while self._channels:
+            self._closing.spawn(close(self._channels.popitem()[1]), name="old seeder channel")
+
     async def __aexit__(self, *_: object) -> None:
+        await self._closing.cancel()
         while self._channels:
             await self._channels.popitem()[1].close()
 
@@ -161,9 +183,7 @@ class SeederClient:
 
     async def roots(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> RootsReply:
         """The segments that a seeder has. Raises `Unavailable` if it has not cached the blob."""
-        reply = await self._unary(seeder, "Roots", _blob_fields(blob), credentials)
-        roots = {each.index: each.root for each in reply.segments}
-        return RootsReply(roots=roots, node_id=NodeId(reply.node_id))
+        return await self._unary(seeder, "Roots", _blob_fields(blob), credentials, _roots_of)
 
     async def prefetch(
         self,
@@ -175,10 +195,10 @@ class SeederClient:
         """Ask a seeder to prefetch blobs. It replies before it fetches them."""
         wanted = [{"digest": each.digest, "size": each.size} for each in blobs]
         fields = {"registry": repository.registry, "repository": repository.name, "blobs": wanted}
-        await self._unary(seeder, "Prefetch", fields, credentials)
+        await self._unary(seeder, "Prefetch", fields, credentials, lambda _: None)
 
     async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
-        """Fetch a manifest through a seeder, and verify its digest."""
+        """Fetch a manifest through a seeder. The caller verifies it."""
         fields = {
             "registry": query.repository.registry,
             "repository": query.repository.name,
@@ -187,24 +207,14 @@ class SeederClient:
             "accept": query.accept,
             "no_cache": query.no_cache,
         }
-        reply = await self._unary(seeder, "Manifest", fields, query.credentials)
-        manifest = Manifest(
-            digest=parse_digest(reply.digest) if reply.digest else None,
-            media_type=reply.media_type,
-            body=reply.body,
-            warnings=registry_warnings(reply.warnings),
-            source="peers",
-            **_permission_fields(reply.permission),
-        )
-        verify_manifest(query, manifest)
-        return manifest
+        return await self._unary(seeder, "Manifest", fields, query.credentials, _manifest_of)
 
     async def check_blob(
         self, seeder: Address, blob: BlobRef, credentials: Credentials
     ) -> BlobPermission:
         """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
-        reply = await self._unary(seeder, "CheckBlob", _blob_fields(blob), credentials)
-        return BlobPermission(**_permission_fields(reply))
+        fields = _blob_fields(blob)
+        return await self._unary(seeder, "CheckBlob", fields, credentials, _permission_of)
 
     def resolve(
         self, seeder: Address, file: FileRef, credentials: Credentials
@@ -215,8 +225,13 @@ class SeederClient:
         return self._stream(seeder, "ResolveFile", fields, credentials, timeouts_s, event_of)
 
     async def _unary(
-        self, seeder: Address, name: str, fields: Mapping[str, Any], credentials: Credentials
-    ) -> Any:
+        self,
+        seeder: Address,
+        name: str,
+        fields: Mapping[str, Any],
+        credentials: Credentials,
+        value_of: Callable[[Any], T],
+    ) -> T:
         """Make a unary call. A seeder that does not acknowledge it in time is `Unreachable`."""
         call = await self._start(seeder, name, fields, credentials)
         timed_out = f"did not acknowledge a call within {ACK_TIMEOUT_S:g} s"
@@ -227,7 +242,7 @@ class SeederClient:
             ):
                 async with asyncio.timeout(ACK_TIMEOUT_S):
                     await call.initial_metadata()
-                return parsed(methods()[name].reply, await call)
+                return self.trust.accept(value_of(parsed(methods()[name].reply, await call)))
         finally:
             call.cancel()
 
@@ -254,7 +269,7 @@ class SeederClient:
                         raw = await anext(replies, None)
                     if raw is None:
                         return
-                    value = value_of(parsed(methods()[name].reply, raw))
+                    value = self.trust.accept(value_of(parsed(methods()[name].reply, raw)))
                 if value is not None:
                     yield value
                 timeout_s = further_s
@@ -301,10 +316,11 @@ class SeederClient:
     def _open_channel(self, seeder: Address) -> Any:
         import grpc.aio
 
-        if self._credentials is None:
+        if self._identity is None:
             return grpc.aio.insecure_channel(str(seeder), options=_OPTIONS)
         options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
-        return grpc.aio.secure_channel(str(seeder), self._credentials, options=options)
+        credentials = self._identity.grpc_channel_credentials()
+        return grpc.aio.secure_channel(str(seeder), credentials, options=options)
 
     def _unreachable(self, seeder: Address, text: str) -> Unreachable:
         self._failed_at[seeder] = self._clock()
@@ -318,10 +334,10 @@ class SeederClient:
         try:
             yield
         except grpc.aio.AioRpcError as error:
-            raise self._error_of(seeder, error) from error
+            raise self.trust.accept_error(self._error_of(seeder, error)) from error
         except TimeoutError:
             raise self._unreachable(seeder, f"seeder {seeder} {timed_out}") from None
-        except ValueError as error:
+        except (ValueError, BadDigest) as error:
             raise Unavailable(f"seeder {seeder} sent a broken reply: {error}") from error
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is not None and task.cancelling():
@@ -352,14 +368,29 @@ def _blob_fields(blob: BlobRef) -> dict[str, str]:
     }
 
 
-def _permission_fields(reply: Any) -> dict[str, Any]:
-    """A ``metainfo.CheckReply`` as fields of `BlobPermission` and `Manifest`."""
-    return {
-        "size": reply.size if reply.has_size else None,
-        "age_s": reply.age_ms / 1000,
-        "stale": reply.stale,
-        "rate_limited": reply.rate_limited,
-    }
+def _roots_of(reply: Any) -> RootsReply:
+    roots = {each.index: each.root for each in reply.segments}
+    return RootsReply(roots=roots, node_id=NodeId(reply.node_id))
+
+
+def _permission_of(reply: Any) -> BlobPermission:
+    return BlobPermission(
+        size=reply.size if reply.has_size else None,
+        age_s=reply.age_ms / 1000,
+        stale=reply.stale,
+        rate_limited=reply.rate_limited,
+    )
+
+
+def _manifest_of(reply: Any) -> Manifest:
+    return Manifest(
+        digest=parse_digest(reply.digest) if reply.digest else None,
+        media_type=reply.media_type,
+        body=reply.body,
+        warnings=registry_warnings(reply.warnings),
+        source="peers",
+        **asdict(_permission_of(reply.permission)),
+    )
 
 
 def _load() -> None:

@@ -34,6 +34,7 @@ from eagle_node.common.values import NodeId, parse_digest
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileDigest
 from eagle_node.registry.names import BlobRef
+from eagle_node.security.trust import from_anybody
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -43,6 +44,8 @@ NODE_ID = "node-id"
 REQUEST_ID = "request-id"
 TRAILER = "eagle-error-bin"
 """Keys of the call metadata. gRPC carries those that end in ``-bin`` as bytes."""
+MAX_AGE_MS = (1 << 64) - 1
+"""The age of a permission that has expired: the largest value of the uint64 field."""
 _FILE = "metainfo.proto"
 _PACKAGE = "metainfo"
 _MAX_LENGTH = {
@@ -91,6 +94,7 @@ class FetchRequest(Struct, frozen=True, kw_only=True):
     """
 
 
+@from_anybody("size", "version", "bittorrent_port", "http_port", "is_http_only", "node_id")
 class LayoutEvent(Struct, frozen=True, kw_only=True):
     """The blob's size, before any of its segments."""
 
@@ -103,12 +107,13 @@ class LayoutEvent(Struct, frozen=True, kw_only=True):
     """The seeder's HTTP port; 0 if unknown."""
     is_http_only: bool = False
     """Whether the blob is in containerd's content store, which libtorrent cannot read."""
-    age_ms: int = 0
+    age_ms: int = MAX_AGE_MS
     """The age of the client's permission."""
     node_id: str = ""
     """The seeder."""
 
 
+@from_anybody("index", "root")
 class SegmentEvent(Struct, frozen=True, kw_only=True):
     """The seeder is seeding a segment."""
 
@@ -117,14 +122,16 @@ class SegmentEvent(Struct, frozen=True, kw_only=True):
     """The root of its hash tree, 32 bytes (BEP 52). It determines the info dictionary."""
 
 
+@from_anybody("data")
 class InlineEvent(Struct, frozen=True, kw_only=True):
     """A whole small blob, instead of layout and segments."""
 
     data: bytes
-    age_ms: int = 0
+    age_ms: int = MAX_AGE_MS
     """The age of the client's permission."""
 
 
+@from_anybody("received", "queued")
 class HeartbeatEvent(Struct, frozen=True, kw_only=True):
     """The seeder is alive though no segment is ready."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import (
     Denied,
+    DigestMismatch,
     EagleError,
     NoResponse,
     Unavailable,
@@ -23,12 +25,17 @@ from eagle_node.common.errors import (
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import BoundedDict
+from eagle_node.common.values import BoundedDict, digest_of
 from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import ANONYMOUS, NODE_CREDENTIALS, Credentials, SeederTrust
+from eagle_node.registry.credentials import (
+    ANONYMOUS,
+    NODE_CREDENTIALS,
+    CredentialForwarding,
+    Credentials,
+)
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.manifests import ManifestQuery, verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.client import SeederClient
@@ -43,6 +50,8 @@ CHANGED_S = 30.0
 
 It is longer than they cache tags and denials (``--tag-ttl``, ``--denial-ttl``).
 """
+_BODY_S = 3.0
+"""Time for an untrusted seeder to send a manifest that the registry has just confirmed."""
 _bounded_dict: Callable[[], Any] = partial(BoundedDict, 1024)
 
 
@@ -58,14 +67,14 @@ class FileResolverApi(Protocol):
 class RegistryViaSeeder(Struct, frozen=True):
     """A `RegistryApi` that asks through the seeder that owns the repository, if possible.
 
-    - A trusted seeder's denial is final, and so is any rate limit. After another denial this node
-      asks the registry directly.
-    - It also does so if no seeder has a current response, with a short timeout if the seeders timed
-      out. If that fails, a seeder's stale response is used.
+    - A seeder's denial is final.
+    - This node asks the registry directly if no seeder has a current response, with a short timeout
+      if the seeders timed out. If that fails, a seeder's stale response is used.
     - It does not retry after its own gateway has timed out.
     - Credentials are forwarded only with a cluster key. This includes the node's user name and
       password, but never an identity token.
-    - An untrusted seeder is not asked for blob permissions.
+    - Untrusted seeders send only the bodies of manifests. The registry answers a HEAD before, which
+      pull limits do not count.
     """
 
     registry_client: RegistryClient
@@ -73,7 +82,7 @@ class RegistryViaSeeder(Struct, frozen=True):
     gateway: RegistryApi
     """This node's own, for the repositories that it owns."""
     order: Callable[[str], Sequence[Address]]
-    trust: SeederTrust
+    forwarding: CredentialForwarding
     tags: bool
     """Whether tags are requested through seeders too."""
     metrics: Metrics
@@ -90,25 +99,58 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         async def ask(seeder: Address, sent: Credentials) -> BlobPermission:
-            if self.trust.is_own(seeder):
+            if self.forwarding.is_own(seeder):
                 return await self.gateway.check_blob(blob, sent)
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
-        seeders = () if blob.url_path else self._seeders(blob.repository)
-        trusted = filter(self.trust.may_authorize, seeders)
         direct = partial(self.registry_client.check_blob, blob, credentials)
-        return await self._request(trusted, blob.registry, credentials, ask, direct)
+        if blob.url_path or not self.seeder_client.trust.believes_nodes:
+            return await direct()
+        seeders = self._seeders(blob.repository)
+        return await self._request(seeders, blob.registry, credentials, ask, direct)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         async def ask(seeder: Address, sent: Credentials) -> Manifest:
-            if self.trust.is_own(seeder):
-                return await self.gateway.manifest(replace(query, credentials=sent))
-            found = await self.seeder_client.manifest(seeder, replace(query, credentials=sent))
-            return replace(found, authorizes=self.trust.may_authorize(seeder))
+            found = await self._manifest_from(seeder, replace(query, credentials=sent))
+            verify_manifest(query, found)
+            return found
 
-        seeders = self._seeders(query.repository) if self.tags or query.is_digest else ()
         direct = partial(self.registry_client.manifest, query)
+        if not self.seeder_client.trust.believes_nodes:
+            return await self._with_shared_body(query) or await direct()
+        seeders = self._seeders(query.repository) if self.tags or query.is_digest else ()
         return await self._request(seeders, query.registry, query.credentials, ask, direct)
+
+    async def _manifest_from(self, seeder: Address, query: ManifestQuery) -> Manifest:
+        if self.forwarding.is_own(seeder):
+            return await self.gateway.manifest(query)
+        return await self.seeder_client.manifest(seeder, query)
+
+    async def _with_shared_body(self, query: ManifestQuery) -> Manifest | None:
+        """The registry's answer to a HEAD, with the body from a seeder. None: ask the registry."""
+        seeders = list(self._seeders(query.repository))
+        if query.method == "HEAD" or not seeders:
+            return None
+        try:
+            head = await self.registry_client.manifest(replace(query, method="HEAD"))
+        except Denied:
+            return None  # only the answer to a GET has the reason
+        if head.digest is None:
+            return None
+        by_digest = replace(query, reference=head.digest, credentials=ANONYMOUS)
+        for seeder in seeders:
+            try:
+                async with asyncio.timeout(_BODY_S):
+                    body = (await self._manifest_from(seeder, by_digest)).body
+            except (EagleError, TimeoutError) as error:
+                log.debug("manifest %s: not from seeder %s: %s", by_digest, seeder, error)
+                continue
+            if digest_of(body) == head.digest:
+                self._record(seeder, query.registry, "answered")
+                return replace(head, body=body, size=len(body), source="peers")
+            wrong = DigestMismatch(f"it sent other bytes for manifest {by_digest}")
+            self._record(seeder, query.registry, "failed", wrong)
+        return None
 
     def _seeders(self, repository: Repository) -> Iterator[Address]:
         """They are ranked only if the request may go to one of them."""
@@ -123,10 +165,10 @@ class RegistryViaSeeder(Struct, frozen=True):
         ask: Callable[[Address, Credentials], Awaitable[T]],
         direct: Callable[[], Awaitable[T]],
     ) -> T:
-        health, trust = self.registry_client.health, self.trust
-        forwarded = await trust.forwardable(registry, credentials)
+        health = self.registry_client.health
+        forwarded = await self.forwarding.forwardable(registry, credentials)
         is_identity_token = forwarded == NODE_CREDENTIALS
-        if is_identity_token or (forwarded != ANONYMOUS and not trust.is_encrypted):
+        if is_identity_token or (forwarded != ANONYMOUS and not self.forwarding.is_encrypted):
             return await direct()
         stale: T | None = None
         for seeder in seeders:
@@ -135,12 +177,10 @@ class RegistryViaSeeder(Struct, frozen=True):
             except (Denied, Unverifiable) as error:
                 outcome = "refused" if isinstance(error, Denied) else "answered"
                 self._record(seeder, registry, outcome)
-                if _is_rate_limit(error) or trust.may_authorize(seeder):
-                    raise
-                break
+                raise
             except NoResponse as error:
                 self._record(seeder, registry, "silent", error)
-                if trust.is_own(seeder):  # this node has just waited for the registry
+                if self.forwarding.is_own(seeder):  # this node has just waited for the registry
                     if stale is None:
                         raise
                     return stale
@@ -187,13 +227,13 @@ class FilesViaSeeder(Struct, frozen=True):
     """Resolves a file on the seeder that owns its name, or else on this node.
 
     A client's credentials are forwarded only with a cluster key. The node's login never is.
-    Only a trusted seeder's denial is final, and any rate limit.
+    A seeder's denial is final. Untrusted seeders are not asked, because nothing proves the answer.
     """
 
     own: FileResolverApi
     seeder_client: SeederClient
     order: Callable[[str], Sequence[Address]]
-    trust: SeederTrust
+    forwarding: CredentialForwarding
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
@@ -209,10 +249,9 @@ class FilesViaSeeder(Struct, frozen=True):
                         if isinstance(reply, FileDigest):
                             return
                 raise Unavailable(f"file {file}: the stream ended without a digest")
+            except Denied:
+                raise
             except EagleError as error:
-                is_trusted = self.trust.may_authorize(seeder)
-                if _is_rate_limit(error) or (isinstance(error, Denied) and is_trusted):
-                    raise
                 log.warning("%s; trying the next source for file %s", error, file)
         async with aclosing(self.own.resolve(file, credentials)) as replies:
             async for reply in replies:
@@ -220,11 +259,13 @@ class FilesViaSeeder(Struct, frozen=True):
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[Address]:
         """The usable seeders that rank before this node."""
-        trust = self.trust
+        if not self.seeder_client.trust.believes_nodes:
+            return []
+        forwarding = self.forwarding
         if credentials == NODE_CREDENTIALS:
-            is_secret = await trust.own_login(file.registry) is not None
+            is_secret = await forwarding.own_login(file.registry) is not None
         else:
-            is_secret = credentials != ANONYMOUS and not trust.is_encrypted
+            is_secret = credentials != ANONYMOUS and not forwarding.is_encrypted
         seeders = () if is_secret else self.order(file.name)[:MAX_SEEDERS]
-        before = takewhile(lambda seeder: not trust.is_own(seeder), seeders)
-        return [seeder for seeder in before if trust.may_see_url(seeder, file.url_path)]
+        before = takewhile(lambda seeder: not forwarding.is_own(seeder), seeders)
+        return [seeder for seeder in before if forwarding.may_see_url(seeder, file.url_path)]

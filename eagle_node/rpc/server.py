@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Protocol, Self
@@ -25,6 +26,7 @@ from eagle_node.common.net import (
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tracing import TRACE_HEADERS, note, request_id, serving, valid_request_id
 from eagle_node.common.values import parse_digest
+from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import Credentials, forwarded_credentials
 from eagle_node.registry.files import FileRef
@@ -55,6 +57,8 @@ from eagle_node.rpc.messages import (
     serialized,
 )
 from eagle_node.rpc.remote_registry import FileResolverApi
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.trust import Trust
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -97,6 +101,35 @@ class SeederHandler(Protocol):
         """The segments that are here. Raises `Unavailable` if the blob is not cached."""
 
 
+class CallerPolicy(Struct, frozen=True):
+    """Who may call, and about which registries."""
+
+    identity: NodeIdentity | None = None
+    trust: Trust = Trust.CONFIGURED
+    registries: Sequence[RegistryConfig] = ()
+
+    def check_key(self, context: Any) -> None:
+        """Raise `Unavailable` if the key of the caller's connection has been removed since."""
+        if self.identity is not None:
+            pem = context.auth_context()["x509_pem_cert"][0].decode()
+            if not self.identity.accepts(ssl.PEM_cert_to_DER_cert(pem.strip())):
+                raise Unavailable("this connection's cluster key is not accepted")
+
+    def check_registry(self, name: str) -> None:
+        """Raise `Unavailable` if an unknown caller would use this node's client certificate."""
+        if self.trust.knows_callers:
+            return
+        host = parse_url(f"//{name}").host
+        for each in self.registries:
+            hosts = (parse_url(each.url).host, parse_url(f"//{each.name}").host)
+            if each.client_cert_file is not None and host in hosts:
+                why = "without a cluster key, a seeder uses its client certificate for nobody else"
+                raise Unavailable(f"{name}: {why}")
+
+
+_ANYBODY = CallerPolicy()
+
+
 class RpcCaller(Struct, frozen=True):
     """The calling node, and its client's credentials."""
 
@@ -104,9 +137,10 @@ class RpcCaller(Struct, frozen=True):
     """Its IP address."""
     credentials: Credentials
     node_id: str = ""
+    policy: CallerPolicy = _ANYBODY
 
     @classmethod
-    def of(cls, peer: str, metadata: Mapping[str, Any]) -> Self:
+    def of(cls, peer: str, metadata: Mapping[str, Any], policy: CallerPolicy = _ANYBODY) -> Self:
         """Parse a call's peer and metadata. Raises ValueError if the credentials are too long."""
         authorization = metadata.get(AUTHORIZATION, b"")
         if len(authorization) > _MAX_AUTHORIZATION:
@@ -116,13 +150,16 @@ class RpcCaller(Struct, frozen=True):
             parse_address(address).host,
             forwarded_credentials(authorization.decode("utf-8", "surrogateescape")),
             metadata.get(NODE_ID, "")[:64],
+            policy,
         )
 
     def registry(self, name: str) -> str:
-        """Parse a registry name. Raises `Unavailable` if another host names localhost."""
+        """Parse a registry name. Raises `Unavailable` if the caller must ask it directly."""
         if is_host_local(name) and not is_of_this_host(self.host):
             raise Unavailable(f"{name} is another registry on each host: ask it directly")
-        return parse_registry(name)
+        registry = parse_registry(name)
+        self.policy.check_registry(registry)
+        return registry
 
     def repository(self, proto: Any) -> Repository:
         """The repository that a message names."""
@@ -252,6 +289,7 @@ def add_services(
     registries: RegistryApi,
     files: FileResolverApi,
     tracer: Tracer | None = None,
+    policy: CallerPolicy = _ANYBODY,
 ) -> None:
     """Let ``server`` answer all methods of ``metainfo.proto``."""
     handlers = _Handlers(seeder, registries, files)
@@ -265,11 +303,14 @@ def add_services(
         "CheckBlob": handlers.check_blob,
         "ResolveFile": handlers.resolve_file,
     }.items():
-        server.add_generic_rpc_handlers([_grpc_handler(name, handle, tracer)])
+        server.add_generic_rpc_handlers([_grpc_handler(name, handle, tracer, policy)])
 
 
 def _grpc_handler(
-    name: str, handle: Callable[[Any, RpcCaller], Replies], tracer: Tracer | None
+    name: str,
+    handle: Callable[[Any, RpcCaller], Replies],
+    tracer: Tracer | None,
+    policy: CallerPolicy,
 ) -> grpc.GenericRpcHandler:
     """Serves one method over raw bytes, so that malformed requests get our error."""
     import grpc.aio
@@ -284,7 +325,8 @@ def _grpc_handler(
         headers = {key: metadata[key] for key in TRACE_HEADERS if key in metadata}
         try:
             with serving(tracer, f"seeder {name}", headers, attributes):
-                caller = RpcCaller.of(context.peer(), metadata)
+                policy.check_key(context)
+                caller = RpcCaller.of(context.peer(), metadata, policy)
                 note({"eagle.request_id": request_id.get(), "eagle.node": caller.node_id})
                 if not method.streams:  # acknowledge the call at once
                     await context.send_initial_metadata(())

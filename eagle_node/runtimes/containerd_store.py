@@ -213,7 +213,6 @@ class ContainerdStore:
         downloads: Downloads,
         metrics: Metrics,
         index: Path | None,
-        root_certificate: bytes = b"",
         scan_s: float = SCAN_S,
         idle_s: float = IDLE_S,
     ) -> None:
@@ -223,7 +222,6 @@ class ContainerdStore:
         self._downloads = downloads
         self._metrics = metrics
         self._index = VerifiedFiles(index)
-        self._root_certificate = root_certificate
         self._scan_s = scan_s
         self._idle_s = idle_s
         self._chosen_path = None if config.containerd_store == "auto" else config.containerd_store
@@ -301,8 +299,7 @@ class ContainerdStore:
             raise Unavailable(f"{digest} is not in {self._path} any more")
         if external.size <= INLINE_LIMIT:
             return []
-        size, root = external.size, self._root_certificate
-        make = partial(torrents_from_layers, digest=digest, size=size, root_certificate=root)
+        make = partial(torrents_from_layers, digest=digest, size=external.size)
         if not (torrents := await asyncio.to_thread(make, await self._index.layers(digest))):
             torrents = await asyncio.to_thread(make, (await self._hash(external)).layers)
         if self._cache.external_blobs().get(digest) != external:

@@ -11,9 +11,10 @@ from __future__ import annotations
 import datetime
 import os
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any
 
 from eagle_node.common.errors import StartError
 from eagle_node.security.cluster_key import KeyRing
@@ -170,54 +171,122 @@ _ANY_TORRENT = "CN=*"
 """The subject that libtorrent takes for any torrent (its manual, "SSL torrents")."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeIdentity:
-    """A certificate of the cluster's CA, with its key; all in PEM."""
+    """This process's certificate from the cluster's CA, and the CAs that it accepts; all in PEM.
+
+    `use` changes them while the node runs. Then the callbacks of ``on_change`` are called.
+    """
 
     root: bytes
     """The CA of the primary key, the same bytes on every node. SSL torrents carry it."""
     trusted: bytes
     """The CAs of all keys of the ring. A peer's certificate may come from any of them."""
     certificate: bytes
-    key: bytes = field(repr=False)
+    key: bytes
+
+    def __init__(self, keys: KeyRing) -> None:
+        self.on_change: list[Callable[[], None]] = []
+        self.use(keys)
+
+    def use(self, keys: KeyRing) -> None:
+        """Make a new private key and certificate from ``keys``, for new connections."""
+        from cryptography.x509 import DNSName
+
+        authorities = [authority_of(each) for each in keys.ring()]
+        usages = (SERVER_AUTH, _CLIENT_AUTH)
+        name = DNSName(SERVER_NAME)
+        own = issue(_ANY_TORRENT, _VALID, issuer=authorities[0], usages=usages, name=name)
+        self.root = authorities[0].pem
+        self.trusted = b"".join(each.pem for each in authorities)
+        self.certificate = own.pem
+        self.key = own.key_pem
+        self._issuers = {each.certificate.subject.public_bytes() for each in authorities}
+        self._contexts: dict[bool, ssl.SSLContext] = {}
+        for callback in self.on_change:
+            callback()
 
     def ssl_context(self, *, server: bool) -> ssl.SSLContext:
-        """TLS 1.3 in which both ends must be nodes of this cluster.
+        """TLS 1.3 in which both ends must be nodes of this cluster. It follows `use`.
 
         Names are not checked: every member is trusted alike, at whatever address.
         """
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_REQUIRED
-        if server:
-            context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
-        context.load_verify_locations(cadata=self.trusted.decode())
-        load_chain(context, self.key + self.certificate)
+        context = _CurrentContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+        context.current = partial(self.current_context, server=server)
         return context
 
+    def join_context(self) -> ssl.SSLContext:
+        """Server TLS for a host that has no certificate yet."""
+        return self._new_context(ssl.PROTOCOL_TLS_SERVER)
+
+    def accepts(self, certificate: bytes) -> bool:
+        """Whether the CA of a verified ``certificate`` (DER) is still accepted.
+
+        A connection may outlive the key with which it was made.
+        """
+        return _issuer_of(certificate) in self._issuers
+
+    def accepts_peer(self, connection: ssl.SSLObject) -> bool:
+        """`accepts` for the other end of a connection that `ssl_context` has made."""
+        if connection.context in self._contexts.values():
+            return True
+        return self.accepts(connection.getpeercert(binary_form=True) or b"")
+
     def grpc_server_credentials(self) -> grpc.ServerCredentials:
-        """For servers that only nodes of this cluster may call."""
+        """For servers that only nodes of this cluster may call. They follow `use`."""
         import grpc
 
-        pairs = [(self.key, self.certificate)]
-        return grpc.ssl_server_credentials(pairs, self.trusted, require_client_auth=True)
+        loaded = b""
+
+        def changed() -> grpc.ServerCertificateConfiguration | None:
+            nonlocal loaded
+            if loaded == self.certificate:
+                return None
+            loaded = self.certificate
+            pairs = [(self.key, self.certificate)]
+            return grpc.ssl_server_certificate_configuration(pairs, self.trusted)
+
+        return grpc.dynamic_ssl_server_credentials(changed(), changed, True)
 
     def grpc_channel_credentials(self) -> grpc.ChannelCredentials:
-        """For channels to such servers; to be used with `SERVER_NAME`."""
+        """For a new channel to such a server; to be used with `SERVER_NAME`."""
         import grpc
 
         return grpc.ssl_channel_credentials(self.trusted, self.key, self.certificate)
 
+    def current_context(self, *, server: bool) -> ssl.SSLContext:
+        """As `ssl_context`, but with the keys of this moment."""
+        if server not in self._contexts:
+            protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
+            context = self._new_context(protocol)
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.load_verify_locations(cadata=self.trusted.decode())
+            self._contexts[server] = context
+        return self._contexts[server]
 
-def node_identity(key: KeyRing) -> NodeIdentity:
-    """A new private key with a certificate from the cluster's CA."""
-    from cryptography.x509 import DNSName
+    def _new_context(self, protocol: int) -> ssl.SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
+            context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
+        load_chain(context, self.key + self.certificate)
+        return context
 
-    authorities = [authority_of(each) for each in key.ring()]
-    usages, name = (SERVER_AUTH, _CLIENT_AUTH), DNSName(SERVER_NAME)
-    own = issue(_ANY_TORRENT, _VALID, issuer=authorities[0], usages=usages, name=name)
-    trusted = b"".join(each.pem for each in authorities)
-    return NodeIdentity(
-        root=authorities[0].pem, trusted=trusted, certificate=own.pem, key=own.key_pem
-    )
+
+class _CurrentContext(ssl.SSLContext):
+    """Makes each connection with the context that is current. OpenSSL cannot forget a CA."""
+
+    current: Callable[[], ssl.SSLContext]
+
+    def wrap_bio(self, *arguments: Any, **named: Any) -> ssl.SSLObject:
+        return self.current().wrap_bio(*arguments, **named)
+
+    def wrap_socket(self, *arguments: Any, **named: Any) -> ssl.SSLSocket:
+        return self.current().wrap_socket(*arguments, **named)
+
+
+@lru_cache(1024)
+def _issuer_of(certificate: bytes) -> bytes:
+    from cryptography.x509 import load_der_x509_certificate
+
+    return load_der_x509_certificate(certificate).issuer.public_bytes()

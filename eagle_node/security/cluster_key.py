@@ -21,6 +21,8 @@ from eagle_node.common.files import write_atomically
 
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
+SERVICE_USER = "eagle-node"
+"""The user and the group of the packaged service."""
 _FLAG = "--cluster-key-file"
 _MAX_FILE_SIZE = 64 << 10
 _HEX = re.compile(r"[0-9a-fA-F]{64}\Z")
@@ -66,7 +68,10 @@ def load_key_file(path: Path) -> KeyRing:
             mode = os.fstat(file.fileno()).st_mode
             content = file.read(_MAX_FILE_SIZE + 1)
     except OSError as error:
-        raise UsageError(f"cannot read {path} ({_FLAG}): {error.strerror}") from error
+        remedy = ""
+        if isinstance(error, PermissionError):
+            remedy = f"; run this as root, or for the service: chown {SERVICE_USER} {path}"
+        raise UsageError(f"cannot read {path} ({_FLAG}): {error.strerror}{remedy}") from error
     if mode & stat.S_IRWXO:
         raise UsageError(f"{path} ({_FLAG}) is open to every user; run: chmod o= {path}")
     if len(content) > _MAX_FILE_SIZE:
@@ -144,16 +149,17 @@ def _parsed(line: str, *, where: str) -> bytes:
 
 
 class ClusterKeyFile:
-    """The keys in a file. Run `watch` as a task to reload them.
+    """The keys in a file. Run `watch` as a task to reload them. Raises `UsageError`.
 
     If the file is malformed or missing, the last valid keys stay in use and an error is logged.
     """
 
     def __init__(self, path: Path, *, reload_s: float = 2.0) -> None:
-        """Read the file; `UsageError` when that fails."""
         self._path = path
         self._reload_s = reload_s
-        self._broken = False
+        self._lock = asyncio.Lock()
+        self.error = ""
+        """Why the file cannot be read now; empty if it can."""
         self.keys = load_key_file(path)
         self.on_change: list[Callable[[KeyRing], None]] = []
         """Called with the new keys, in the loop."""
@@ -166,20 +172,31 @@ class ClusterKeyFile:
 
     async def reload(self) -> None:
         """Read the file now."""
-        try:
-            keys = await asyncio.to_thread(load_key_file, self._path)
-        except UsageError as error:
-            if not self._broken:
-                self._broken = True
-                log.error("cluster key file not reloaded: %s", error)
+        async with self._lock:
+            try:
+                keys = await asyncio.to_thread(load_key_file, self._path)
+            except UsageError as error:
+                if not self.error:
+                    log.error("cluster key file not reloaded: %s", error)
+                self.error = str(error)
+                return
+            if self.error:
+                self.error = ""
+                log.info("the cluster key file %s is valid again", self._path)
+            self._use(keys)
+
+    async def store(self, keys: KeyRing) -> None:
+        """Write ``keys`` to the file, then use them. After `UsageError` nothing has changed."""
+        async with self._lock:
+            await asyncio.to_thread(replace_key_file, self._path, keys)
+            self._use(keys)
+
+    def _use(self, keys: KeyRing) -> None:
+        if keys == self.keys:
             return
-        if self._broken:
-            self._broken = False
-            log.info("the cluster key file %s is valid again", self._path)
-        if keys != self.keys:
-            self.keys = keys
-            others = f", {len(keys.others)} more accepted" if keys.others else ""
-            state = f"key {keys.key_id()} is in use{others}"
-            log.info("the cluster key file %s has changed: %s", self._path, state)
-            for callback in tuple(self.on_change):
-                callback(keys)
+        self.keys = keys
+        others = f", {len(keys.others)} more accepted" if keys.others else ""
+        state = f"key {keys.key_id()} is in use{others}"
+        log.info("the cluster key file %s has changed: %s", self._path, state)
+        for callback in tuple(self.on_change):
+            callback(keys)

@@ -31,6 +31,7 @@ from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BadName, BlobRef, Repository, parse_route
 from eagle_node.rpc.messages import (
+    MAX_AGE_MS,
     FetchReply,
     FetchRequest,
     HeartbeatEvent,
@@ -46,8 +47,6 @@ log = logging.getLogger(__name__)
 _HEARTBEAT_S = 1.0
 _CHUNK_SIZE = 256 << 10
 """Bytes per message of `SeederService.read`."""
-_MAX_AGE_MS = (1 << 64) - 1
-"""The largest value of the uint64 field."""
 T = TypeVar("T")
 
 
@@ -91,7 +90,8 @@ class SeederService(Struct, frozen=True, kw_only=True):
     scheduler: OriginScheduler
     own_node: OwnNode
     upload: RateLimit
-    remember_size: Callable[[Digest, int], None]
+    remember_size: Callable[[Digest, int], None] | None
+    """None if the sizes that other nodes state do not count."""
     registry_at: Callable[[URL], str]
     report: Callable[[], Awaitable[None]]
 
@@ -174,7 +174,8 @@ class SeederService(Struct, frozen=True, kw_only=True):
     ) -> None:
         """Queue blobs for prefetching, unless they are cached."""
         for blob in blobs:
-            self.remember_size(blob.digest, blob.size)
+            if self.remember_size is not None:
+                self.remember_size(blob.digest, blob.size)
             self.prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
 
     async def _join(
@@ -303,4 +304,4 @@ def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list
 def _age_ms(authorized_at: float) -> int:
     """The permission's age, rounded up so that forwarding never extends its lifetime."""
     age_ms = (monotonic() - authorized_at) * 1000
-    return math.ceil(age_ms) if age_ms < _MAX_AGE_MS else _MAX_AGE_MS
+    return math.ceil(age_ms) if age_ms < MAX_AGE_MS else MAX_AGE_MS

@@ -82,15 +82,18 @@ class SegmentTorrent:
     """The root of its hash tree, 32 bytes. It is all that a downloader needs from a seeder."""
     layer: bytes
     """The hashes of its pieces, 32 bytes each; empty until a peer has sent them."""
-    root_certificate: bytes
     info_hash: InfoHash
+    """That of the plain torrent. It names the segment whatever the cluster key is."""
     hashed_here: bool = field(default=False, compare=False)
     """This process has hashed the file, so libtorrent can seed it without hashing it again."""
 
-    @property
-    def metainfo(self) -> bytes:
-        """Bencoded, without announce keys."""
-        info = _segment_info(self.digest, self.segment, self.root_certificate, self.root)
+    def metainfo(self, root_certificate: bytes = b"") -> bytes:
+        """Bencoded, without announce keys.
+
+        ``root_certificate`` (PEM) makes it an SSL torrent, which has another info-hash. Only peers
+        with a certificate of that CA may join it.
+        """
+        info = _segment_info(self.digest, self.segment, root_certificate, self.root)
         content: Any = {b"info": info}
         if self.layer:
             content[b"piece layers"] = {} if self.layer == self.root else {self.root: self.layer}
@@ -102,18 +105,13 @@ class SegmentTorrent:
         return segment_name(self.digest, self.segment.index)
 
 
-def make_torrent(
-    directory: BlobDirectory, segment: Segment, *, root_certificate: bytes = b""
-) -> SegmentTorrent:
+def make_torrent(directory: BlobDirectory, segment: Segment) -> SegmentTorrent:
     """Hash a segment's file and make its torrent. Blocks for under 1 ms per MiB.
 
-    It releases the GIL, unlike libtorrent's own hashing. ``root_certificate`` (PEM) makes it an SSL
-    torrent, which only peers with a certificate of that CA may join.
+    It releases the GIL, unlike libtorrent's own hashing.
     """
     layer = piece_layer(_leaves(directory, segment), segment.piece_length)
-    made = torrent_from_piece_layer(
-        layer, directory.digest, segment, root_certificate=root_certificate
-    )
+    made = torrent_from_piece_layer(layer, directory.digest, segment)
     return replace(made, hashed_here=True)
 
 
@@ -165,9 +163,7 @@ def make_whole_torrent(
     return _info_hash(info), bytes(lt.bencode(content))
 
 
-def torrent_from_root(
-    root: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
-) -> SegmentTorrent:
+def torrent_from_root(root: bytes, digest: Digest, segment: Segment) -> SegmentTorrent:
     """The torrent of the segment with this Merkle root (`SegmentTorrent.root`).
 
     Every node can derive the rest of the info dictionary. Peers send the piece hashes (BEP 52),
@@ -182,8 +178,7 @@ def torrent_from_root(
         segment=segment,
         root=root,
         layer=root if pieces_of(segment) == 1 else b"",
-        root_certificate=root_certificate,
-        info_hash=_info_hash(_segment_info(digest, segment, root_certificate, root)),
+        info_hash=_info_hash(_segment_info(digest, segment, b"", root)),
     )
 
 
@@ -243,9 +238,7 @@ def split_leaves(edges: tuple[ByteRange, ByteRange], data: bytes) -> list[list[b
     return [leaves[:before], leaves[before:]]
 
 
-def torrent_from_piece_layer(
-    layer: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
-) -> SegmentTorrent:
+def torrent_from_piece_layer(layer: bytes, digest: Digest, segment: Segment) -> SegmentTorrent:
     """The torrent of the segment whose pieces have these hashes, 32 bytes each.
 
     Raises `DigestMismatch` if the number of hashes is wrong.
@@ -255,21 +248,17 @@ def torrent_from_piece_layer(
             f"{len(layer)} bytes are not the piece hashes of {digest} segment {segment.index}"
         )
     root = layer_root(layer, segment.piece_length)
-    torrent = torrent_from_root(root, digest, segment, root_certificate=root_certificate)
+    torrent = torrent_from_root(root, digest, segment)
     return replace(torrent, layer=layer)
 
 
-def torrents_from_layers(
-    layers: bytes, digest: Digest, size: int, *, root_certificate: bytes = b""
-) -> list[SegmentTorrent]:
+def torrents_from_layers(layers: bytes, digest: Digest, size: int) -> list[SegmentTorrent]:
     """A blob's torrents from the piece hashes of all segments; empty if their number is wrong."""
     segments, read = layout_of(size).segments, BytesIO(layers).read
     if len(layers) != _HASH * sum(map(pieces_of, segments)):
         return []
     return [
-        torrent_from_piece_layer(
-            read(_HASH * pieces_of(segment)), digest, segment, root_certificate=root_certificate
-        )
+        torrent_from_piece_layer(read(_HASH * pieces_of(segment)), digest, segment)
         for segment in segments
     ]
 
@@ -280,14 +269,12 @@ def pack_torrents(torrents: Sequence[SegmentTorrent]) -> bytes:
     return hashlib.sha256(layers).digest() + layers
 
 
-def unpack_torrents(
-    data: bytes, digest: Digest, size: int, *, root_certificate: bytes = b""
-) -> list[SegmentTorrent]:
+def unpack_torrents(data: bytes, digest: Digest, size: int) -> list[SegmentTorrent]:
     """The opposite of `pack_torrents`; an empty list if ``data`` is damaged."""
     checksum, layers = data[:_HASH], data[_HASH:]
     if hashlib.sha256(layers).digest() != checksum:
         return []
-    return torrents_from_layers(layers, digest, size, root_certificate=root_certificate)
+    return torrents_from_layers(layers, digest, size)
 
 
 def _info_hash(info: Any) -> InfoHash:

@@ -40,7 +40,12 @@ class LocalTracker:
     the HTTP server is minimal.
     """
 
-    def __init__(self, host: str = "127.0.0.1") -> None:
+    def __init__(
+        self,
+        host: str = "127.0.0.1",
+        plain_info_hash: Callable[[InfoHash], InfoHash] = lambda each: each,
+    ) -> None:
+        self._plain_info_hash = plain_info_hash
         self._host = host
         self._tasks = TaskSet()
         self.peers: dict[InfoHash, Sequence[PeerAddress]] = {}
@@ -85,7 +90,8 @@ class LocalTracker:
         query = dict(re.findall(r"[?&](info_hash|event)=([^&]*)", target))
         compact = {4: b"", 6: b""}
         if query.get("event") not in ("stopped", "completed"):
-            for peer in self.peers.get(InfoHash(unquote_to_bytes(query.get("info_hash", ""))), ()):
+            announced = InfoHash(unquote_to_bytes(query.get("info_hash", "")))
+            for peer in self.peers.get(self._plain_info_hash(announced), ()):
                 address = ipaddress.ip_address(peer.host)
                 compact[address.version] += address.packed + peer.port.to_bytes(2, "big")
         reply: Any = {b"interval": _INTERVAL_S, b"peers": compact[4], b"peers6": compact[6]}

@@ -21,7 +21,7 @@ from eagle_node.common.errors import EagleError, NoSpace, StartError, Unavailabl
 from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread, run_to_end
-from eagle_node.common.values import InfoHash
+from eagle_node.common.values import BoundedDict, InfoHash
 from eagle_node.config.config import Config
 from eagle_node.security.certificates import FFDHE2048, NodeIdentity
 from eagle_node.torrent.metainfo import SegmentTorrent
@@ -186,6 +186,7 @@ _LOGGED_ALERTS = int(
     lt.alert_category.connect | lt.alert_category.tracker | lt.alert_category.error
 )
 """Alerts that are logged as they are, at level debug."""
+_MAX_ALIASES = 65_536
 _BLOCKED = 1
 """``ip_filter::blocked`` (libtorrent/ip_filter.hpp)."""
 
@@ -207,10 +208,15 @@ class TorrentSession:
         self._own_host = own_host
         self._config = config
         self._identity = identity
+        self._root = self.root_certificate
         self._session: Any = None
         self._handles: dict[InfoHash, Any] = {}
         self._deferred: dict[InfoHash, tuple[SegmentTorrent, Path]] = {}
         """Seeded segments that libtorrent gets once a peer connects."""
+        self._added: dict[InfoHash, tuple[SegmentTorrent, Path, bytes]] = {}
+        """The segments in libtorrent, each with the CA that it carries."""
+        self._plain: BoundedDict[InfoHash, InfoHash] = BoundedDict(_MAX_ALIASES)
+        """The plain info-hash for that of each SSL torrent. Alerts may follow its removal."""
         self._dialled_at = -math.inf
         self._adding: asyncio.Task[None] | None = None
         self._whole: set[InfoHash] = set()
@@ -250,6 +256,8 @@ class TorrentSession:
                 await self.__aexit__()
             else:
                 self._tasks.spawn(self._tick(), name="torrent statistics", essential=True)
+                if self._identity is not None:
+                    self._identity.on_change.append(self._keys_changed)
                 return self
         raise StartError(
             f"BitTorrent cannot listen on port {self.port}: {reason}; stop what uses it or choose "
@@ -317,6 +325,10 @@ class TorrentSession:
         """PEM that SSL torrents carry; empty when torrents are plain."""
         return self._identity.root if self._identity else b""
 
+    def plain_info_hash(self, info_hash: InfoHash) -> InfoHash:
+        """`SegmentTorrent.info_hash` for the info-hash that libtorrent uses."""
+        return self._plain.get(info_hash, info_hash)
+
     def __contains__(self, info_hash: InfoHash) -> bool:
         return info_hash in self._handles or info_hash in self._deferred
 
@@ -349,7 +361,7 @@ class TorrentSession:
 
     def _add_seed(self, torrent: SegmentTorrent, directory: Path) -> None:
         """Unless this process has hashed it, pieces are verified as they are first read."""
-        parameters = self._parameters(torrent.metainfo, directory)
+        parameters = self._segment_parameters(torrent, directory)
         parameters.flags |= lt.torrent_flags.seed_mode
         if torrent.hashed_here:
             parameters.verified_pieces = [True] * parameters.ti.num_pieces()
@@ -376,7 +388,7 @@ class TorrentSession:
 
     def prepare(self, torrent: SegmentTorrent, directory: Path, *, observer: Observer) -> None:
         """Be ready to fetch a segment into its file: peers may connect, nobody is dialled yet."""
-        parameters = self._parameters(torrent.metainfo, directory)
+        parameters = self._segment_parameters(torrent, directory)
         parameters.flags |= lt.torrent_flags.sequential_download
         self._observers[torrent.info_hash] = observer
         self._downloading.add(torrent.info_hash)
@@ -401,6 +413,7 @@ class TorrentSession:
         """Remove a torrent; its file stays. For a torrent that downloads, see `abort`."""
         handle = self._handles.pop(info_hash, None)
         self._deferred.pop(info_hash, None)
+        self._added.pop(info_hash, None)
         self._observers.pop(info_hash, None)
         self.connections.forget(info_hash)
         for each in (self._downloading, self._flushing, self._whole):
@@ -465,6 +478,39 @@ class TorrentSession:
         return ",".join(
             f"{Address(host, self.port)}{'s' if self._identity else ''}" for host in hosts
         )
+
+    def _segment_parameters(self, torrent: SegmentTorrent, directory: Path) -> Any:
+        parameters = self._parameters(torrent.metainfo(self.root_certificate), directory)
+        if self._identity is not None:
+            self._plain[_info_hash(parameters.ti.info_hashes())] = torrent.info_hash
+            self._added[torrent.info_hash] = torrent, directory, self.root_certificate
+        return parameters
+
+    async def _follow_key(self) -> None:
+        """Seed under the new CA what is seeded under an old one, or once its download ends."""
+        root = self.root_certificate
+        for info_hash in list(self._whole):  # their clients need other metainfo
+            self.remove(info_hash)
+        while old := [each for each, added in self._added.items() if added[2] != root]:
+            for info_hash in old:
+                if info_hash in self._added and not self._is_needed(info_hash):
+                    await self._seed_again(info_hash)
+            await asyncio.sleep(_STATUS_INTERVAL_S)
+            root = self.root_certificate
+
+    async def _seed_again(self, info_hash: InfoHash) -> None:
+        layer = self._added[info_hash][0].layer or await self.piece_layer(info_hash)
+        await asyncio.sleep(0)
+        if info_hash in self._added:
+            torrent, directory, _ = self._added[info_hash]
+            self.remove(info_hash)
+            if layer:
+                self.seed(replace(torrent, layer=layer), directory)
+
+    def _keys_changed(self) -> None:
+        if self._session is not None and self._root != self.root_certificate:
+            self._root = self.root_certificate
+            self._tasks.spawn(self._follow_key(), name="torrents of a new key")
 
     def _parameters(self, metainfo: bytes, directory: Path) -> Any:
         parameters = lt.load_torrent_buffer(metainfo)
@@ -535,23 +581,26 @@ class TorrentSession:
             log.debug("%s: %s", alert.what(), alert.message())
         match alert:
             case lt.torrent_finished_alert():
-                self._flush(_torrent_of(alert))
-            case lt.cache_flushed_alert() if (info_hash := _torrent_of(alert)) in self._flushing:
+                self._flush(self._torrent_of(alert))
+            case lt.cache_flushed_alert() if (
+                info_hash := self._torrent_of(alert)
+            ) in self._flushing:
                 self._flushing.discard(info_hash)
                 self._report(TorrentFinished(info_hash))
             case lt.torrent_removed_alert():
-                if (removed := self._aborted.pop(_info_hash(alert.info_hashes), None)) is not None:
+                info_hash = self.plain_info_hash(_info_hash(alert.info_hashes))
+                if (removed := self._aborted.pop(info_hash, None)) is not None:
                     removed.set_result(None)
             case lt.incoming_connection_alert() | lt.peer_error_alert():
                 # With TLS, a peer that names an unknown torrent fails in the handshake.
                 self._peer_connected()
             case lt.peer_connect_alert():
                 self._connected_at = monotonic()
-                self.connections.began(_torrent_of(alert))
-            case lt.peer_disconnected_alert() if _torrent_of(alert) in self._downloading:
-                self._report(PeerDisconnected(_torrent_of(alert), *alert.ip))
+                self.connections.began(self._torrent_of(alert))
+            case lt.peer_disconnected_alert() if self._torrent_of(alert) in self._downloading:
+                self._report(PeerDisconnected(self._torrent_of(alert), *alert.ip))
             case lt.save_resume_data_alert() | lt.save_resume_data_failed_alert():
-                if (asked := self._layers.pop(_torrent_of(alert), None)) is not None:
+                if (asked := self._layers.pop(self._torrent_of(alert), None)) is not None:
                     asked.set_result(_piece_layer_in(alert))
             case lt.state_update_alert():
                 for status in alert.status:
@@ -559,9 +608,9 @@ class TorrentSession:
             case lt.session_stats_alert():
                 self._traffic(alert.values)
             case lt.file_error_alert() | lt.torrent_error_alert():
-                self._report(TorrentFailed(_torrent_of(alert), _error_in(alert)))
+                self._report(TorrentFailed(self._torrent_of(alert), _error_in(alert)))
             case lt.hash_failed_alert():
-                self._report(PieceRejected(_torrent_of(alert), int(alert.piece_index)))
+                self._report(PieceRejected(self._torrent_of(alert), int(alert.piece_index)))
             case lt.listen_succeeded_alert() if not self._listening.done():
                 self._listening.set_result(None)
             case lt.listen_failed_alert():
@@ -569,8 +618,11 @@ class TorrentSession:
             case lt.alerts_dropped_alert():
                 log.warning("libtorrent dropped alerts; progress is read from status instead")
 
+    def _torrent_of(self, alert: Any) -> InfoHash:
+        return self.plain_info_hash(_info_hash(alert.handle.info_hashes()))
+
     def _status_changed(self, status: Any) -> None:
-        info_hash = _info_hash(status.info_hashes)
+        info_hash = self.plain_info_hash(_info_hash(status.info_hashes))
         if status.is_seeding:
             self._flush(info_hash)
         elif info_hash in self._downloading:
@@ -621,10 +673,6 @@ def _free_port(host: str) -> int:
 def _info_hash(info_hashes: Any) -> InfoHash:
     """The name of a torrent in the swarm: v2's, cut to 20 bytes (BEP 52)."""
     return InfoHash(info_hashes.get_best().to_bytes()[:20])
-
-
-def _torrent_of(alert: Any) -> InfoHash:
-    return _info_hash(alert.handle.info_hashes())
 
 
 def _error_in(alert: Any) -> EagleError:

@@ -19,6 +19,7 @@ from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.tasks import Clock, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
+from eagle_node.security.trust import Trust
 from eagle_node.tracker.messages import (
     LONG_POLL_S,
     MAX_BODY,
@@ -26,6 +27,7 @@ from eagle_node.tracker.messages import (
     Announcement,
     AnnounceReply,
     CheckedNodeId,
+    CountReply,
     CountRequest,
     Holder,
     NodeInfo,
@@ -84,7 +86,7 @@ class TrackerClient:
     """Calls the trackers; an async context manager. Calls raise `Unavailable` if none answers.
 
     ``open_session`` makes the HTTP session (TLS, connection limits); its connections are kept.
-    Every call to one tracker has ``timeout_s`` seconds.
+    Every call to one tracker has ``timeout_s`` seconds. Replies count as far as ``trust`` says.
     """
 
     def __init__(
@@ -92,12 +94,14 @@ class TrackerClient:
         trackers: Sequence[str],
         *,
         open_session: Callable[[], ClientSession] = new_session,
+        trust: Trust = Trust.CONFIGURED,
         timeout_s: float = 2.0,
         clock: Clock = monotonic,
     ) -> None:
         self.trackers = trackers
         """Their base URLs. The owner sets them again when roles change."""
         self._open_session = open_session
+        self._trust = trust
         self._timeout_s = timeout_s
         self._clock = clock
         self._statuses: dict[str, _TrackerStatus] = {}
@@ -195,7 +199,7 @@ class TrackerClient:
     async def count_holders(self, digests: Iterable[Digest]) -> int:
         """How many nodes have all of these blobs."""
         body = encode(CountRequest(digests=frozenset(digests)))
-        return await self._ask_first("/v1/holders/count", int, body)
+        return (await self._ask_first("/v1/holders/count", CountReply, body)).nodes
 
     async def add_task(self, task: PreheatTask) -> dict[NodeId, TaskReport]:
         """Add or renew a preheat task; returns the reports of its targets."""
@@ -304,7 +308,7 @@ class TrackerClient:
                 if status.failures:
                     log.info("tracker %s answers again", url)
                 status.failures, status.retry_at = 0, 0.0
-                return decode(answer, kind)
+                return self._trust.accept(decode(answer, kind))
         except (ClientError, TimeoutError) as error:
             self._back_off(url, error_text(error))
             raise Unavailable(f"tracker {url}: {error_text(error)}") from error

@@ -21,6 +21,7 @@ from eagle_node.common import json
 from eagle_node.common.errors import Malformed
 from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.values import Digest, NodeId
+from eagle_node.security.trust import from_anybody
 
 MAX_BODY = 8 << 20
 """Bytes that a message may have."""
@@ -63,6 +64,7 @@ def decode(body: bytes, kind: type[T]) -> T:
         raise Malformed(str(error)) from error
 
 
+@from_anybody("node_id", "host", "port", "http_port", "is_http_only")
 class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Where a peer's BitTorrent listener is."""
 
@@ -79,6 +81,7 @@ class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
         force_setattr(self, "host", canonical_ip(self.host))
 
 
+@from_anybody("node_id", "host", "port", "zone", "rack", "group", "upload_rate", "seeder")
 class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A node as it describes itself."""
 
@@ -145,6 +148,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Answer once the plan has another revision than this, or after a while."""
 
 
+@from_anybody("stripes", "interval_s", "revision")
 class Plan(Struct, frozen=True, kw_only=True):
     """The peers from which a node downloads a blob."""
 
@@ -207,6 +211,7 @@ class TrackerAddress(Struct, frozen=True):
         force_setattr(self, "host", canonical_ip(self.host.partition("%")[0]))
 
 
+@from_anybody("resend_all", "probe_targets", "interval_s")
 class AnnounceReply(Struct, frozen=True, kw_only=True):
     """The answer to an announcement."""
 
@@ -230,6 +235,7 @@ class Summary(Struct, frozen=True, kw_only=True):
     age_s: Seconds
 
 
+@from_anybody("peer", "segments")
 class Holder(Struct, frozen=True, kw_only=True):
     """A node that has a blob or part of it."""
 
@@ -241,6 +247,13 @@ class CountRequest(Struct, frozen=True, kw_only=True):
     """Asks how many nodes have all of some blobs."""
 
     digests: Annotated[frozenset[CheckedDigest], Meta(max_length=MAX_COUNTED)]
+
+
+@from_anybody("nodes")
+class CountReply(Struct, frozen=True):
+    """How many nodes have all of these blobs."""
+
+    nodes: Size
 
 
 class TaskBlob(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -34,6 +34,7 @@ from eagle_node.tracker.messages import (
     MAX_TRACKERS,
     Announcement,
     AnnounceReply,
+    CountReply,
     CountRequest,
     NodeInfo,
     Plan,
@@ -266,7 +267,7 @@ class TrackerServer:
         asked = await _decoded(request, CountRequest)
         try:
             async with asyncio.timeout(_COUNT_S):
-                return _json(await self._storage.count_holders(asked.digests))
+                return _json(CountReply(await self._storage.count_holders(asked.digests)))
         except (Unavailable, TimeoutError) as error:
             raise web.HTTPFailedDependency(text=f"its database: {error_text(error)}") from error
 

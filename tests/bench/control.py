@@ -25,7 +25,7 @@ from statistics import quantiles
 from msgspec import Raw
 
 from eagle_node.common.values import Digest, NodeId, digest_of
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.tracker.messages import HeldBlob, NodeInfo, encode
 from eagle_node.tracker.nodes import location_of
@@ -281,7 +281,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     gc.freeze()
     if options.cluster_key:
         flags += cluster_key(key := directory / "key")
-        tls = node_identity(ClusterKeyFile(key).keys).ssl_context(server=False)
+        tls = NodeIdentity(ClusterKeyFile(key).keys).ssl_context(server=False)
     async with AsyncExitStack() as stack:
         engine: Engine = SqliteEngine(directory / "data" / "tracker.sqlite")
         if options.store == "postgresql":

@@ -27,7 +27,7 @@ from eagle_node.cluster.swim.messages import Member, NodeMetadata, PushPull, Raw
 from eagle_node.cluster.swim.transport import PacketCipher
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.bench.usage import cpu_seconds, resident_mib
 from tests.fuzz import gossip, leases
@@ -163,7 +163,7 @@ def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
 async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
     tmp_path: Path, has_key: bool
 ) -> None:
-    tls = node_identity(KEY).ssl_context(server=False) if has_key else None
+    tls = NodeIdentity(KEY).ssl_context(server=False) if has_key else None
     cipher = PacketCipher("default", KEY if has_key else None)
     hello = frame(Hello(protocol=PROTOCOL, name="default", node=NodeId("9" * 32)))
     async with eagle_node(tmp_path, *flags(tmp_path, has_key=has_key)) as node:

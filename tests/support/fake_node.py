@@ -8,11 +8,10 @@ from typing import Self
 
 from aiohttp import ClientSession, web
 from msgspec.structs import replace
-from yarl import URL
 
 from eagle_node.api import schema
 from eagle_node.api.events import EventLog
-from eagle_node.api.routes import BlobQuery, ImageQuery
+from eagle_node.api.routes import BlobQuery, ImageQuery, Route
 from eagle_node.api.schema import Event, PreheatJob, PreheatTarget, ServedFrom, Setting
 from eagle_node.api.server import ApiError, Forwarder, build_api
 from eagle_node.common.metrics import Metrics
@@ -68,7 +67,9 @@ class FakeNode:
     async def __aenter__(self) -> Self:
         """Listen; after `stop`, at the same port."""
         self._session = ClientSession(auto_decompress=False)
-        app = build_api(self, self.metrics, self.events, token=self._token, ask_node=self._forward)
+        app = build_api(
+            self, self.metrics, self.events, token=lambda: self._token, ask_node=self._forward
+        )
         self.runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self.runner.setup()
         await web.TCPSite(self.runner, "127.0.0.1", self._port).start()
@@ -81,12 +82,12 @@ class FakeNode:
 
     start, __aexit__ = __aenter__, stop
 
-    async def _forward(self, request: web.Request) -> web.StreamResponse:
-        node, path = request.match_info.values()
+    async def _forward(self, route: Route, request: web.Request) -> web.StreamResponse:
+        node = request.match_info["node"]
         other = self.others.get(node, ApiError("the cluster has no such node", status=404))
         if isinstance(other, ApiError):
             raise other
-        return await Forwarder(self._session).forward(request, URL(other) / path, to=node)
+        return await Forwarder(self._session).forward(route, request, other, to=node)
 
     async def status(self) -> schema.Status:
         if self.error:

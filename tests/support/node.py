@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from tests.support import http
 from tests.support.netns import Host
@@ -111,7 +111,7 @@ class Node:
         if _KEY in self.argv:
             keys = ClusterKeyFile(Path(self.argv[self.argv.index(_KEY) + 1])).keys
             url = url.replace("http:", "https:")
-            options["ssl"] = node_identity(keys).ssl_context(server=False)
+            options["ssl"] = NodeIdentity(keys).ssl_context(server=False)
         return await http.get_json(url, namespace=self.namespace, **options)
 
     async def until_holders(self, digest: str, count: int) -> None:
@@ -217,3 +217,8 @@ def _read_ports(path: Path) -> dict[str, int]:
         return dict(json.loads(path.read_text()))
     except (FileNotFoundError, json.JSONDecodeError):
         return {}
+
+
+def problems(status: Mapping[str, Any]) -> list[dict[str, str]]:
+    """The problems in a status, but for the lack of a cluster key."""
+    return [each for each in status["problems"] if not each["text"].startswith("no cluster key")]

@@ -23,7 +23,7 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
         terminal(tmp_path, [*PROGRAM, "tui", "--api", node.api_url]) as screen,
     ):
         shown = await screen.shows(
-            "● connected", "1 node", "No client has pulled", "● ready", "eu-1"
+            "▲ 1 warning", "1 node", "No client has pulled", "no cluster key", "eu-1"
         )
         assert max(len(line) for line in shown.splitlines()) <= 80
         await screen.type("2")
@@ -59,7 +59,9 @@ async def test_status_is_watched_until_interrupted(tmp_path: Path) -> None:
         eagle_node(tmp_path) as node,
         terminal(tmp_path, [*watch, "--api", node.api_url], columns=100) as screen,
     ):
-        await screen.shows("● ready", "no client has pulled through this node")
+        await screen.shows(
+            "ready, with warnings", "no cluster key", "no client has pulled through this node"
+        )
         await node.terminate()
         await screen.shows("✖ not reachable since")
         await screen.type("C-c")

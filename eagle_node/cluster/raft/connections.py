@@ -65,6 +65,8 @@ class _Connection(asyncio.BufferedProtocol):
         """The node that was dialled; None if the other side dialled."""
         self.node: NodeId | None = None
         """The id in the other side's hello; None before that."""
+        self.is_outdated = False
+        """Whether this node's keys have changed since. It is used until a new one is made."""
         self._owner = owner
         self._unparsed = bytearray()
         self._aborting: asyncio.Handle | None = None
@@ -169,14 +171,15 @@ class RaftConnections:
         cluster: str,
         listener: socket.socket,
         host: str,
-        trust: NodeIdentity | None,
+        identity: NodeIdentity | None,
         on_event: Callable[[Received | PeerLost], None],
     ) -> None:
         self._hello = Hello(protocol=PROTOCOL, name=cluster, node=node_id)
         self._host = host
         self._listener = listener
-        self._server_tls = trust.ssl_context(server=True) if trust else None
-        self._client_tls = trust.ssl_context(server=False) if trust else None
+        self._identity = identity
+        self._server_tls = identity.ssl_context(server=True) if identity else None
+        self._client_tls = identity.ssl_context(server=False) if identity else None
         self._on_event = on_event
         self._tasks = TaskSet()
         self._connections: dict[NodeId, list[_Connection]] = {}
@@ -194,10 +197,14 @@ class RaftConnections:
             ssl=self._server_tls,
             ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
         )
+        if self._identity is not None:
+            self._identity.on_change.append(self._keys_changed)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._is_closed = True
+        if self._identity is not None:
+            self._identity.on_change.remove(self._keys_changed)
         await self._tasks.cancel()
         for connection in tuple(self._open):
             connection.transport.abort()
@@ -216,7 +223,7 @@ class RaftConnections:
             self.warn_once(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
             return
         connections = self._connections.get(node, [])
-        known = [each for each in connections if each.is_at(address)]
+        known = [each for each in connections if each.is_at(address) and not each.is_outdated]
         if connections:
             (known or connections)[-1].send(data)
         if known or address is None:
@@ -234,7 +241,7 @@ class RaftConnections:
         """Send the hello on a new connection."""
         is_full = connection.expected is None and len(self._open) >= _MAX_CONNECTIONS
         self._open.add(connection)
-        if is_full or self._is_closed:
+        if is_full or self._is_closed or not self._is_accepted(connection):
             connection.transport.abort()
         else:
             connection.send(frame(self._hello))
@@ -272,6 +279,17 @@ class RaftConnections:
                 self._on_event(PeerLost(node))
         elif connection.expected is not None:
             self._dial_failed(connection.expected)
+
+    def _keys_changed(self) -> None:
+        """Close the connections of removed keys. The others are replaced before their keys go."""
+        for connection in self._open:
+            if not self._is_accepted(connection):
+                connection.abort()
+            connection.is_outdated = True
+
+    def _is_accepted(self, connection: _Connection) -> bool:
+        tls = connection.transport.get_extra_info("ssl_object")
+        return self._identity is None or (tls is not None and self._identity.accepts_peer(tls))
 
     async def _dial(self, node: NodeId, address: Address) -> None:
         if not is_peer(address.host, self._host):

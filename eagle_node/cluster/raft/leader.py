@@ -38,7 +38,14 @@ class Leader:
     """
 
     def __init__(
-        self, me: Voter, raft: Raft, outbox: Outbox, timing: RaftTiming, rng: Random
+        self,
+        me: Voter,
+        raft: Raft,
+        outbox: Outbox,
+        timing: RaftTiming,
+        rng: Random,
+        *,
+        has_settings: bool,
     ) -> None:
         assert raft.leadership is not None
         self.leadership = raft.leadership
@@ -50,7 +57,7 @@ class Leader:
         self._outbox = outbox
         self._timing = timing
         self._rng = rng
-        self._planner = Planner(timing, self.leadership.contact_at)
+        self._planner = Planner(timing, self.leadership.contact_at, has_settings=has_settings)
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
         self._heartbeats: deque[tuple[int, Heartbeat]] = deque()

@@ -87,7 +87,9 @@ class RaftNode:
         *,
         created_ms: int,
         now: float,
+        has_settings: bool = True,
     ) -> None:
+        self._has_settings = has_settings
         self.me = Voter(stored.member, address.host, address.port)
         self._outbox = Outbox(self.me.node)
         self.client = LeaderClient(self._outbox, timing, rng, now)
@@ -191,7 +193,9 @@ class RaftNode:
         if self._leading is None:
             if raft.leadership is not None and raft.commit >= raft.leadership.start:
                 outbox.log(f"elected leader (term {raft.term})")
-                self._leading = Leader(self.me, raft, outbox, self._timing, self._rng)
+                self._leading = Leader(
+                    self.me, raft, outbox, self._timing, self._rng, has_settings=self._has_settings
+                )
                 self._leading.publish(outbox.others())
         elif self._leading.leadership is raft.leadership:
             self._leading.advance(ready.applied, now)

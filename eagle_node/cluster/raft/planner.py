@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.cluster.lease_store import (
     VIP,
@@ -73,7 +74,8 @@ class Planner:
     stopped.
     """
 
-    def __init__(self, timing: RaftTiming, contact_at: float) -> None:
+    def __init__(self, timing: RaftTiming, contact_at: float, *, has_settings: bool = True) -> None:
+        self._has_settings = has_settings
         self.followers: dict[NodeId, Follower] = {}
         self._timing = timing
         self._inherited_until = contact_at + timing.lease_s
@@ -129,7 +131,9 @@ class Planner:
         eligible = list(self._eligible(state, members, now))
         if (state, eligible) == self._settled:
             return []
-        changes = plan_leases(state, eligible)
+        changes = plan_leases(
+            state if self._has_settings else replace(state, settings={}), eligible
+        )
         self._settled = None if changes else (state, eligible)
         nodes = {each.node_id for each in eligible}
         self._moving = {lease for lease in changes if state.lease(lease).holder in nodes}

@@ -50,6 +50,7 @@ _STOP_TIMEOUT_S = 1.0
 class RaftLeases(LeaseStore):
     """Leases and settings in the built-in raft. ``listener`` is closed on exit.
 
+    Without ``has_settings``, settings in the log are neither shown nor followed.
     Entering raises `StartError` if the log is from a newer version.
     """
 
@@ -62,14 +63,16 @@ class RaftLeases(LeaseStore):
         listener: socket.socket,
         address: Address,
         path: Path,
-        trust: NodeIdentity | None = None,
+        identity: NodeIdentity | None = None,
+        has_settings: bool = True,
     ) -> None:
         super().__init__(node_id, members)
+        self._has_settings = has_settings
         self._address = address
         self._rng = random.SystemRandom()
         self._storage = RaftStorage(path, node_id)
         self._connections = RaftConnections(
-            node_id, cluster, listener, address.host, trust, self._put
+            node_id, cluster, listener, address.host, identity, self._put
         )
         self._node: RaftNode | None = None
         """None after a failure, until it is restored from disk."""
@@ -232,7 +235,7 @@ class RaftLeases(LeaseStore):
         status = LeaseStatus(
             is_available=leader is not None,
             leases=view.state.leases if view else (),
-            settings=view.state.settings if view else {},
+            settings=view.state.settings if view and self._has_settings else {},
             held=held,
             leader=leader.node if leader else None,
             term=view.term if view else 0,
@@ -278,6 +281,12 @@ class RaftLeases(LeaseStore):
         stored = await self._storage.load() or PersistentState(new_member(self._node_id, self._rng))
         created_ms = max(0, time.time_ns() // 1_000_000)
         self._node = RaftNode(
-            stored, self._address, _TIMING, self._rng, created_ms=created_ms, now=uptime()
+            stored,
+            self._address,
+            _TIMING,
+            self._rng,
+            created_ms=created_ms,
+            now=uptime(),
+            has_settings=self._has_settings,
         )
         self._known_members, self._published = (), None

@@ -92,6 +92,8 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
     """The configured virtual IP."""
+    http_port: Port = 0
+    """Where it answers other nodes, whatever its roles."""
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():

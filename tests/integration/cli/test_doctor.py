@@ -12,7 +12,7 @@ from aiohttp import web
 
 from eagle_node.api.schema import NodeProblem
 from eagle_node.cli.doctor import check_nodes, check_registries, check_status
-from eagle_node.cli.doctor_host import RunningNode
+from eagle_node.cli.node_api import RunningNode
 from eagle_node.common.errors import Finding, error, warning
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
@@ -80,10 +80,11 @@ async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
     async with FakeNode() as fake:
         node = RunningNode(pid=1, ports={"api": int(fake.url.rpartition(":")[2])})
+        config = Config(api_listen=Address("127.0.0.1", node.ports["api"]))
         fake.found_problems = [alone, full]
-        first, second, *rest = await check_status(Config(), node)
+        first, second, *rest = await check_status(config, node)
         fake.found_problems = [alone]
-        assert (await check_status(Config(), node))[0].level == "ok"
+        assert (await check_status(config, node))[0].level == "ok"
     assert first == error("disk", "the node is not ready: it is full", "make room")
     assert second == warning("cluster", "alone", "correct --join")
     assert any(each.text.endswith(" is dead") for each in rest)

@@ -11,7 +11,7 @@ from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
 from tests.support.netns import network
-from tests.support.node import eagle_node
+from tests.support.node import eagle_node, problems
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
@@ -60,7 +60,7 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
             await b.ip("address flush dev eth0", f"address add {address}/16 dev eth0")
             await until_converged_at({a.address: first, address: second})
             for node in (first, second)[::order]:
-                await node.until_status(lambda status: not status["problems"])
+                await node.until_status(lambda status: not problems(status))
                 await pull_blob(node, digest)
         assert await here.registry.blob_requests() == {early: 1, late: 1}
         assert second.log().count("starts on") == 1

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.fleet import change_setting, fleet, until_converged
 from tests.support.netns import network
-from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
+from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node, problems
 from tests.support.process import run
 from tests.support.waiting import until, until_value
 
@@ -45,8 +45,8 @@ async def test_nodes_of_other_clusters_are_rejected(
     first, second = await start("a", *red), await start("b", *blue, join="a")
     await first.until_logged("ignoring gossip from")
     await second.until_logged("still trying")
-    assert (await until_converged(first))[0]["problems"] == [], "it looks for nobody but itself"
-    (problem,) = (await until_converged(second))[0]["problems"]
+    assert problems((await until_converged(first))[0]) == [], "it looks for nobody but itself"
+    (problem,) = problems((await until_converged(second))[0])
     assert f"{first.host}:7946" in problem["text"]
     assert "the same --cluster" in problem["remedy"]
 
@@ -54,11 +54,11 @@ async def test_nodes_of_other_clusters_are_rejected(
 async def test_a_silent_join_address_is_logged_once_and_retried(start: Start) -> None:
     early = await start("a", join="b")
     await early.until_logged("still trying")
-    (problem,) = (await until_converged(early))[0]["problems"]
+    (problem,) = problems((await until_converged(early))[0])
     assert (problem["level"], problem["subject"]) == ("warning", "cluster")
     late = await start("b")
     assert f"{late.host}:7946" in problem["text"]
-    assert (await until_converged(early, late))[0]["problems"] == []
+    assert problems((await until_converged(early, late))[0]) == []
     assert early.log().count("still trying") == 1
 
 
@@ -90,7 +90,9 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
             disk.mkdir(parents=True)
             await run(["mount", "-t", "tmpfs", "-o", "size=6m", "tmpfs", str(disk)])
             stack.push_async_callback(run, ["umount", "--lazy", str(disk)])
-        nodes = await stack.enter_async_context(fleet(tmp_path, 3, "--cache-reserve", "0", blobs=1))
+        nodes = await stack.enter_async_context(
+            fleet(tmp_path, 3, "--cache-reserve", "0", *cluster_key(tmp_path / "key"), blobs=1)
+        )
         await nodes.until_voters(3)
         leader = await nodes.leader()
         others = [each for each in nodes.nodes.values() if each is not leader]

@@ -28,7 +28,7 @@ async def member(directory: Path, number: int) -> AsyncIterator[Cluster]:
         config,
         node_id=node_id(number),
         host="127.0.0.1",
-        trust=None,
+        identity=None,
         keys=None,
         metrics=Metrics(),
         ports={"seeder": 1, "tracker": 2},

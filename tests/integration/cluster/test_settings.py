@@ -18,7 +18,7 @@ async def refusal(node: Node, path: str, status: int) -> str:
 
 async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None:
     """Any node takes the setting; roles follow, pulls go on, and the default comes back."""
-    async with fleet(tmp_path, 3, blobs=2) as nodes:
+    async with fleet(tmp_path, 3, *cluster_key(tmp_path / "cluster.key"), blobs=2) as nodes:
 
         async def counts() -> tuple[int, int]:
             roles = [role for status in await nodes.statuses() for role in status["node"]["roles"]]
@@ -35,12 +35,22 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
         await nodes.agreed()
         problem = await change_setting(first, "seeders", "many", status=400)
         assert "'many' is not a number" in problem["detail"]
+
+
+async def test_a_cluster_without_a_key_shares_blobs_and_nothing_else(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 2, blobs=1) as nodes:
+        await nodes.agreed()
+        first, second = nodes.nodes.values()
+        await nodes.pull([first, second], nodes.blobs[0])
+        assert await nodes.registry.blob_requests() == {nodes.blobs[0]: 1}
+        problem = await change_setting(first, "seeders", "1", status=409)
+        assert "eagle-node init" in problem["detail"]
         await assert_no_forwarding(first, second)
 
 
 async def assert_no_forwarding(first: Node, second: Node) -> None:
     """Without a cluster key no node forwards API requests or reports another node's traffic."""
-    assert "--cluster-key-file" in await refusal(first, f"/v1/nodes/{second.host}/v1/status", 409)
+    assert "eagle-node init" in await refusal(first, f"/v1/nodes/{second.host}/v1/status", 409)
     summary = await first.api("/v1/cluster")
     assert len(summary["nodes"]) == 1
     assert "cluster key" in summary["error"]
@@ -66,8 +76,7 @@ async def assert_forwarding(first: Node, second: Node, third: Node) -> None:
     assert (await http.request("POST", url, json=body, namespace=first.namespace)).status == 200
     settings = (await second.api("/v1/settings"))["settings"]
     assert [each["value"] for each in settings if each["key"] == "upload-limit"] == ["5MB"]
-    twice = f"{there}/v1/nodes/{third.host}/v1/status"
-    assert "ask your own node" in await refusal(first, twice, 403)
+    await refusal(first, f"{there}/v1/nodes/{third.host}/v1/status", 404)
 
     async def served() -> tuple[str, list[bool]]:
         summary = await first.api("/v1/cluster")

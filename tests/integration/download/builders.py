@@ -34,13 +34,14 @@ from eagle_node.download.segment_server import SegmentServer
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import (
     ClientCredentials,
+    CredentialForwarding,
     Credentials,
     DockerCredentials,
-    SeederTrust,
 )
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.client import SeederClient
+from eagle_node.security.trust import Trust
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
@@ -382,5 +383,8 @@ async def download_context(
             segments=http,
             config=config,
             metrics=local.metrics,
-            trust=SeederTrust(own_login=DockerCredentials(None).get, is_encrypted=has_key),
+            trust=Trust.of(has_key=has_key, uses_gossip=False),
+            forwarding=CredentialForwarding(
+                own_login=DockerCredentials(None).get, is_encrypted=has_key
+            ),
         )

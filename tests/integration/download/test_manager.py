@@ -235,24 +235,20 @@ async def test_a_running_download_does_not_open_the_copy_in_containerds_store(
             await reader.read()
 
 
-@pytest.mark.parametrize("has_key", [True, False])
 @pytest.mark.parametrize(
     "reply", [LayoutEvent(size=MIB, version=LAYOUT_VERSION), InlineEvent(data=b"small")]
 )
 async def test_an_authorization_from_a_seeder_keeps_its_age(
-    local: Parts, reply: LayoutEvent | InlineEvent, has_key: bool
+    local: Parts, reply: LayoutEvent | InlineEvent
 ) -> None:
-    """So it expires on both nodes at the same time.
-
-    Without a cluster key any host could claim it, so the node asks the registry itself.
-    """
+    """So it expires on both nodes at the same time."""
     authorizations, blob = ScriptedRegistry().authorizations(3600.0), blob_of(b"small")
     tracker = TrackerClient([])
     async with (
         serving(Handler(structs.replace(reply, age_ms=3_000_000))) as seeder,
-        download_context(local, own_node(seeder), tracker, Config(), has_key=has_key) as peers,
+        download_context(local, own_node(seeder), tracker, Config(), has_key=True) as peers,
     ):
         manager = DownloadManager(local.downloads, authorizations, ScriptedOrigin(b"small"), peers)
         (await manager.open(blob, RIGHT, whole=True)).close()
         age_s = (await authorizations.check(blob, RIGHT)).age_s
-    assert 3000 <= age_s < 3060 if has_key else age_s == 0
+    assert 3000 <= age_s < 3060

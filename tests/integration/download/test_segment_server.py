@@ -28,7 +28,7 @@ from eagle_node.download.segment_client import (
     SegmentClient,
     segment_path,
 )
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import new_key
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.tracker.messages import PeerAddress
@@ -227,8 +227,8 @@ async def test_a_request_fails_if_the_peer_does_not_send_the_range(
 async def test_a_cluster_key_admits_its_nodes_only(local: Parts, torrent: SegmentTorrent) -> None:
     """The nodes use mutual TLS."""
     key = new_key()
-    ours, theirs = node_identity(key), node_identity(key)
-    other_cluster = node_identity(new_key()).ssl_context(server=False)
+    ours, theirs = NodeIdentity(key), NodeIdentity(key)
+    other_cluster = NodeIdentity(new_key()).ssl_context(server=False)
     async with serving(local.segment_server(), ours.ssl_context(server=True)) as at:
         async with segment_client(theirs.ssl_context(server=False)) as client:
             for _ in range(2):

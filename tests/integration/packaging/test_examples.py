@@ -134,7 +134,8 @@ async def _analyze(root: Path, drop_in: str, *arguments: str) -> str:
     write(unit, (DEBIAN / unit.name).read_text())
     if drop_in:
         write(Path(f"{unit}.d", drop_in), (EXAMPLES / "systemd" / drop_in).read_text())
-    write(root / "usr/bin/eagle-node", "").chmod(0o755)
+    for program in ("usr/bin/eagle-node", "bin/sh"):
+        write(root / program, "").chmod(0o755)
     done = await run(["systemd-analyze", *arguments, f"--root={root}", unit.name])
     return done.stdout + done.stderr
 

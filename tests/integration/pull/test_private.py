@@ -11,11 +11,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+import libtorrent as lt
 import pytest
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.values import Digest
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.torrent.metainfo import unpack_torrents
 from tests.support import KIB, MIB, http, write
@@ -124,7 +125,7 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(
         assert _leaked([digest], wire)
         assert not _leaked(_secrets(USER), wire)
         assert node.log().count(WITHHELD) == 1
-        assert "--cluster-key-file" in node.log()
+        assert "credentials stay on this node" in node.log()
 
 
 async def test_without_a_key_the_seeder_fetches_public_blobs_anonymously(
@@ -219,7 +220,8 @@ async def test_secrets_are_written_nowhere(tmp_path: Path) -> None:
 async def _gets_handshake(node: Node, digest: Digest, size: int, root: bytes = b"") -> bool:
     """Whether a plain BitTorrent client is answered that asks for a segment of the blob."""
     kept = blob_directory(node.directory / "data" / "cache", digest).torrents
-    info_hash = unpack_torrents(kept.read_bytes(), digest, size, root_certificate=root)[0].info_hash
+    metainfo = unpack_torrents(kept.read_bytes(), digest, size)[0].metainfo(root)
+    info_hash = lt.torrent_info(metainfo).info_hashes().v2.to_bytes()[:20]
     reader, writer = await asyncio.open_connection(node.host, node.torrent_port)
     with closing(writer):
         writer.write(PROTOCOL + bytes(8) + info_hash + os.urandom(20))
@@ -248,5 +250,5 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
         assert len(here.registry.gets(digest)) == 3
         await asyncio.gather(first.until_cached(1), keyless.until_cached(1))
         await until(lambda: _gets_handshake(keyless, digest, size))
-        root = node_identity(ClusterKeyFile(tmp_path / "ours").keys).root
+        root = NodeIdentity(ClusterKeyFile(tmp_path / "ours").keys).root
         assert not await _gets_handshake(first, digest, size, root)

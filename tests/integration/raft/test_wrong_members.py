@@ -17,7 +17,7 @@ from eagle_node.cluster.raft.log import MAX_SETTINGS
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.security.certificates import NodeIdentity, node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.integration.raft.member import raft_leases
 from tests.support.waiting import until
@@ -158,7 +158,7 @@ async def test_a_malformed_last_frame_over_tls_is_no_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """With some of these sizes, the frame is decrypted after the end of the connection arrived."""
-    trust = node_identity(KeyRing(primary=b"k" * 32))
+    trust = NodeIdentity(KeyRing(primary=b"k" * 32))
     async with endpoint(1, trust) as (_, address, events):
         for size in range(8_000, 64_001, 8_000):
             tls = trust.ssl_context(server=False)

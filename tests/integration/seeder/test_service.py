@@ -27,6 +27,7 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BadName
 from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.messages import (
+    MAX_AGE_MS,
     FetchReply,
     FetchRequest,
     HeartbeatEvent,
@@ -110,7 +111,7 @@ def numbers(replies: list[FetchReply]) -> list[int]:
     return [reply.index for reply in replies if isinstance(reply, SegmentEvent)]
 
 
-def aged(reply: FetchReply, age_ms: int) -> FetchReply:
+def aged(reply: FetchReply, age_ms: int = MAX_AGE_MS) -> FetchReply:
     """The same reply with another permission age."""
     assert isinstance(reply, LayoutEvent | InlineEvent)
     return replace(reply, age_ms=age_ms)
@@ -126,7 +127,7 @@ async def seeder(local: Parts) -> AsyncIterator[Seeder]:
 async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seeder) -> None:
     """The download with the client's credentials also authorizes it. Eviction repeats it."""
     replies = await seeder.all()
-    assert aged(replies[0], 0) == LayoutEvent(
+    assert aged(replies[0]) == LayoutEvent(
         node_id=NodeId("0" * 32), size=SIZE, version=LAYOUT_VERSION, bittorrent_port=4321
     )
     assert sorted(numbers(replies)) == ALL
@@ -189,7 +190,7 @@ async def test_small_blobs_are_sent_inline_after_verification(
     if cached:
         await ingest(seeder.local.cache, data)
     [reply] = await seeder.all(blob=blob_of(data), only_urgent=urgent)
-    assert aged(reply, 0) == InlineEvent(data=data)
+    assert aged(reply) == InlineEvent(data=data)
 
 
 @pytest.mark.parametrize("size", [INLINE_LIMIT + 1, 1000])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import select
+import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
@@ -190,3 +192,20 @@ async def test_a_failed_tracker_is_left_out_and_gets_a_full_announcement_after_t
         assert await client.announce(Announcement(node=node(1)))
         assert not await client.announce(holds(node(1), BLOB, blob("b"), full=True))
         await until(partial(back.client.holders, BLOB, node(2)))
+
+
+async def test_a_call_that_is_cancelled_as_it_times_out_is_cancelled() -> None:
+    """Both happen in one turn of the event loop, as on a busy host. Else a download never ends."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.setblocking(False)
+        loop = asyncio.get_running_loop()
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        async with TrackerClient([url], timeout_s=0.5) as client:
+            call = asyncio.create_task(client.plan(request(1)))
+            connection, _ = await loop.sock_accept(silent)
+            with connection:
+                await loop.sock_recv(connection, 1)
+                select.select([], [], [], 0.6)  # the loop is late
+                loop.call_soon(call.cancel)
+                await asyncio.wait([call])
+            assert call.cancelled()

@@ -112,13 +112,14 @@ async def test_an_unknown_request_field_is_refused(node: FakeNode) -> None:
     assert "unknown field `node`; the fields are image, nodes, platform" in answer.json()["detail"]
 
 
-async def test_only_health_and_readiness_need_no_token(guarded: FakeNode) -> None:
+async def test_only_health_readiness_and_metrics_need_no_token(guarded: FakeNode) -> None:
     guarded.found_problems = [problem("warning", "image a/b:c")]
     async with ApiClient(guarded.url) as anonymous, ApiClient(guarded.url, token=TOKEN) as client:
-        with pytest.raises(ApiRefused, match="answered 401: this API needs its token"):
+        with pytest.raises(ApiRefused, match="answered 401: this API needs the token"):
             await anonymous.change("upload-limit", "4")
         assert await anonymous.ready() == Readiness(ready=True, reasons=())
         assert (await get(f"{guarded.url}/healthz")).status == 200
+        assert (await get(f"{guarded.url}/metrics")).status == 200
         assert (await client.ready()).problems == tuple(guarded.found_problems)
         await client.change("upload-limit", "5")
     assert guarded.changes == [("upload-limit", "5")]
@@ -239,7 +240,7 @@ async def test_a_forwarded_request_needs_the_token_of_its_target(
     node: FakeNode, client: ApiClient, guarded: FakeNode
 ) -> None:
     node.others["host-b"] = guarded.url
-    with pytest.raises(ApiRefused, match="needs its token") as caught:
+    with pytest.raises(ApiRefused, match="needs the token") as caught:
         await client.of_node("host-b").status()
     assert caught.value.status == 401
 

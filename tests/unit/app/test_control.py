@@ -7,6 +7,7 @@ from pathlib import Path
 from eagle_node.api.schema import NodeProblem
 from eagle_node.app.control import Problems
 from eagle_node.common.tasks import failed_tasks
+from eagle_node.security.trust import Trust
 from tests.integration.registry.builders import client_for
 from tests.unit.cache.builders import make_cache
 
@@ -22,6 +23,9 @@ async def problems(directory: Path, reserve: int = 0, **failed: str) -> tuple[No
             upstream=client,
             containerd_store=None,
             failed_pulls=lambda: failed,
+            trust=Trust.KEY,
+            key_file=None,
+            configuration=lambda: iter(()),
         ).now()
 
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from eagle_node.app.identity import lock_data_dir
-from eagle_node.cli.doctor_host import check_host, check_secrets, file_system_of, running_node
+from eagle_node.cli.doctor_host import check_host, check_secrets, file_system_of
+from eagle_node.cli.node_api import running_node
 from eagle_node.common.errors import Finding
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
@@ -96,7 +97,7 @@ def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_pat
         ("advertise", {"advertise": "127.0.0.1"}, "ok", "is an address of this host"),
         ("advertise", {"advertise": "192.0.2.77"}, "warning", "is not an address"),
         ("advertise", {"advertise": "2001:db8::77"}, "warning", "is not an address"),
-        ("cluster key", {"in_cluster": True}, "warning", "there is none"),
+        ("cluster key", {"in_cluster": True}, "warning", "no cluster key"),
         ("cluster key", {"cluster_key_file": Path("missing")}, "error", "cannot read missing"),
         ("cluster key", {"cluster_key_file": Path("file")}, "error", "chmod o= file"),
         ("credentials", {"docker_config": Path("file")}, "warning", "file is open to every user"),
@@ -110,9 +111,9 @@ def test_an_option_has_a_finding(subject: str, options: Any, level: str, text: s
     assert text in finding.text
 
 
-def test_without_options_only_ports_disk_files_and_clock_are_checked() -> None:
+def test_without_options_only_ports_disk_files_clock_and_key_are_checked() -> None:
     subjects = {each.subject for each in check_host(NODE, None)}
-    assert subjects == {"ports", "data", "disk", "files", "clock"}
+    assert subjects == {"ports", "data", "disk", "files", "clock", "cluster key"}
 
 
 def test_the_file_system_type_is_detected() -> None:
@@ -129,7 +130,7 @@ def test_the_cluster_key_is_named_by_its_id() -> None:
 def test_a_certificate_is_a_warning_in_its_last_month(days: int, level: str) -> None:
     registry = replace(REGISTRY, ca_file=issue(Path("tls")).authority)
     now = datetime.now(UTC) + timedelta(days=days)
-    (finding,) = check_secrets(replace(NODE, registry=(registry,)), now=now)
+    (finding,) = check_secrets(replace(NODE, registry=(registry,)), now=now, is_running=True)
     assert (finding.subject, finding.level) == ("registry r", level)
 
 

@@ -25,7 +25,7 @@ from eagle_node.common.http_server import (
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background
-from eagle_node.security.certificates import node_identity
+from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.support.waiting import until
 
@@ -133,7 +133,7 @@ async def test_a_client_has_a_limited_time_to_read_its_last_response(
 
 
 async def test_a_client_that_ends_tls_with_an_unread_response_is_disconnected() -> None:
-    identity = node_identity(KeyRing(primary=bytes(32)))
+    identity = NodeIdentity(KeyRing(primary=bytes(32)))
 
     def request(port: int) -> ssl.SSLSocket:
         plain = socket.create_connection(("127.0.0.1", port))

@@ -23,9 +23,9 @@ from eagle_node.registry.credentials import (
     HELPER_TTL_S,
     NODE_CREDENTIALS,
     ClientCredentials,
+    CredentialForwarding,
     DockerCredentials,
     RegistryLogin,
-    SeederTrust,
     basic,
     parse_docker_config,
     parse_helper_reply,
@@ -266,14 +266,14 @@ HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
 OWN = basic("node", "own")
 
 
-def trust_of(own: RegistryLogin | None = None, *, encrypted: bool = False) -> SeederTrust:
+def trust_of(own: RegistryLogin | None = None, *, encrypted: bool = False) -> CredentialForwarding:
     """The trust of a node with this login and two configured seeders."""
 
     async def credential(registry: str) -> RegistryLogin | None:
         assert registry == "r.test"
         return own
 
-    return SeederTrust(own_login=credential, is_encrypted=encrypted, named=(HERE, THERE))
+    return CredentialForwarding(own_login=credential, is_encrypted=encrypted, named=(HERE, THERE))
 
 
 @pytest.mark.parametrize(("encrypted", "node"), [(True, THERE), (False, HERE)])
@@ -305,7 +305,7 @@ async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_on
         assert ours.for_node(reader, THERE) == ANONYMOUS
         assert ours.would_hide(reader, THERE)
     (reported,) = caplog.records
-    assert "--cluster-key-file" in reported.getMessage()
+    assert "with a cluster key" in reported.getMessage()
 
 
 def test_a_signed_url_is_a_credential() -> None:
@@ -330,7 +330,5 @@ def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() 
     trust = replace(trust_of(), is_own=own.__eq__)
     reported = (own, HERE, THERE, gossip)
     assert [each for each in reported if trust.may_see_credentials(each)] == [own, HERE]
-    assert [each for each in reported if trust.may_authorize(each)] == [own, HERE, THERE]
     encrypted = trust_of(encrypted=True)
     assert all(map(encrypted.may_see_credentials, reported))
-    assert all(map(encrypted.may_authorize, reported))

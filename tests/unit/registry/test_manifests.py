@@ -232,15 +232,6 @@ async def test_a_deleted_tag_is_revoked_for_every_accept_header(env: Setup) -> N
     assert await env.outcomes(BOTH) == {"down"}
 
 
-async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(env: Setup) -> None:
-    """A node without a cluster key may name a private manifest's digest for any tag."""
-    await env.get(BY_DIGEST, BOB)
-    env.response = replace(MANIFEST, authorizes=False)
-    assert (await env.get(HEAD)).digest == DIGEST
-    env.error = denied(401)
-    assert await env.outcomes(BY_DIGEST, TAG) == {401}
-
-
 async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: Path) -> None:
     path, sizes = tmp_path / "manifests.sqlite", list[int]()
     bodies = [*(b"%d" % number + bytes(MIB - 2) for number in range(10, 50)), bytes(5 * MIB)]

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import (
     Denied,
-    DigestMismatch,
     EagleError,
     NoSpace,
     Unavailable,
@@ -23,7 +22,6 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.rpc.client import AVOID_S, SeederClient
 from eagle_node.rpc.messages import FetchReply, HeartbeatEvent, InlineEvent, LayoutEvent, methods
@@ -82,12 +80,6 @@ async def test_requests_and_replies_arrive_unchanged(client: SeederClient) -> No
         assert [reply async for reply in replies] == [HeartbeatEvent(received=0), FOUND]
     others = [(BLOB, RIGHT), (BLOB, ANONYMOUS), (REPOSITORY, LAYERS, RIGHT), (FILE, RIGHT)]
     assert handler.asked == [REQUEST, QUERY, *others]
-
-
-async def test_a_manifest_with_a_wrong_digest_is_refused(client: SeederClient) -> None:
-    async with serving(Handler()) as seeder:
-        with pytest.raises(DigestMismatch, match="expected"):
-            await client.manifest(seeder, replace(QUERY, reference=digest_of(b"other")))
 
 
 @pytest.mark.parametrize(
@@ -246,7 +238,7 @@ async def other_seeder() -> AsyncIterator[Address]:
 
 
 async def test_unknown_events_are_ignored(client: SeederClient, other_seeder: Address) -> None:
-    assert await fetch_all(client, other_seeder) == [LayoutEvent(size=71, version=1)]
+    assert await fetch_all(client, other_seeder) == [LayoutEvent(size=71, version=1, age_ms=0)]
 
 
 async def test_statuses_without_a_trailer_are_understood(

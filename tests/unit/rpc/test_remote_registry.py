@@ -24,9 +24,9 @@ from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
     ClientCredentials,
+    CredentialForwarding,
     Credentials,
     RegistryLogin,
-    SeederTrust,
     basic,
 )
 from eagle_node.registry.files import FileDigest, FileRef
@@ -36,6 +36,7 @@ from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
+from eagle_node.security.trust import Trust
 
 REPOSITORY = Repository("r.test", "team/app")
 BLOB = BlobRef(REPOSITORY, digest_of(b"{}"))
@@ -69,7 +70,7 @@ class Gateway(RegistryApi):
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         found = await self.check_blob(BLOB, query.credentials)
-        return Manifest(digest=BLOB.digest, media_type="", size=found.size)
+        return Manifest(digest=BLOB.digest, body=b"{}", size=found.size)
 
     async def resolve(self, _: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
         yield HeartbeatEvent(received=1)
@@ -88,6 +89,8 @@ class Gateway(RegistryApi):
 
 class Seeders(list[Gateway]):
     """The client of the gateways at `SEEDERS`."""
+
+    trust = Trust.CONFIGURED
 
     async def check_blob(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> Any:
         return await self[SEEDERS.index(seeder)].check_blob(blob, credentials)
@@ -116,7 +119,7 @@ class Node:
         self.now, self.metrics = 7.0, Metrics()
         self.keys: list[str] = []
         trust = {"is_encrypted": False, "named": SEEDERS, **trust}
-        self.trust = SeederTrust(
+        self.trust = CredentialForwarding(
             own_login=self.direct.own_login, is_own=lambda at: SEEDERS.index(at) == own, **trust
         )
         self.registry = RegistryViaSeeder(
@@ -124,7 +127,7 @@ class Node:
             cast(SeederClient, self.gateways),
             self.gateways[own or 0],
             order=self._order,
-            trust=self.trust,
+            forwarding=self.trust,
             tags=tags,
             metrics=self.metrics,
             clock=lambda: self.now,
@@ -265,16 +268,6 @@ async def test_a_file_url_is_checked_directly() -> None:
     assert await Node().check(blob=BlobRef(REPOSITORY, BLOB.digest, "/files/x")) == DIRECT
 
 
-@pytest.mark.parametrize("status", [401, 403, 404])
-async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
-    node = Node(DENIED[status], named=())
-    assert ((await node.manifest("1")).size, node.asked) == (DIRECT.size, "1d")
-    assert await node.resolve() == FOUND
-    assert await Node(DENIED[429], named=()).resolve() == DENIED[429]
-    with pytest.raises(Denied):
-        await Node(DENIED[429], named=()).manifest("1")
-
-
 @pytest.mark.parametrize(
     ("seeders", "own", "result", "asked"),
     [
@@ -315,10 +308,3 @@ async def test_client_credentials_and_signed_urls_need_a_cluster_key_and_the_log
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
     node = Node(own=0)
     assert (await node.resolve(), node.asked) == (FOUND, "d")
-
-
-@pytest.mark.parametrize("trust", [{"named": ()}, {"named": (), "is_encrypted": True}, {}])
-async def test_only_a_trusted_seeder_authorizes_blobs_and_manifests(trust: dict[str, Any]) -> None:
-    node, is_trusted = Node(**trust), trust != {"named": ()}
-    assert await node.check() == (ALLOWED if is_trusted else DIRECT)
-    assert (await node.manifest("1")).authorizes is is_trusted

@@ -14,13 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import grpc
 import libtorrent as lt
 import pytest
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.rpc.client import SeederClient
-from eagle_node.security.certificates import FFDHE2048, authority_of, node_identity
+from eagle_node.security.certificates import FFDHE2048, NodeIdentity, authority_of
 from eagle_node.security.cluster_key import KeyRing
 from eagle_node.torrent.session import close_connections
 from tests.support import http
@@ -47,18 +46,18 @@ def test_clusters_have_authorities_of_their_own() -> None:
 
 
 def test_each_process_has_a_certificate_of_its_own() -> None:
-    one, two = node_identity(KEY), node_identity(KEY)
+    one, two = NodeIdentity(KEY), NodeIdentity(KEY)
     assert one.root == two.root == one.trusted
     assert one.key != two.key
     assert "PRIVATE" not in repr(one)
 
 
 def client_context(key: KeyRing = KEY) -> ssl.SSLContext:
-    return node_identity(key).ssl_context(server=False)
+    return NodeIdentity(key).current_context(server=False)
 
 
 async def is_accepted(client: ssl.SSLContext, server: KeyRing = KEY) -> bool:
-    async with http.web_server(tls=node_identity(server).ssl_context(server=True)) as url:
+    async with http.web_server(tls=NodeIdentity(server).ssl_context(server=True)) as url:
         try:
             return (await http.get(url, ssl=client)).status == 404
         except (aiohttp.ClientError, ssl.SSLError, ConnectionError):
@@ -81,7 +80,7 @@ async def test_both_ends_refuse_a_node_of_another_cluster() -> None:
 
 async def test_a_client_without_a_certificate_is_refused() -> None:
     """Knowing the authority is not enough: it is public to whoever sees a torrent."""
-    context = ssl.create_default_context(cadata=node_identity(KEY).root.decode())
+    context = ssl.create_default_context(cadata=NodeIdentity(KEY).root.decode())
     context.check_hostname = False
     assert not await is_accepted(context)
 
@@ -99,18 +98,18 @@ async def test_nodes_at_neighbouring_steps_of_a_key_rotation_accept_each_other()
 
 
 async def test_only_nodes_of_the_cluster_are_served_over_grpc() -> None:
-    async def fetch(credentials: grpc.ChannelCredentials | None) -> list[object]:
-        async with SeederClient(credentials=credentials) as client:
+    async def fetch(identity: NodeIdentity | None) -> list[object]:
+        async with SeederClient(identity=identity) as client:
             return [each async for each in client.fetch(seeder, REQUEST)]
 
-    handler, own = Handler(*REPLIES), node_identity(KEY)
-    foreign = node_identity(FOREIGN).grpc_channel_credentials()
-    async with serving(handler, credentials=own.grpc_server_credentials()) as seeder:
-        for credentials in (foreign, grpc.ssl_channel_credentials(own.root), None):
+    handler = Handler(*REPLIES)
+    foreign = NodeIdentity(KeyRing(primary=FOREIGN.primary, others=(KEY.primary,)))
+    async with serving(handler, credentials=NodeIdentity(KEY).grpc_server_credentials()) as seeder:
+        for identity in (foreign, None):
             with pytest.raises(Unavailable):
-                await fetch(credentials)
+                await fetch(identity)
         assert handler.asked == []
-        assert await fetch(node_identity(KEY).grpc_channel_credentials()) == list(REPLIES)
+        assert await fetch(NodeIdentity(KEY)) == list(REPLIES)
 
 
 class TorrentNode:
@@ -130,7 +129,7 @@ class TorrentNode:
         self.address = "127.0.0.1", self.wait(lt.listen_succeeded_alert).port
 
     def add(self, torrent: bytes, key: KeyRing) -> None:
-        parameters, identity = lt.load_torrent_buffer(torrent), node_identity(key)
+        parameters, identity = lt.load_torrent_buffer(torrent), NodeIdentity(key)
         parameters.save_path = str(self.file.parent)
         parameters.flags &= ~lt.torrent_flags.auto_managed
         if self.file.exists():
@@ -161,7 +160,7 @@ def swarm(tmp_path: Path) -> Iterator[Swarm]:
     entry = lt.create_file_entry(seeder.file.name, len(CONTENT))
     creator = lt.create_torrent([entry], 32 << 10, lt.create_torrent.v2_only)
     creator.set_priv(True)
-    creator.set_root_cert(node_identity(KEY).root.decode())
+    creator.set_root_cert(NodeIdentity(KEY).root.decode())
     lt.set_piece_hashes(creator, str(seeder.file.parent))
     torrent = bytes(lt.bencode(creator.generate()))
     seeder.add(torrent, KEY)

@@ -74,18 +74,12 @@ def test_a_segment_is_the_private_v2_torrent_that_libtorrent_makes(
     directory = write(tmp_path, content(length), [segment])
     entry = lt.create_file_entry(f"{directory.digest[7:]}.0003", length)
     creator = lt.create_torrent([entry], segment.piece_length, lt.create_torrent.v2_only)
-    assert make_torrent(directory, segment).metainfo == generated(creator, directory.path)
+    assert make_torrent(directory, segment).metainfo() == generated(creator, directory.path)
 
 
-@pytest.mark.parametrize("certificate", [b"", b"PEM"])
-def test_stored_piece_hashes_give_the_same_torrents(
-    directory: BlobDirectory, certificate: bytes
-) -> None:
-    """The certificate is part of the info-hash only, so the hashes outlast a new cluster key."""
-    plain = [make_torrent(directory, segment) for segment in LAYOUT.segments]
-    made = [make_torrent(directory, each, root_certificate=certificate) for each in LAYOUT.segments]
-    assert (made[0].info_hash != plain[0].info_hash) == bool(certificate)
-    assert unpack_torrents(pack_torrents(plain), DIGEST, SIZE, root_certificate=certificate) == made
+def test_stored_piece_hashes_give_the_same_torrents(directory: BlobDirectory) -> None:
+    made = [make_torrent(directory, segment) for segment in LAYOUT.segments]
+    assert unpack_torrents(pack_torrents(made), DIGEST, SIZE) == made
 
 
 def test_damaged_piece_hashes_give_no_torrents(directory: BlobDirectory) -> None:
@@ -103,13 +97,12 @@ def test_root_and_piece_hashes_rebuild_the_same_torrent(tmp_path: Path, size: in
     data = content(size)
     directory = write(tmp_path, data)
     for segment in layout_of(size).segments:
-        for root in (b"", b"PEM"):
-            made = make_torrent(directory, segment, root_certificate=root)
-            fetched = torrent_from_root(made.root, directory.digest, segment, root_certificate=root)
-            assert fetched.info_hash == made.info_hash
-            assert bool(fetched.layer) == (segment.length <= segment.piece_length)
-            leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
-            assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
+        made = make_torrent(directory, segment)
+        fetched = torrent_from_root(made.root, directory.digest, segment)
+        assert fetched.info_hash == made.info_hash
+        assert bool(fetched.layer) == (segment.length <= segment.piece_length)
+        leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
+        assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,136 @@
+"""A node's part in joins and key rotations. Both use the HTTP port between nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import TYPE_CHECKING
+
+import msgspec
+from aiohttp import web
+
+from eagle_node.common import json
+from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.net import Address
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import NodeId, rendezvous
+from eagle_node.config.config import Config
+from eagle_node.download.own_node import OwnNode
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import ClusterKeyFile, KeyRing, format_keys
+from eagle_node.security.join import JoinToken, Welcome, answer_join
+from eagle_node.security.rotation import (
+    NODES_PATH,
+    STEP_PATH,
+    KeyHolder,
+    Rotation,
+    RotationInProgress,
+    StepRequest,
+)
+from eagle_node.tracker.client import TrackerClient
+
+if TYPE_CHECKING:
+    from eagle_node.cluster.cluster import Cluster
+    from eagle_node.cluster.swim.messages import Member
+
+_MAX_JOIN_ADDRESSES = 5
+"""Members that a new host looks for at each start."""
+
+
+class KeyService:
+    """Gives the key to hosts with a join token, and takes the steps of rotations."""
+
+    def __init__(
+        self,
+        config: Config,
+        file: ClusterKeyFile,
+        identity: NodeIdentity,
+        own: OwnNode,
+        tracker: TrackerClient,
+    ) -> None:
+        self._config = config
+        self._file = file
+        self._identity = identity
+        self._own = own
+        self._tracker = tracker
+        self._rotation = Rotation()
+        self._one_step = asyncio.Lock()
+
+    def add_to(self, app: web.Application) -> None:
+        """Add the routes to ``app``, which must require the cluster key."""
+        app.router.add_get(NODES_PATH, self._list_holders)
+        app.router.add_post(STEP_PATH + "/{node}", self._take_step)
+
+    async def answer_join(self, connection: socket.socket) -> None:
+        """Serve a host that wants to join."""
+        await answer_join(connection, self._identity, self._admit)
+
+    def _admit(self, token: JoinToken, now: float) -> Welcome:
+        token.check(self._file.keys, now)
+        if self._rotation.is_running(monotonic()):
+            raise UsageError("the cluster key is being rotated; get a new token in a minute")
+        keys = format_keys(self._file.keys).encode()
+        own = self._own
+        name = self._config.cluster
+        if own.cluster is None:
+            seeders = tuple(map(str, own.seeders()))
+            return Welcome(keys=keys, cluster=name, seeder=seeders, tracker=tuple(own.trackers()))
+        members = own.cluster.members()
+        chosen = dict.fromkeys([own.node_id, *rendezvous(name, members)])
+        addresses = [str(members[node].address) for node in chosen if node in members]
+        return Welcome(keys=keys, cluster=name, join=tuple(addresses[:_MAX_JOIN_ADDRESSES]))
+
+    async def _list_holders(self, _: web.Request) -> web.Response:
+        """The members, also those that were gone within the last day, and the trackers' nodes."""
+        own = self._own
+        found: dict[str, KeyHolder] = {}
+        try:
+            for node in await self._tracker.nodes():
+                address = Address(node.host, node.http_port)
+                found[node.node_id] = KeyHolder(id=node.node_id, name=node.host, address=address)
+        except Unavailable as error:
+            if own.cluster is None:
+                raise web.HTTPConflict(text=f"the nodes are unknown: {error}") from error
+        members = _not_replaced(own.cluster) if own.cluster else {}
+        for node_id, member in members.items():
+            address = Address(member.address.host, member.meta.http_port)
+            name = member.meta.name or address.host
+            found[node_id] = KeyHolder(id=node_id, name=name, address=address)
+        address = Address(own.host, own.ports["http"])
+        found[own.node_id] = KeyHolder(id=own.node_id, name=self._config.name, address=address)
+        body = msgspec.json.encode(list(found.values()))
+        return web.Response(body=body, content_type="application/json")
+
+    async def _take_step(self, request: web.Request) -> web.Response:
+        if request.match_info["node"] != self._own.node_id:
+            return web.Response(status=409, text="another node has its address now")
+        try:
+            step = json.decode(await request.read(), StepRequest)
+        except ValueError as error:
+            raise web.HTTPBadRequest(text=str(error)) from error
+        async with self._one_step:
+            try:
+                keys = self._rotation.take(step, self._file.keys, monotonic())
+                if keys != self._file.keys:
+                    await self._store(keys)
+            except RotationInProgress as error:
+                return web.Response(status=423, text=str(error))
+            except UsageError as error:
+                return web.Response(status=409, text=str(error))
+        return web.Response(status=204)
+
+    async def _store(self, keys: KeyRing) -> None:
+        try:
+            await self._file.store(keys)
+        except UsageError as error:
+            self._rotation = Rotation()
+            remedy = "where others manage the file, change it there (eagle-node keys --help)"
+            raise UsageError(f"{error}; {remedy}") from error
+
+
+def _not_replaced(cluster: Cluster) -> dict[NodeId, Member]:
+    """The live members, and the departed ones whose address no live member has taken."""
+    live = cluster.members()
+    taken = {each.address for each in live.values()}
+    departed = {node: m for node, m in cluster.departed().items() if m.address not in taken}
+    return {**departed, **live}

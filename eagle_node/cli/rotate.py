@@ -1,0 +1,181 @@
+"""``keys rotate``: leads all nodes through the steps of `security.rotation`.
+
+The command reads this host's key file, and calls the nodes as a member of the cluster.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Sequence
+
+import msgspec
+from aiohttp import ClientError, ClientSession, TCPConnector
+from msgspec import Struct
+
+from eagle_node.cli.node_api import local_address, own_config, running_node
+from eagle_node.cli.output import Exit, print_json
+from eagle_node.common import json
+from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
+from eagle_node.common.net import Address, error_text, new_session, read_body
+from eagle_node.common.text import printable
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key
+from eagle_node.security.rotation import NODES_PATH, STEP_PATH, KeyHolder, Step, StepRequest
+from eagle_node.security.trust import GET_A_KEY
+
+_TIMEOUT_S = 10.0
+_MAX_PARALLEL = 256
+_MAX_ANSWER = 32 << 20
+_SETTLE_S = 2.0
+"""Time between two steps, in which nodes replace their connections."""
+
+
+class _Locked(Unavailable):
+    """The node takes part in another rotation."""
+
+
+class Straggler(Struct, frozen=True, kw_only=True):
+    """A node that has not followed."""
+
+    name: str
+    id: str
+    address: str
+    reason: str
+
+
+def rotate(arguments: argparse.Namespace) -> Exit:
+    """Rotate the key. FAILURE if a node has not followed, unless the user has allowed that."""
+    config = own_config(arguments)
+    if config.cluster_key_file is None:
+        raise UsageError(f"this host has no cluster key; {GET_A_KEY}, or name its --config")
+    old = load_key_file(config.cluster_key_file)
+    running = running_node(config.data_dir)
+    if running is None or not running.ports:
+        raise NoAnswer(f"no node runs on {config.data_dir}")
+    own = local_address(config.listen_address(running.ports["http"]))
+    rotation = _Rotation(old, own, excluded=arguments.exclude or (), is_forced=arguments.force)
+    asyncio.run(rotation.run())
+    rotation.report(as_json=arguments.json)
+    return Exit.OK if rotation.is_finished else Exit.FAILURE
+
+
+class _Rotation:
+    """One run of the command. ``own`` is the HTTP port of this host's node."""
+
+    def __init__(
+        self, old: KeyRing, own: Address, *, excluded: Sequence[str], is_forced: bool
+    ) -> None:
+        self._old = old
+        self._new = new_key()
+        self._own = own
+        self._excluded = excluded
+        self._is_forced = is_forced
+        self._identity = NodeIdentity(old)
+        self._nodes: list[KeyHolder] = []
+        """Those that have taken all steps so far."""
+        self._stragglers: list[Straggler] = []
+        self._is_locked = False
+        self._is_in_use = False
+        self.is_finished = False
+
+    async def run(self) -> None:
+        """Take the steps. Raises `Unavailable` or `UsageError` if nothing has been changed."""
+        tls = self._identity.ssl_context(server=False)
+        connector = TCPConnector(ssl=tls, limit=0, force_close=True)
+        async with new_session(connector) as session:
+            self._nodes = self._without_excluded(await self._list_nodes(session))
+            if not await self._take(session, Step.ACCEPT):
+                await self._take(session, Step.CANCEL)
+                return
+            new = self._new.primary
+            self._identity.use(KeyRing(primary=new, others=(self._old.primary, *self._old.others)))
+            self._is_in_use = True
+            await asyncio.sleep(_SETTLE_S)
+            if await self._take(session, Step.USE):
+                await asyncio.sleep(_SETTLE_S)
+                self.is_finished = await self._take(session, Step.FINISH)
+
+    async def _list_nodes(self, session: ClientSession) -> list[KeyHolder]:
+        try:
+            return json.decode(await _call(session, self._own, NODES_PATH), list[KeyHolder])
+        except (Unavailable, ValueError) as error:
+            raise Unavailable(f"this host's node does not list the nodes: {error}") from error
+
+    def _without_excluded(self, nodes: list[KeyHolder]) -> list[KeyHolder]:
+        for text in self._excluded:
+            named = [each for each in nodes if text in (each.name, each.id, each.address.host)]
+            if not named:
+                remedy = "eagle-node status lists names and addresses"
+                raise UsageError(f"--exclude: the cluster has no node {text!r}; {remedy}")
+            self._stragglers += [_straggler(each, "it is excluded") for each in named]
+            nodes = [each for each in nodes if each not in named]
+        return nodes
+
+    async def _take(self, session: ClientSession, step: Step) -> bool:
+        """Have all nodes take a step. Returns whether the next one may begin."""
+        body = msgspec.json.encode(StepRequest(step, self._new.primary))
+        slots = asyncio.Semaphore(_MAX_PARALLEL)
+        followed: list[KeyHolder] = []
+
+        async def ask(node: KeyHolder) -> None:
+            try:
+                async with slots:
+                    await _call(session, node.address, f"{STEP_PATH}/{node.id}", body)
+                followed.append(node)
+            except Unavailable as error:
+                self._is_locked |= isinstance(error, _Locked)
+                self._stragglers.append(_straggler(node, str(error)))
+
+        await asyncio.gather(*map(ask, self._nodes))
+        have_all_followed = len(followed) == len(self._nodes)
+        self._nodes = followed
+        return bool(followed) and (have_all_followed or (self._is_forced and not self._is_locked))
+
+    def report(self, *, as_json: bool) -> None:
+        """Print the result, and what to do about the nodes that have not followed."""
+        stragglers = sorted(self._stragglers, key=lambda each: each.name)
+        key_id = (self._new if self._is_in_use else self._old).key_id()
+        if as_json:
+            followed = sorted(each.name for each in self._nodes)
+            head = {"finished": self.is_finished, "key": key_id}
+            print_json({**head, "followed": followed, "not_followed": stragglers})
+            return
+        for each in stragglers:
+            print(f"{each.name} ({each.address}) has not followed: {each.reason}")
+        count = f"{len(self._nodes)} {'node' if len(self._nodes) == 1 else 'nodes'}"
+        again = "Run this again when these nodes can follow, or leave them behind with --force."
+        if self.is_finished:
+            print(
+                f"key {key_id} is in use on {count}; {self._old.key_id()} is not accepted any more"
+            )
+            if stragglers:
+                print("A node that was left behind needs: eagle-node join --force ADDRESS TOKEN")
+        elif self._is_in_use:
+            print(f"key {key_id} is in use on {count}, but the old one is still accepted. {again}")
+        else:
+            print(f"Nothing has changed: key {key_id} is still in use. {again}")
+
+
+def _straggler(node: KeyHolder, reason: str) -> Straggler:
+    return Straggler(name=node.name, id=node.id, address=node.address.host, reason=reason)
+
+
+async def _call(session: ClientSession, node: Address, path: str, body: bytes = b"") -> bytes:
+    """POST ``body``, or GET if it is empty. Raises `Unavailable`."""
+    method = "POST" if body else "GET"
+    headers = {"Content-Type": "application/json"}
+    try:
+        async with (
+            asyncio.timeout(_TIMEOUT_S),
+            session.request(
+                method, f"https://{node}{path}", data=body, headers=headers, allow_redirects=False
+            ) as response,
+        ):
+            answer = await read_body(response, _MAX_ANSWER)
+    except (ClientError, TimeoutError) as error:
+        raise Unavailable(f"it does not answer: {error_text(error)}") from error
+    if response.status >= 300:
+        kind = _Locked if response.status == 423 else Unavailable
+        raise kind(printable(answer[:500].decode(errors="replace")))
+    return answer

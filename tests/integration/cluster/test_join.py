@@ -1,0 +1,229 @@
+"""``init``, ``join`` and ``keys rotate`` with real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import stat
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.net import parse_address
+from eagle_node.common.tasks import background
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.rpc.client import SeederClient
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, replace_key_file
+from eagle_node.security.join import JoinToken
+from tests.support import MIB, http, write
+from tests.support.fleet import until_converged
+from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
+from tests.support.origin import NAME, Origin
+from tests.support.process import CommandFailed, run
+from tests.support.pulls import REPOSITORY, pull_blob
+from tests.support.site import Site, scripted_site
+
+PORTS = "gossip-port = 0\nraft-port = 0\n"
+
+
+@dataclass
+class Hosts:
+    """Hosts on loopback, each with a configuration file in a directory of its name."""
+
+    site: Site[Origin]
+
+    def config(self, name: str) -> Path:
+        path = self.site.directory / name / "config.toml"
+        if not path.exists():
+            write(
+                path,
+                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n{PORTS}',
+            )
+        return path
+
+    def key_file(self, name: str) -> Path:
+        return self.site.directory / name / "keys" / "cluster.key"
+
+    def keys(self, name: str) -> KeyRing:
+        return load_key_file(self.key_file(name))
+
+    def files(self, name: str) -> dict[Path, bytes]:
+        """Configuration and key."""
+        return {p: p.read_bytes() for p in (self.config(name), self.key_file(name)) if p.exists()}
+
+    async def run(self, name: str, *words: str) -> str:
+        return (await run([*EAGLE_NODE, *words, "--config", str(self.config(name))])).stdout
+
+    async def refused(self, name: str, *words: str) -> str:
+        """The output of a command that fails, and changes no file."""
+        before = self.files(name)
+        with pytest.raises(CommandFailed) as failure:
+            await self.run(name, *words)
+        assert self.files(name) == before
+        assert "Traceback" not in str(failure.value)
+        return str(failure.value)
+
+    async def start(self, name: str, *flags: str) -> Node:
+        config = f"--config={self.config(name)}"
+        return await self.site.node(name, config, UNMEASURED, PATIENT, *flags)
+
+    async def invitation(self, name: str) -> tuple[str, str]:
+        """Address and token of a running host."""
+        printed = json.loads(await self.run(name, "init", "--json"))
+        return printed["address"], printed["token"]
+
+    async def cluster(self, *names: str, flags: tuple[str, ...] = ()) -> list[Node]:
+        first, *others = names
+        await self.run(first, "init")
+        nodes = [await self.start(first, *flags)]
+        invitation = await self.invitation(first)
+        for name in others:
+            await self.run(name, "join", *invitation)
+        nodes += await asyncio.gather(*(self.start(name, *flags) for name in others))
+        await until_converged(*nodes)
+        return nodes
+
+    async def rotate(self, name: str, *flags: str) -> Any:
+        return json.loads(await self.run(name, "keys", "rotate", "--json", *flags))
+
+
+@pytest.fixture
+async def hosts(tmp_path: Path) -> AsyncIterator[Hosts]:
+    async with scripted_site(tmp_path) as here:
+        yield Hosts(here)
+
+
+async def test_one_command_on_each_host_makes_a_cluster_with_a_key(hosts: Hosts) -> None:
+    nodes = await hosts.cluster("a", "b")
+    assert hosts.keys("a") == hosts.keys("b")
+    assert stat.S_IMODE(hosts.key_file("b").stat().st_mode) == 0o600
+    assert "# Mine." in hosts.config("b").read_text()
+    digest = hosts.site.registry.add_random(MIB)
+    await asyncio.gather(
+        *(pull_blob(n, digest, headers={"Authorization": "Basic x"}) for n in nodes)
+    )
+    assert hosts.site.registry.sent(digest) == MIB
+    assert (await nodes[1].status())["problems"] == []
+
+    before = hosts.files("a"), hosts.files("b")
+    (line,) = [each for each in (await hosts.run("a", "init")).splitlines() if " join " in each]
+    _, *words = line.split()
+    assert "joined the cluster default: 2 nodes" in await hosts.run("b", *words)
+    assert (hosts.files("a"), hosts.files("b")) == before
+    assert words[2] not in nodes[0].log()
+
+    await hosts.run("c", "join", *await hosts.invitation("b"), "--zone", "eu-1")
+    third = await hosts.start("c")
+    await until_converged(*nodes, third)
+    assert (await third.status())["node"]["zone"] == "eu-1"
+
+
+async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> None:
+    await hosts.cluster("a")
+    address, token = await hosts.invitation("a")
+    keyless = await hosts.site.node("keyless")
+    valid = JoinToken.parse(token)
+    forged = JoinToken(expires_at=valid.expires_at, authority=valid.authority, mac=bytes(16))
+    for words, text in [
+        ((address, token[:-1]), "cut or mistyped"),
+        ((address, "a-password"), "no join token"),
+        ((address, forged.text), "the join token is wrong"),
+        ((address, JoinToken.issue(hosts.keys("a"), 1).text), "expired at 1970"),
+        ((address, JoinToken.issue(new_key(), 2**31).text), "not a host of this token's cluster"),
+        (("127.0.0.1:9", token), "cannot reach 127.0.0.1:9: Connection refused"),
+        ((f"127.0.0.1:{keyless.port('http')}", token), "no node with a cluster key answers"),
+        (("http://a b", token), "ADDRESS"),
+        ((address, token, "--advertise", "nowhere"), "--advertise"),
+    ]:
+        assert text in await hosts.refused("b", "join", *words)
+    await hosts.run("b", "init")
+    assert "belongs to another cluster" in await hosts.refused("b", "join", address, token)
+    await hosts.run("b", "join", address, token, "--force")
+    assert hosts.keys("b") == hosts.keys("a")
+
+
+@pytest.mark.parametrize("transport", ["http", "bittorrent"])
+async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
+    nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))
+    origin = hosts.site.registry
+    old = hosts.keys("a")
+    cached = origin.add_random(MIB, seed="before")
+    await pull_blob(nodes[0], cached)
+
+    async def pull_for_ever() -> None:
+        for seed in count():
+            digest = origin.add_random(MIB, seed=seed)
+            await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
+
+    async with background(pull_for_ever(), name="pulls") as pulls:
+        result = await hosts.rotate("b")
+        assert not pulls.done(), pulls.exception()
+    new = hosts.keys("a")
+    assert (new.others, new == old) == ((), False)
+    assert [hosts.keys(name) for name in "bc"] == [new, new]
+    assert (result["followed"], result["key"]) == (["a", "b", "c"], new.key_id())
+    assert {each["node"]["key_id"] for each in await until_converged(*nodes)} == {new.key_id()}
+    await nodes[2].restart()
+    await until_converged(*nodes)
+    fresh = origin.add_random(MIB, seed="after")
+    for digest in (cached, fresh):
+        await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
+    assert origin.sent(fresh) == MIB
+    assert not [node for node in nodes if "Traceback" in node.log()]
+
+
+async def test_a_rotation_names_the_nodes_that_have_not_followed(hosts: Hosts) -> None:
+    first, _, third = await hosts.cluster("a", "b", "c")
+    await third.kill()
+    text = await hosts.refused("a", "keys", "rotate")
+    assert "c (127.0.0.1) has not followed: it does not answer" in text
+    assert "Nothing has changed" in text
+    assert hosts.keys("b") == hosts.keys("c")
+
+    result = await hosts.rotate("a", "--force", "--exclude", "b")
+    assert [each["name"] for each in result["not_followed"]] == ["b", "c"]
+    assert hosts.keys("b") == hosts.keys("c") != hosts.keys("a")
+    await first.until_status(
+        lambda status: (
+            [m["name"] for m in status["cluster"]["members"] if m["state"] == "alive"] == ["a"]
+        ),
+        timeout=60,
+    )
+
+
+async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts: Hosts) -> None:
+    """As configuration management changes it."""
+    (node,) = await hosts.cluster("a")
+    old = NodeIdentity(hosts.keys("a"))
+    tls = old.ssl_context(server=False)
+    url = f"https://127.0.0.1:{node.port('http')}/v1/nodes"
+    blob = BlobRef(Repository(NAME, REPOSITORY), hosts.site.registry.add(b"blob"))
+    seeder = parse_address(node.seeder_address)
+    async with http.client() as session, SeederClient(identity=old) as client:
+        async with session.get(url, ssl=tls) as answer:
+            assert await answer.json() is not None
+        await client.check_blob(seeder, blob, ANONYMOUS)
+        raft, writer = await asyncio.open_connection("127.0.0.1", node.port("raft"), ssl=tls)
+        new = new_key()
+        replace_key_file(hosts.key_file("a"), new)
+        await node.until_status(lambda status: status["node"]["key_id"] == new.key_id())
+        with pytest.raises(aiohttp.ClientError):
+            await session.get(url, ssl=tls)
+        with pytest.raises(Unavailable, match="key is not accepted"):
+            await client.check_blob(seeder, blob, ANONYMOUS)
+        with suppress(OSError):
+            await raft.read()
+        writer.close()
+    identity = NodeIdentity(new)
+    assert (await http.get(url, ssl=identity.ssl_context(server=False))).status == 200
+    async with SeederClient(identity=identity) as client:
+        await client.check_blob(seeder, blob, ANONYMOUS)

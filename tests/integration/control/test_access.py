@@ -1,0 +1,93 @@
+"""Who may do what through the control API, and reloads of the configuration."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+from yarl import URL
+
+from eagle_node.api.routes import PUBLIC_PATHS, ROUTES
+from tests.support import http, write
+from tests.support.fleet import until_converged
+from tests.support.node import EAGLE_NODE, ELECTED, cluster_key, eagle_node
+from tests.support.process import CommandFailed, run
+from tests.support.site import scripted_site
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def test_the_metrics_listener_serves_metrics_and_health_checks_only(tmp_path: Path) -> None:
+    token = write(tmp_path / "token", "secret")
+    async with eagle_node(
+        tmp_path, "--metrics-listen=0.0.0.0:0", f"--api-token-file={token}"
+    ) as node:
+        url = f"http://127.0.0.1:{node.port('metrics')}"
+        for route in ROUTES:
+            path = route.path_with({"digest": "d", "action": "pin", "job": "1"})
+            for prefix in ("", "/v1/nodes/127.0.0.1"):
+                answer = await http.request(
+                    route.method, url + prefix + path, headers=bearer("secret")
+                )
+                assert answer.status == (200 if prefix + path in PUBLIC_PATHS else 404), path
+        metrics = await http.get(f"{url}/metrics", headers={"Accept-Encoding": "identity"})
+        assert "eagle_cache_used_bytes" in metrics.text
+        assert (await http.get(f"{url}/readyz")).json()["problems"] == []
+
+
+async def test_the_relay_reaches_routes_of_the_control_api_only(tmp_path: Path) -> None:
+    """Beside them, the other node's port has its tracker, which hands out passwords of jobs."""
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key"), *ELECTED[4:]) as here:
+        hub = await here.node("hub", *ELECTED[:4], "--name=hub")
+        node = await here.node("node", f"--join=127.0.0.1:{hub.port('gossip')}")
+        await until_converged(hub, node)
+        relay = f"{node.api_url}/v1/nodes/hub"
+        assert (await http.get(f"{relay}/v1/status")).json()["node"]["name"] == "hub"
+        for up in ("..", "%2e%2e", "%252e%252e", "v1/status/../../..", "..%2f..", "/"):
+            for path in ("v1/summaries", "v1/keys/nodes"):
+                answer = await http.get(URL(f"{relay}/{up}/{path}", encoded=True))
+                assert answer.status == 404, (up, path)
+        for digest in ("..", "..%2f..%2f..%2fv1%2fholders%2fcount%3f"):
+            url = URL(f"{relay}/v1/blobs/{digest}/pin", encoded=True)
+            answer = await http.request("POST", url, json={})
+            assert (answer.status, "digest" in answer.json()["detail"]) == (400, True)
+
+
+async def test_commands_find_address_and_token_in_the_configuration(tmp_path: Path) -> None:
+    write(tmp_path / "token", "secret")
+    config = write(tmp_path / "config.toml", 'data-dir = "data"\napi-token-file = "token"\n')
+    environment = {"EAGLE_NODE_CONFIG": str(config)}
+    async with eagle_node(tmp_path, f"--config={config}"), scripted_site(tmp_path) as other:
+        assert "ready" in (await run([*EAGLE_NODE, "status"], env=environment)).stdout
+        await run([*EAGLE_NODE, "images"], env=environment)
+        with pytest.raises(CommandFailed):
+            await run([*EAGLE_NODE, "status", "--api", other.registry.url], env=environment)
+        assert other.registry.authorizations == [None]
+
+
+async def test_sighup_applies_what_it_can_and_names_what_needs_a_restart(tmp_path: Path) -> None:
+    token = write(tmp_path / "token", "old")
+    config = write(tmp_path / "config.toml", "")
+    async with eagle_node(tmp_path, f"--config={config}", f"--api-token-file={token}") as node:
+
+        async def reload(text: str, logged: str) -> list[str]:
+            """The problems of the configuration afterwards."""
+            config.write_text(text)
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged(logged)
+            status = (await http.get(f"{node.api_url}/v1/status", headers=bearer("new"))).json()
+            assert status["cache"]["limit_bytes"] == 10**9
+            return [
+                each["text"] for each in status["problems"] if each["subject"] == "configuration"
+            ]
+
+        token.write_text("new")
+        valid = 'cache-size = "1GB"\nupload-limit = "5MB"\n'
+        problems = await reload(valid + 'zone = "z"\n', "applied cache-size, upload-limit")
+        assert problems == ["a restart is needed for zone"]
+        assert (await http.get(f"{node.api_url}/v1/status", headers=bearer("old"))).status == 401
+        assert "cache-sise" in (await reload("cache-sise = 1\n", "not reloaded"))[0]
+        assert await reload(valid, "applied no change") == []

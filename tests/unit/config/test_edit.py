@@ -1,0 +1,28 @@
+"""Options are set in a file, and the rest of it stays."""
+
+from __future__ import annotations
+
+import pytest
+
+from eagle_node.config.edit import with_options
+
+TABLE = '# a block of others\n[[registry]]\nname = "r"\n# join = "in a table"\n'
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("", 'join = ["a"]\n'),
+        ('zone = "z"', 'join = ["a"]\nzone = "z"'),
+        ('# Why.\n# join = ["x"]\nzone = "z"\n', '# Why.\njoin = ["a"]\nzone = "z"\n'),
+        (
+            '# join = "x"\n"join" = [\n "b",  # c\n]\n# End.\n',
+            '# join = "x"\njoin = ["a"]\n# End.\n',
+        ),
+        ("join = [ 'a' ]  # same\n", "join = [ 'a' ]  # same\n"),
+        (TABLE, 'join = ["a"]\n' + TABLE),
+        ('zone = """\njoin = 1\n"""\n', 'join = ["a"]\nzone = """\njoin = 1\n"""\n'),
+    ],
+)
+def test_a_key_replaces_its_lines_or_its_example_or_comes_first(before: str, after: str) -> None:
+    assert with_options(before, {"join": ("a",)}) == after

@@ -1,0 +1,49 @@
+"""Join tokens."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from eagle_node.common.errors import UsageError
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing
+from eagle_node.security.join import JoinToken
+
+KEY = KeyRing(primary=b"k" * 32)
+OTHER = KeyRing(primary=b"o" * 32, others=(KEY.primary,))
+TOKEN = JoinToken.issue(KEY, 1000)
+
+
+def test_a_token_is_valid_until_it_expires() -> None:
+    token = JoinToken.parse(TOKEN.text)
+    token.check(KEY, 999.9)
+    with pytest.raises(UsageError, match="expired at 1970-01-01 00:16:40 UTC"):
+        token.check(KEY, 1000)
+
+
+def test_a_token_cannot_be_extended_and_ends_with_its_key() -> None:
+    for token, keys in ((replace(TOKEN, expires_at=2000), KEY), (TOKEN, OTHER)):
+        with pytest.raises(UsageError, match="is wrong"):
+            token.check(keys, 0)
+
+
+@given(st.integers(0, len(TOKEN.text) - 1), st.sampled_from(["", "A", "AAAA", "é", " "]))
+def test_a_typing_error_is_noticed_before_anything_is_sent(at: int, typed: str) -> None:
+    for text in (TOKEN.text[:at] + typed + TOKEN.text[at + 1 :], TOKEN.text[:at]):
+        if text != TOKEN.text:
+            with pytest.raises(UsageError, match=r"no join token|cut or mistyped"):
+                JoinToken.parse(text)
+
+
+def test_a_token_recognises_the_certificates_of_its_cluster_only() -> None:
+    own, other = (
+        ssl.PEM_cert_to_DER_cert(NodeIdentity(k).certificate.decode()) for k in (KEY, OTHER)
+    )
+    assert TOKEN.is_issuer_of(own)
+    assert not TOKEN.is_issuer_of(other)
+    assert not TOKEN.is_issuer_of(b"")
