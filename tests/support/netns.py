@@ -232,11 +232,13 @@ def _is_orphan(namespace: str) -> bool:
 
 
 def _allow_neighbours() -> None:
-    """Raise the neighbour table's limits where they are lower: n hosts know n * n neighbours.
+    """Raise the neighbour table's limits if it is too small: n hosts know n * n neighbours.
 
     The limits exist only in the initial network namespace. Small tests fit the defaults.
     """
-    for number in (3, 2, 1):
-        limit = Path(f"/proc/sys/net/ipv4/neigh/default/gc_thresh{number}")
-        if limit.exists() and int(limit.read_text()) < NEIGHBOURS:
+    limits = [Path(f"/proc/sys/net/ipv4/neigh/default/gc_thresh{number}") for number in (3, 2, 1)]
+    if not limits[0].exists() or int(limits[0].read_text()) >= NEIGHBOURS:
+        return
+    for limit in limits:
+        if int(limit.read_text()) < NEIGHBOURS:
             limit.write_text(str(NEIGHBOURS))
