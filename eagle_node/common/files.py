@@ -17,15 +17,16 @@ def write_atomically(
     template: Path | None = None,
     is_durable: bool = False,
 ) -> None:
-    """Replace a file atomically. After an `OSError` the old file is unchanged.
+    """Replace a file atomically. An `OSError` names ``path``, and leaves the old file unchanged.
 
     The file gets the user and group of ``owner`` if this process is root. A ``template`` file gives
     it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it is synced
     before the rename.
     """
     part = path.with_name(f".{path.name}.part")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
+        part.unlink(missing_ok=True)  # a killed writer's, which may belong to another user
         descriptor = os.open(part, flags, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             if owner is not None and os.geteuid() == 0:
@@ -41,10 +42,10 @@ def write_atomically(
                 file.flush()
                 os.fsync(descriptor)
         os.replace(part, path)
-    except OSError:
+    except OSError as error:
         with suppress(OSError):
             part.unlink()
-        raise
+        raise OSError(error.errno, error.strerror, str(path)) from error
 
 
 def file_version(path: Path | None) -> tuple[int, ...] | None:
