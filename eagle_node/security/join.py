@@ -113,13 +113,13 @@ class JoinToken:
         from cryptography.exceptions import InvalidSignature
         from cryptography.hazmat.primitives.asymmetric import ec
         from cryptography.hazmat.primitives.hashes import SHA256
-        from cryptography.x509 import load_der_x509_certificate
+        from cryptography.x509 import InvalidVersion, load_der_x509_certificate
 
         try:
             shown = load_der_x509_certificate(certificate)
             authority = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), self.authority)
             authority.verify(shown.signature, shown.tbs_certificate_bytes, ec.ECDSA(SHA256()))
-        except (InvalidSignature, ValueError):
+        except (InvalidSignature, InvalidVersion, ValueError):
             return False
         return True
 

@@ -113,19 +113,23 @@ def save(ca: LocalCa, path: Path) -> None:
 
 
 def load(path: Path) -> LocalCa | None:
-    """The CA in a file; None without one, `UsageError` if it is not private or not well-formed."""
+    """The CA in a file; None without one, `UsageError` if it is not private or not well-formed.
+
+    A symbolic link is refused: the node's user could make root read another private key with it.
+    """
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     try:
-        with path.open("rb") as file:
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             content = file.read(_MAX_FILE_SIZE)
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UsageError(f"cannot read the local CA {path}: {error.strerror}") from error
+        reason = "it is a symbolic link; remove it" if os.path.islink(path) else error.strerror
+        raise UsageError(f"cannot read the local CA {path}: {reason}") from error
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise UsageError(f"{path} holds a private key and is open to others; run: chmod 600 {path}")
     try:

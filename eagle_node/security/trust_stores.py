@@ -137,12 +137,15 @@ class TrustStores:
             raise StartError(f"{' '.join(command)} failed ({done.returncode}): {printed}")
 
     def _recorded_directories(self) -> list[Path]:
+        """The node's user can write the record, so only the runtimes' directories count."""
         try:
-            return [Path(each) for each in json.loads(self._record.read_text())["directories"]]
+            listed = [Path(each) for each in json.loads(self._record.read_text())["directories"]]
         except FileNotFoundError:
             return []
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise UsageError(f"cannot read {self._record}: {error}") from error
+        homes = [(self._root / home).resolve() for home in _REGISTRY_DIRECTORIES]
+        return [each for each in listed if any(map(each.resolve().is_relative_to, homes))]
 
     def _write_record(self, directories: Iterable[Path]) -> None:
         record = {"directories": list(dict.fromkeys(str(each) for each in directories))}

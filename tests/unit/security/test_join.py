@@ -47,3 +47,5 @@ def test_a_token_recognises_the_certificates_of_its_cluster_only() -> None:
     assert TOKEN.is_issuer_of(own)
     assert not TOKEN.is_issuer_of(other)
     assert not TOKEN.is_issuer_of(b"")
+    version = b"\xa0\x03\x02\x01"  # [0] EXPLICIT INTEGER (RFC 5280 section 4.1)
+    assert not TOKEN.is_issuer_of(own.replace(version + b"\x02", version + b"\x07"))

@@ -130,6 +130,15 @@ def test_the_file_has_the_owner_of_its_directory(path: Path) -> None:
     assert (path.stat().st_uid, path.stat().st_gid) == (12345, 23456)
 
 
+def test_a_link_to_another_key_is_not_read(path: Path) -> None:
+    """Root would copy that key to the node's user when it takes a failed install back."""
+    other = path.with_name("of-root.pem")
+    local_ca.save(new_ca(), other)
+    path.symlink_to(other)
+    with pytest.raises(UsageError, match="symbolic link"):
+        local_ca.load(path)
+
+
 def test_a_malformed_file_is_named_without_its_content(path: Path) -> None:
     assert local_ca.load(path) is None
     one, two = new_ca(), new_ca()

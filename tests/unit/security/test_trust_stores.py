@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -98,3 +99,14 @@ def test_a_system_without_a_store_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="eagle-node ca show"):
         TrustStores(tmp_path / RECORD, root=tmp_path).install(PEM, ["ghcr.io"])
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_record_cannot_make_root_remove_other_directories(
+    stores: TrustStores, root: Path, tmp_path: Path
+) -> None:
+    other = root / "srv"
+    other.mkdir()
+    listed = [str(other), f"{root}/etc/docker/../../srv"]
+    write(tmp_path / RECORD, json.dumps({"directories": listed}))
+    stores.remove()
+    assert other.is_dir()
