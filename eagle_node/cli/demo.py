@@ -61,7 +61,7 @@ def demo(arguments: argparse.Namespace) -> Exit:
     directory = Path(tempfile.mkdtemp(prefix="eagle-node-demo-"))
     try:
         work = _demo(arguments, directory, console)
-        return asyncio.run(until_signal(work, on_sigterm=Exit.FAILURE))
+        return asyncio.run(until_signal(work, on_sigterm=Exit.FAILURE, on_sighup=Exit.FAILURE))
     finally:
         if arguments.keep:
             console.print(f"data and logs are kept in {directory}", soft_wrap=True)

@@ -47,7 +47,8 @@ def run(arguments: argparse.Namespace) -> Exit:
 
     Raises `StartError` or `UsageError`.
     """
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node is ready
+    reload_wanted = asyncio.Event()
+    signal.signal(signal.SIGHUP, lambda *_: reload_wanted.set())  # until the node is ready
     read = partial(load, given_options(arguments), file=arguments.config, environment=os.environ)
     config = read()
     _configure_logging(config)
@@ -65,31 +66,43 @@ def run(arguments: argparse.Namespace) -> Exit:
     manager = ServiceManager(os.environ)
     reloads = TaskSet()
 
-    async def reload(reloader: Reloader) -> None:
-        manager.show(await reloader.reload())
+    async def reload_when_wanted(reloader: Reloader) -> None:
+        while True:
+            await reload_wanted.wait()
+            reload_wanted.clear()
+            manager.show(await reloader.reload())
 
     def ready(reloader: Reloader) -> None:
-        asyncio.get_running_loop().add_signal_handler(
-            signal.SIGHUP, lambda: reloads.spawn(reload(reloader), name="reload")
-        )
+        # The loop's own handlers end with it, and SIGHUP would then kill the process.
+        loop = asyncio.get_running_loop()
+        signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(reload_wanted.set))
+        reloads.spawn(reload_when_wanted(reloader), name="reload")
         manager.ready()
 
+    def stopping() -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        manager.stopping()
+
     work = run_node(config, load=read, ready=ready)
-    return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=manager.stopping))
+    return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=stopping))
 
 
 async def until_signal(
     work: Coroutine[Any, Any, Exit | None],
     *,
     on_sigterm: Exit,
+    on_sighup: Exit | None = None,
     stopping: Callable[[], None] = lambda: None,
     debounce_s: float = _SIGNAL_DEBOUNCE_S,
 ) -> Exit:
     """Run ``work`` until it ends or SIGTERM or SIGINT cancels it. Returns the exit code.
 
     The first signal calls ``stopping``. After ``debounce_s``, another one kills the process.
+    With ``on_sighup``, SIGHUP cancels it too, unless nohup(1) has set it to be ignored.
     """
     codes = {signal.SIGTERM: on_sigterm, signal.SIGINT: Exit.INTERRUPTED}
+    if on_sighup is not None and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        codes[signal.SIGHUP] = on_sighup
     loop = asyncio.get_running_loop()
     task = loop.create_task(work, name="work")
     received: list[signal.Signals] = []

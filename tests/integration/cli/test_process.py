@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import write
-from tests.support.node import EAGLE_NODE, eagle_node
+from tests.support.node import ANY_PORT, EAGLE_NODE, eagle_node
 from tests.support.process import CommandFailed, run, running
 from tests.support.waiting import until
 
@@ -48,7 +49,10 @@ async def test_the_demo_succeeds() -> None:
     assert "all digests match, and the registry sent each blob once" in done.stderr
 
 
-async def test_ctrl_c_stops_the_demos_nodes_and_removes_their_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGHUP, 1)])
+async def test_ctrl_c_or_a_hangup_stops_the_demos_nodes_and_removes_their_files(
+    tmp_path: Path, number: signal.Signals, status: int
+) -> None:
     """The first node prints its process id and hangs, so the demo cannot end before the signal."""
     hang = "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"
     env = {"TMPDIR": str(tmp_path), "PYTHONPATH": str(tmp_path)}
@@ -56,11 +60,31 @@ async def test_ctrl_c_stops_the_demos_nodes_and_removes_their_files(tmp_path: Pa
     argv = [*EAGLE_NODE, "demo", "--size", "1M"]
     async with running(argv, log=tmp_path / "log", env=env) as process:
         pid = await until(lambda: "".join(map(Path.read_text, tmp_path.glob("*/*/node.log"))))
-        process.signal(signal.SIGINT)
-        assert await process.wait() == 130
+        process.signal(number)
+        assert await process.wait() == status
     assert not any(name.startswith("eagle-node") for name in os.listdir(tmp_path))
     with pytest.raises(ProcessLookupError):
         os.kill(int(pid), 0)
+
+
+async def test_sighup_neither_gets_lost_during_the_start_nor_kills_during_the_stop(
+    tmp_path: Path,
+) -> None:
+    """The configuration is a pipe at first, so the start waits for this test."""
+    config = tmp_path / "config.toml"
+    os.mkfifo(config)
+    argv = [*EAGLE_NODE, "run", f"--config={config}", f"--data-dir={tmp_path}/data", *ANY_PORT]
+    argv += ["--advertise=127.0.0.1"]
+    async with running(argv, log=tmp_path / "log") as process:
+        with await asyncio.to_thread(config.open, "w"):
+            write(tmp_path / "new", 'upload-limit = "5MB"').replace(config)
+            process.signal(signal.SIGHUP)
+        await process.until_logged("applied upload-limit")
+        process.signal(signal.SIGTERM)
+        while process.status is None:
+            process.signal(signal.SIGHUP)
+            await asyncio.sleep(0.001)
+        assert (process.status, "Traceback" in process.log()) == (0, False)
 
 
 async def test_a_full_disk_behind_standard_output_is_one_line(tmp_path: Path) -> None:
