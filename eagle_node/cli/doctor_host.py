@@ -15,13 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from eagle_node.cli.node_api import RunningNode
+from eagle_node.cli.service import is_closed_to_service
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.runtimes.containerd_store import StoreUnreadable, configured_root, list_store
-from eagle_node.security.cluster_key import load_key_file
+from eagle_node.security.cluster_key import SERVICE_USER, load_key_file
 from eagle_node.security.trust import GET_A_KEY, Trust
 
 SET_CLOCK = "timedatectl set-ntp true (or run chrony, ntpd)"
@@ -314,8 +315,13 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
     try:
         keys = load_key_file(path)
     except EagleError as failure:
-        remedy = f"chmod o= {path}; if there is no such file, {GET_A_KEY}"
+        remedy = f"correct that; if there is no such file, {GET_A_KEY}"
         yield error("cluster key", str(failure), remedy)
+        return
+    if is_closed_to_service(path):
+        yield error(
+            "cluster key", f"the service cannot read {path}", f"chown {SERVICE_USER} {path}"
+        )
         return
     others = f", {len(keys.others)} more accepted" if keys.others else ""
     yield ok("cluster key", f"{path}: key {keys.key_id()} is in use{others}")

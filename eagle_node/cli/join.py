@@ -1,16 +1,19 @@
 """``init`` makes the first host of a cluster, ``join`` each further one.
 
-Both decide everything before they write anything, and write only what differs.
+Both decide everything before they write anything, and write only what differs. If one is
+interrupted, the same command does what is left.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import errno
 import os
 import shlex
 import sys
 import time
+import tomllib
 from collections.abc import Mapping
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
@@ -28,7 +31,14 @@ from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.edit import Value, with_options
 from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE, load, parse_value, read_file
 from eagle_node.config.values import parse_registry_name
-from eagle_node.security.cluster_key import KeyRing, format_keys, load_key_file, new_key, parse_keys
+from eagle_node.security.cluster_key import (
+    KeyRing,
+    format_keys,
+    load_key_file,
+    new_key,
+    parse_keys,
+    replace_key_file,
+)
 from eagle_node.security.join import JoinToken, request_join
 
 _KEY_FILE = Path("keys", "cluster.key")
@@ -86,8 +96,10 @@ def join(arguments: argparse.Namespace) -> Exit:
     options: dict[str, Value] = {}
     if welcome.cluster != host.config.cluster:
         options["cluster"] = welcome.cluster
+    named = {"join": welcome.join, "seeder": welcome.seeder, "tracker": welcome.tracker}
+    if own is not None and not is_member:  # no node of the former cluster stays
+        options |= {name: () for name in named if host.has_option(name)}
     if not (is_member and host.names_other_nodes):
-        named = {"join": welcome.join, "seeder": welcome.seeder, "tracker": welcome.tracker}
         options |= {name: texts for name, texts in named.items() if texts}
     host.install(keys, options)
     if host.start() and host.config.in_cluster:
@@ -121,40 +133,47 @@ class _Host:
         """Whether the configuration has addresses or names of other nodes."""
         return any(str(each) != "mdns" for each in (*self.config.join, *self.config.seeder))
 
+    def has_option(self, name: str) -> bool:
+        """Whether the configuration file sets this option."""
+        return name in tomllib.loads(self._text)
+
     def keys(self) -> KeyRing | None:
         """The keys that this host has."""
         path = self._key_path()
         return load_key_file(path) if os.path.lexists(path) else None
 
     def install(self, keys: KeyRing, options: Mapping[str, Value]) -> None:
-        """Write ``keys`` and ``options`` where they differ, the key first."""
+        """Write ``keys`` and ``options`` where they differ.
+
+        A first key is written before the configuration that names it. Another key is written last,
+        because a host that has it counts as a member and keeps its addresses.
+        """
         key_path = self._key_path()
         text = with_options(self._text, options)
         if self.config.cluster_key_file is None:
             text = with_options(text, {"cluster-key-file": str(key_path)})
         self.config = self._load(text)
+        own = self.keys()
+        self._has_changed = keys != own or text != self._old_text
+        if self._has_changed and self._is_service():
+            service.require_restart()
         try:
-            if keys != self.keys():
-                self._write_keys(key_path, keys)
+            if own is None:
+                self._create_key_file(keys)
             if text != self._old_text:
-                template = self._path if self._old_text else None
-                self._path.parent.mkdir(parents=True, exist_ok=True)
-                write_atomically(
-                    self._path.resolve(), text.encode(), template=template, is_durable=True
-                )
-                self._has_changed = True
-                print(f"{self._path}: {'changed' if self._old_text else 'created'}")
+                self._write_config(text)
         except OSError as error:
-            remedy = "run this as root, or name another place with --config FILE"
-            raise UsageError(
-                f"cannot write {error.filename}: {error.strerror}; {remedy}"
-            ) from error
+            raise UsageError(_write_error(error)) from error
+        if own is not None and keys != own:
+            replace_key_file(key_path, keys)
+        if keys != own:
+            print(f"{key_path}: key {keys.key_id()}")
         if not self._has_changed:
             print(f"this host is set up already, with key {keys.key_id()}")
 
     def start(self) -> bool:
         """Start the service, or say how to start the node. Returns whether it runs already."""
-        if self._path == SERVICE_FILE and service.has_service():
+        if self._is_service():
             service.start_service(restart=self._has_changed or not self._runs_with_key())
             print(f"{service.UNIT}: enabled and running")
             return True
@@ -198,14 +217,35 @@ class _Host:
     def _key_path(self) -> Path:
         return self.config.cluster_key_file or self._path.absolute().parent / _KEY_FILE
 
-    def _write_keys(self, path: Path, keys: KeyRing) -> None:
-        if not path.parent.exists():
-            path.parent.mkdir(mode=0o700, parents=True)
-            service.give_to_service(path.parent)
-        write_atomically(path, format_keys(keys).encode(), mode=0o600, is_durable=True)
+    def _is_service(self) -> bool:
+        return self._path == SERVICE_FILE and service.has_service()
+
+    def _create_key_file(self, keys: KeyRing) -> None:
+        """The file has its directory's owner from the start. Raises `OSError`."""
+        path = self._key_path()
+        directory = path.parent
+        if directory.name == _KEY_FILE.parent.name or not directory.exists():
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            service.give_to_service(directory)
+        content = format_keys(keys).encode()
+        write_atomically(path, content, mode=0o600, owner=directory.stat(), is_durable=True)
         service.give_to_service(path)
-        self._has_changed = True
-        print(f"{path}: key {keys.key_id()}")
+
+    def _write_config(self, text: str) -> None:
+        """Raises `OSError`."""
+        template = self._path if self._old_text else None
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(self._path.resolve(), text.encode(), template=template, is_durable=True)
+        print(f"{self._path}: {'changed' if self._old_text else 'created'}")
+
+
+def _write_error(error: OSError) -> str:
+    remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
+    remedy = remedies.get(error.errno or 0, "run this as root")
+    return (
+        f"cannot write {error.filename}: {error.strerror}; {remedy}, or name another place with "
+        "--config FILE"
+    )
 
 
 async def _status(config: Config) -> Status:

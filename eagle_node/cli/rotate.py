@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 from aiohttp import ClientError, ClientSession, TCPConnector
@@ -29,6 +31,7 @@ _MAX_PARALLEL = 256
 _MAX_ANSWER = 32 << 20
 _SETTLE_S = 2.0
 """Time between two steps, in which nodes replace their connections."""
+_WAIT = "Run this again in a minute."
 
 
 class _Locked(Unavailable):
@@ -55,7 +58,11 @@ def rotate(arguments: argparse.Namespace) -> Exit:
         raise NoAnswer(f"no node runs on {config.data_dir}")
     own = local_address(config.listen_address(running.ports["http"]))
     rotation = _Rotation(old, own, excluded=arguments.exclude or (), is_forced=arguments.force)
-    asyncio.run(rotation.run())
+    try:
+        asyncio.run(rotation.run())
+    except KeyboardInterrupt:
+        print(f"Interrupted: the nodes may accept two keys. {_WAIT}", file=sys.stderr)
+        raise
     rotation.report(as_json=arguments.json)
     return Exit.OK if rotation.is_finished else Exit.FAILURE
 
@@ -84,17 +91,34 @@ class _Rotation:
         tls = self._identity.ssl_context(server=False)
         connector = TCPConnector(ssl=tls, limit=0, force_close=True)
         async with new_session(connector) as session:
-            self._nodes = self._without_excluded(await self._list_nodes(session))
-            if not await self._take(session, Step.ACCEPT):
+            nodes = await self._list_nodes(session)
+            self._check_excluded(nodes)
+            self._nodes = self._without_excluded(nodes)
+            if not await self._spread(session):
                 await self._take(session, Step.CANCEL)
                 return
             new = self._new.primary
             self._identity.use(KeyRing(primary=new, others=(self._old.primary, *self._old.others)))
             self._is_in_use = True
-            await asyncio.sleep(_SETTLE_S)
             if await self._take(session, Step.USE):
                 await asyncio.sleep(_SETTLE_S)
                 self.is_finished = await self._take(session, Step.FINISH)
+
+    async def _spread(self, session: ClientSession) -> bool:
+        """Have all nodes accept the new key. Returns whether the next step may begin.
+
+        A host that was admitted before the rotation may become a member during this step.
+        """
+        while await self._take(session, Step.ACCEPT):
+            await asyncio.sleep(_SETTLE_S)
+            known = {each.id for each in self._nodes} | {each.id for each in self._stragglers}
+            added = []
+            with suppress(Unavailable):
+                added = [each for each in await self._list_nodes(session) if each.id not in known]
+            self._nodes += self._without_excluded(added)
+            if not added:
+                return True
+        return False
 
     async def _list_nodes(self, session: ClientSession) -> list[KeyHolder]:
         try:
@@ -102,15 +126,16 @@ class _Rotation:
         except (Unavailable, ValueError) as error:
             raise Unavailable(f"this host's node does not list the nodes: {error}") from error
 
-    def _without_excluded(self, nodes: list[KeyHolder]) -> list[KeyHolder]:
+    def _check_excluded(self, nodes: list[KeyHolder]) -> None:
         for text in self._excluded:
-            named = [each for each in nodes if text in (each.name, each.id, each.address.host)]
-            if not named:
+            if not any(text in _names(each) for each in nodes):
                 remedy = "eagle-node status lists names and addresses"
                 raise UsageError(f"--exclude: the cluster has no node {text!r}; {remedy}")
-            self._stragglers += [_straggler(each, "it is excluded") for each in named]
-            nodes = [each for each in nodes if each not in named]
-        return nodes
+
+    def _without_excluded(self, nodes: list[KeyHolder]) -> list[KeyHolder]:
+        excluded = [each for each in nodes if not _names(each).isdisjoint(self._excluded)]
+        self._stragglers += [_straggler(each, "it is excluded") for each in excluded]
+        return [each for each in nodes if each not in excluded]
 
     async def _take(self, session: ClientSession, step: Step) -> bool:
         """Have all nodes take a step. Returns whether the next one may begin."""
@@ -145,6 +170,8 @@ class _Rotation:
             print(f"{each.name} ({each.address}) has not followed: {each.reason}")
         count = f"{len(self._nodes)} {'node' if len(self._nodes) == 1 else 'nodes'}"
         again = "Run this again when these nodes can follow, or leave them behind with --force."
+        if self._is_locked:
+            again = _WAIT
         if self.is_finished:
             print(
                 f"key {key_id} is in use on {count}; {self._old.key_id()} is not accepted any more"
@@ -155,6 +182,10 @@ class _Rotation:
             print(f"key {key_id} is in use on {count}, but the old one is still accepted. {again}")
         else:
             print(f"Nothing has changed: key {key_id} is still in use. {again}")
+
+
+def _names(node: KeyHolder) -> set[str]:
+    return {node.name, node.id, node.address.host}
 
 
 def _straggler(node: KeyHolder, reason: str) -> Straggler:

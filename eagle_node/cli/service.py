@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import stat
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -22,9 +23,21 @@ def has_service() -> bool:
     return _systemctl("show", "--value", "--property=LoadState").stdout.strip() == "loaded"
 
 
+def require_restart() -> None:
+    """Make the next `start_service` a restart, also that of a later command. It needs root."""
+    from eagle_node.runtimes.services import add_pending
+    from eagle_node.runtimes.system_files import RESTARTS
+
+    with suppress(EagleError):
+        add_pending([RESTARTS[None]])
+
+
 def start_service(*, restart: bool) -> None:
     """Enable and start the service; returns when it is ready. Raises `EagleError`."""
-    for action in ("enable", "restart" if restart else "start"):
+    from eagle_node.runtimes.services import add_pending
+
+    is_required = any(f"{each.unit}.service" == UNIT for each in add_pending([]))
+    for action in ("enable", "restart" if restart or is_required else "start"):
         if (result := _systemctl(action)).returncode:
             raise EagleError(
                 f"systemctl {action} {UNIT} failed: {' '.join(result.stderr.split()[:40])}; the "
@@ -37,10 +50,27 @@ def give_to_service(path: Path) -> None:
 
     It does nothing elsewhere, without root, or without that user. Raises `OSError`.
     """
-    if os.geteuid() == 0 and SERVICE_FILE.parent in path.absolute().parents:
+    user = _user_of(path)
+    if user is not None and os.geteuid() == 0:
+        os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+
+def is_closed_to_service(path: Path) -> bool:
+    """Whether the service may not read a private file in its directory. Raises `OSError`."""
+    user = _user_of(path)
+    if user is None:
+        return False
+    found = path.stat()
+    is_in_group = found.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
+    return found.st_uid != user.pw_uid and not (is_in_group and found.st_mode & stat.S_IRGRP)
+
+
+def _user_of(path: Path) -> pwd.struct_passwd | None:
+    """The service's user, if it exists and ``path`` is below its configuration directory."""
+    if SERVICE_FILE.parent in path.absolute().parents:
         with suppress(KeyError):
-            user = pwd.getpwnam(SERVICE_USER)
-            os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+            return pwd.getpwnam(SERVICE_USER)
+    return None
 
 
 def _systemctl(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import stat
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -28,7 +29,7 @@ from tests.support import MIB, http, write
 from tests.support.fleet import until_converged
 from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
 from tests.support.origin import NAME, Origin
-from tests.support.process import CommandFailed, run
+from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.site import Site, scripted_site
 
@@ -147,8 +148,14 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
         assert text in await hosts.refused("b", "join", *words)
     await hosts.run("b", "init")
     assert "belongs to another cluster" in await hosts.refused("b", "join", address, token)
+    former = 'seeder = ["192.0.2.1"]\ntracker = ["http://192.0.2.1"]\n'
+    write(hosts.config("b"), former + hosts.config("b").read_text())
+    (blocker := hosts.config("b").with_name(".config.toml.part")).mkdir()
+    assert "cannot write" in await hosts.refused("b", "join", address, token, "--force")
+    blocker.rmdir()
     await hosts.run("b", "join", address, token, "--force")
     assert hosts.keys("b") == hosts.keys("a")
+    assert "192.0.2.1" not in hosts.config("b").read_text()
 
 
 @pytest.mark.parametrize("transport", ["http", "bittorrent"])
@@ -198,6 +205,34 @@ async def test_a_rotation_names_the_nodes_that_have_not_followed(hosts: Hosts) -
         ),
         timeout=60,
     )
+
+
+@pytest.mark.slow
+async def test_a_host_that_becomes_a_member_during_a_rotation_follows_it(hosts: Hosts) -> None:
+    """A frozen node makes the first step last."""
+    first, frozen = await hosts.cluster("a", "b")
+    await hosts.run("c", "join", *await hosts.invitation("a"))
+    frozen.process.signal(signal.SIGSTOP)
+    async with background(hosts.rotate("a", "--force"), name="rotation") as rotation:
+        await first.until_logged("1 more accepted")
+        late = await hosts.start("c")
+        result = await rotation
+    await frozen.kill()
+    assert result["followed"] == ["a", "c"]
+    assert (await late.status())["node"]["key_id"] == result["key"]
+
+
+async def test_an_interrupted_rotation_says_what_to_do(hosts: Hosts, tmp_path: Path) -> None:
+    (node,) = await hosts.cluster("a")
+    invitation = await hosts.invitation("a")
+    argv = [*EAGLE_NODE, "keys", "rotate", f"--config={hosts.config('a')}"]
+    async with running(argv, log=tmp_path / "rotate.log") as command:
+        await node.until_logged("1 more accepted")
+        command.signal(signal.SIGINT)
+        assert await command.wait() == 130
+        assert "Run this again in a minute" in command.log()
+    assert "Run this again in a minute" in await hosts.refused("a", "keys", "rotate")
+    assert "is being rotated" in await hosts.refused("b", "join", *invitation)
 
 
 async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts: Hosts) -> None:
