@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart 7fb1b6f0f19d2f39e60179ebd34cef7f24a2969088c095ea5cd05e048594b25f.
+# `make chart` makes this file of the Helm chart 3697387251122df5b0fbb9affceefe3c19bf6d96d8a7443041a9fe72e3b164ca.
 ---
 # The node does not use the Kubernetes API.
 apiVersion: v1

@@ -36,8 +36,7 @@ clusterKey:
 clusterDomain: cluster.local
 
 metrics:
-  # Open the control API, which has /metrics, on the host's address. It then requires the entry
-  # api-token of the Secret.
+  # Serve /metrics and the health checks, and nothing else, on port 43005 of each host
   enabled: false
   serviceMonitor:
     enabled: false

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -133,6 +134,13 @@ def test_the_ports_of_a_node_are_open() -> None:
     ports = CONTAINER["ports"]
     assert {(port["containerPort"], port["protocol"]) for port in ports} == wanted
     assert all(port["hostPort"] == port["containerPort"] for port in ports)
+
+
+def test_no_value_of_the_chart_opens_the_control_api() -> None:
+    """Prometheus gets the metrics listener, and no token."""
+    templates = "".join(path.read_text() for path in (CHART / "templates").iterdir())
+    assert "EAGLE_NODE_METRICS_LISTEN" in templates
+    assert not re.search(r"api.(listen|token)", templates, re.IGNORECASE)
 
 
 def test_pods_have_no_rights() -> None:

@@ -97,10 +97,8 @@ spec:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- end }}
             {{- if .Values.metrics.enabled }}
-            - name: EAGLE_NODE_API_LISTEN
-              value: 0.0.0.0:43003
-            - name: EAGLE_NODE_API_TOKEN_FILE
-              value: /etc/eagle-node/secret/api-token
+            - name: EAGLE_NODE_METRICS_LISTEN
+              value: 0.0.0.0:43005
             {{- end }}
           ports:
             - {name: torrent, containerPort: 61008, hostPort: 61008, protocol: TCP}
@@ -110,7 +108,7 @@ spec:
             - {name: gossip-udp, containerPort: 7946, hostPort: 7946, protocol: UDP}
             - {name: raft, containerPort: 7947, hostPort: 7947, protocol: TCP}
             {{- if .Values.metrics.enabled }}
-            - {name: api, containerPort: 43003, hostPort: 43003, protocol: TCP}
+            - {name: metrics, containerPort: 43005, hostPort: 43005, protocol: TCP}
             {{- end }}
           # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:

@@ -10,5 +10,4 @@ metadata:
     {{- include "eagle-node.selector" . | nindent 4 }}
 data:
   cluster.key: {{ get $present "cluster.key" | default (randBytes 32 | b64enc) }}
-  api-token: {{ get $present "api-token" | default (randAlphaNum 40 | b64enc) }}
 {{- end }}

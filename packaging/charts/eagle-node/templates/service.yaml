@@ -21,7 +21,7 @@ spec:
       port: 7946
       protocol: UDP
     {{- if .Values.metrics.enabled }}
-    - name: api
-      port: 43003
+    - name: metrics
+      port: 43005
       protocol: TCP
     {{- end }}

@@ -14,12 +14,7 @@ spec:
     matchLabels:
       {{- include "eagle-node.selector" . | nindent 6 }}
   endpoints:
-    - port: api
+    - port: metrics
       path: /metrics
       interval: {{ .Values.metrics.serviceMonitor.interval }}
-      authorization:
-        type: Bearer
-        credentials:
-          name: {{ include "eagle-node.secret" . }}
-          key: api-token
 {{- end }}
