@@ -155,7 +155,10 @@ class _Host:
         self.config = self._load(text)
         own = self.keys()
         self._has_changed = keys != own or text != self._old_text
-        if self._has_changed and self._is_service():
+        if not self._has_changed:
+            print(f"this host is set up already, with key {keys.key_id()}")
+            return
+        if self._is_service():
             service.require_restart()
         try:
             if own is None:
@@ -168,8 +171,6 @@ class _Host:
             replace_key_file(key_path, keys)
         if keys != own:
             print(f"{key_path}: key {keys.key_id()}")
-        if not self._has_changed:
-            print(f"this host is set up already, with key {keys.key_id()}")
 
     def start(self) -> bool:
         """Start the service, or say how to start the node. Returns whether it runs already."""

@@ -10,7 +10,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -297,10 +297,12 @@ def _apply(operation: _Operation) -> None:
 
     if operation.installation:
         operation.installation.check_node(plan)
-    if plan.needed or plan.forgotten:
-        mirrors.apply(files, plan, url=(operation.mirror or Mirror()).url, confirm=finish)
-    else:
-        finish()
+    has_units = files.is_this_host and services.has_systemd()
+    with services.changing(plan.activations.values()) if has_units else nullcontext():
+        if plan.needed or plan.forgotten:
+            mirrors.apply(files, plan, url=(operation.mirror or Mirror()).url, confirm=finish)
+        else:
+            finish()
 
 
 def _notes(operation: _Operation) -> list[str]:

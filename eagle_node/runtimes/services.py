@@ -8,8 +8,8 @@ activations are kept in ``/run``, each with the unit's invocation id, which chan
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec import MsgspecError, Struct, json
@@ -58,6 +58,23 @@ def add_pending(activations: Iterable[Activation]) -> list[Pending]:
     return ordered
 
 
+@contextmanager
+def changing(activations: Iterable[Activation]) -> Iterator[None]:
+    """Remember ``activations`` before the block changes files, so that an interruption loses none.
+
+    A block that raises `EagleError` has changed nothing, and they are forgotten.
+    """
+    earlier = _read()
+    with suppress(EagleError):  # without root, the block's own error says more
+        add_pending(activations)
+    try:
+        yield
+    except EagleError:
+        with suppress(EagleError):
+            _write(earlier)
+        raise
+
+
 def cost_of(pending: Pending) -> str:
     """What the activation does to this host's containers and pulls. Raises `EagleError`."""
     if pending.unit == Runtime.CONTAINERD:
@@ -70,6 +87,8 @@ def cost_of(pending: Pending) -> str:
 def activate(pending: Pending) -> None:
     """Restart or reload the unit, unless it has been restarted since. Raises `EagleError`."""
     if _is_same_invocation(pending):
+        if _show(pending.unit, "NeedDaemonReload") == ["yes"]:
+            read_unit_files()
         _systemctl(pending.activation.verb, pending.unit)
     _write([each for each in _read() if each.unit != pending.unit])
 
