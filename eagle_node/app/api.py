@@ -1,6 +1,6 @@
 """Starts the control API and webhooks, and forwards API requests between nodes.
 
-A node forwards ``/v1/nodes/NAME/…`` to the HTTP port of the named node, over mutual TLS. That
+A node forwards ``/v1/nodes/NAME/…`` to the peer port of the named node, over mutual TLS. That
 node passes the request to its own control API, with the client's token.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 _PREFIX = "/control"
-"""Path prefix of the control API on the HTTP port between nodes."""
+"""Path prefix of the control API on the peer port."""
 _MIN_ID_PREFIX = 4
 
 
@@ -85,17 +85,29 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
     await serve(parts, webhooks.app(), "webhook")
 
 
-async def serve(
-    parts: Parts,
-    app: web.Application,
-    port: str,
-    tls: ssl.SSLContext | None = None,
-    prefaces: Mapping[bytes, http_server.SocketHandler] | None = None,
-) -> http_server.HttpServer:
+async def serve(parts: Parts, app: web.Application, port: str) -> None:
     """Serve ``app`` at the port of this name until the node stops, with bounded connections."""
-    files, maximum = http_server.LISTENER_FILES, http_server.LISTENER_CONNECTIONS
-    connections = http_server.Connections(http_server.file_limit_share(files, maximum=maximum))
+    connections = http_server.listener_limits()
+    server = await _start_server(parts, app, connections)
+    tasks = await parts.open(TaskSet())
+    accepting = http_server.accept(parts.listeners[port], connections, server.serve)
+    tasks.spawn(accepting, name=f"{port} listener")
 
+
+async def serve_peer_port(
+    parts: Parts, app: web.Application, tls: ssl.SSLContext | None = None
+) -> http_server.HttpServer:
+    """Serve the peer port until the node stops. ``app`` gets the connections without a preface."""
+    listener = parts.peer_listener
+    server = await _start_server(parts, app, listener.connections)
+    tasks = await parts.open(TaskSet())
+    tasks.spawn(listener.serve(partial(server.serve, tls=tls)), name="peer listener")
+    return server
+
+
+async def _start_server(
+    parts: Parts, app: web.Application, connections: http_server.Connections
+) -> http_server.HttpServer:
     class Runner(web.AppRunner):
         async def _make_server(self) -> web.Server:
             made = await super()._make_server()
@@ -108,8 +120,6 @@ async def serve(
     await runner.setup()
     parts.stack.push_async_callback(runner.cleanup)
     assert isinstance(runner.server, http_server.HttpServer)
-    accepting = http_server.accept(parts.listeners[port], runner.server, connections, tls, prefaces)
-    (await parts.open(TaskSet())).spawn(accepting, name=f"{port} listener")
     return runner.server
 
 
@@ -143,7 +153,7 @@ async def _ask_node(
             f"get a key: {GET_A_KEY}",
             status=409,
         )
-    base = f"https://{Address(host, member.meta.http_port)}{_PREFIX}"
+    base = f"https://{member.address}{_PREFIX}"
     return await others.forward(route, request, base, to=name)
 
 

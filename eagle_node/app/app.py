@@ -21,15 +21,16 @@ from aiohttp.typedefs import Handler, Middleware
 from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
-from eagle_node.app.api import add_forwarded_api, serve, start_api, start_webhooks
+from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, start_webhooks
 from eagle_node.app.control import NodeControl
-from eagle_node.app.identity import follow_address, lock_data_dir
+from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
-from eagle_node.common.net import Address, bound_address, end_lost_connections, is_loopback
+from eagle_node.common.listener import Preface
+from eagle_node.common.net import Address, end_lost_connections, is_loopback
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
@@ -51,7 +52,6 @@ from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache, ManifestQuery
 from eagle_node.registry.names import Repository
 from eagle_node.rpc.remote_registry import FilesViaSeeder
-from eagle_node.security import join
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.seeder.service import SeederService
 from eagle_node.tracker.server import TrackerServer
@@ -108,7 +108,6 @@ async def build(parts: Parts, reloader: Reloader) -> None:
     seeder = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
     if own.cluster is not None:  # only now can this node answer in the roles that it may get
         await parts.open(own.cluster)
-        parts.ports.update(own.cluster.ports)
         own.cluster.on_change.append(lambda _: _roles_changed(parts))
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
@@ -140,9 +139,9 @@ def measure_bandwidth(parts: Parts) -> None:
 
 
 async def serve_nodes(parts: Parts) -> None:
-    """Serve the HTTP port: segments, the tracker, and with a key joins, rotations and the API."""
-    config, listener, identity = parts.config, parts.listeners["http"], parts.identity
-    on_loopback = is_loopback(bound_address(listener).host)
+    """Serve the peer port: segments, the tracker, and with a key joins, rotations and the API."""
+    config, listener, identity = parts.config, parts.peer_listener, parts.identity
+    on_loopback = is_loopback(listener.address.host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
     app = web.Application(middlewares=[csrf_middleware(names)])
     if parts.runs(Role.TRACKER):
@@ -152,14 +151,15 @@ async def serve_nodes(parts: Parts) -> None:
     upload, traffic = parts.limiter.upload, parts.segments.traffic
     SegmentServer(parts.downloads, upload=upload, traffic=traffic).add_to(app)
     if identity is None or parts.key_file is None:
-        await serve(parts, app, "http")
+        await serve_peer_port(parts, app)
         return
     keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
     keys.add_to(app)
     await add_forwarded_api(parts, app)
     app.middlewares.insert(0, _key_middleware(identity))
     tls = identity.ssl_context(server=True)
-    server = await serve(parts, app, "http", tls, {join.PREFACE: keys.answer_join})
+    listener.add_handler(Preface.JOIN, keys.answer_join, counts_as_idle=True)
+    server = await serve_peer_port(parts, app, tls)
     identity.on_change.append(server.end_keep_alive)
 
 
@@ -303,7 +303,8 @@ def _roles_changed(parts: Parts) -> None:
 
 
 def _log_start(parts: Parts) -> None:
-    listed = " ".join(f"{name}={port}" for name, port in parts.ports.items() if port)
+    ports = {name: port for name, port in parts.ports.items() if name not in ON_PEER_PORT}
+    listed = " ".join(f"{name}={port}" for name, port in ports.items() if port)
     log.info("advertising %s; ports: %s", parts.own.host, listed)
     if no_key := parts.trust.finding():
         log.warning("%s; %s", no_key.text, no_key.remedy)

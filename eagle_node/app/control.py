@@ -448,7 +448,7 @@ class Problems(Struct, frozen=True, kw_only=True):
             yield warning(
                 "address",
                 f"{advertised}but other nodes get no answer there",
-                "correct --advertise, or open the gossip port in the firewall (UDP and TCP)",
+                "correct --advertise, or open the peer port in the firewall (TCP and UDP)",
             )
 
 

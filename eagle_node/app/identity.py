@@ -25,16 +25,18 @@ log = logging.getLogger(__name__)
 PORT_NAMES = (
     "proxy",
     "api",
+    "peer",
     "torrent",
     "seeder",
     "tracker",
     "gossip",
     "raft",
     "webhook",
-    "http",
     "metrics",
 )
 """The keys of ``ports.json``."""
+ON_PEER_PORT = ("tracker", "gossip", "raft")
+"""These keys have the peer port if the node runs that service, else 0."""
 
 
 def node_id(data_dir: Path) -> NodeId:

@@ -1,4 +1,4 @@
-"""A node's part in joins and key rotations. Both use the HTTP port between nodes."""
+"""A node's part in joins and key rotations. Both use the peer port."""
 
 from __future__ import annotations
 
@@ -93,10 +93,9 @@ class KeyService:
                 raise web.HTTPConflict(text=f"the nodes are unknown: {error}") from error
         members = _not_replaced(own.cluster) if own.cluster else {}
         for node_id, member in members.items():
-            address = Address(member.address.host, member.meta.http_port)
-            name = member.meta.name or address.host
-            found[node_id] = KeyHolder(id=node_id, name=name, address=address)
-        address = Address(own.host, own.ports["http"])
+            name = member.meta.name or member.address.host
+            found[node_id] = KeyHolder(id=node_id, name=name, address=member.address)
+        address = Address(own.host, own.ports["peer"])
         found[own.node_id] = KeyHolder(id=own.node_id, name=self._config.name, address=address)
         body = msgspec.json.encode(list(found.values()))
         return web.Response(body=body, content_type="application/json")

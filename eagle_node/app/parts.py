@@ -18,7 +18,8 @@ from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import StartError, UsageError
+from eagle_node.common.errors import UsageError
+from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
@@ -123,22 +124,23 @@ class Parts:
                 identity=self.identity,
                 keys=self.key_file,
                 metrics=self.metrics,
-                ports=self.ports,
+                listener=self.peer_listener,
+                seeder_port=self.ports["seeder"],
             )
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
 
     def _open_ports(self) -> None:
-        """All but those of BitTorrent, gossip and raft. ``http`` has segments and the tracker."""
+        """All but that of BitTorrent."""
         config = self.config
-        try:
-            self._listen("http", config.listen_address(config.tracker_port), "--tracker-port")
-        except StartError as error:
-            if self.runs(Role.TRACKER):
-                raise
-            log.info("%s; serving segments on a free port instead", error)
-            self._listen("http", config.listen_address(0), "--tracker-port")
+        self.peer_listener = PeerListener(config.listen_address(config.peer_port))
+        self.stack.enter_context(self.peer_listener)
+        self.ports["peer"] = self.peer_listener.address.port
         if self.runs(Role.TRACKER):
-            self.ports["tracker"] = self.ports["http"]
+            self.ports["tracker"] = self.ports["peer"]
+        if config.in_cluster:
+            self.ports["gossip"] = self.ports["peer"]
+        if config.in_cluster and config.lease_store is None:
+            self.ports["raft"] = self.ports["peer"]
         if self.runs(Role.SEEDER):
             from eagle_node.rpc.server import open_server
 
@@ -257,7 +259,7 @@ class Parts:
         self.downloads = await self.open(
             Downloads(self.cache, self.session, metrics, max_torrents=config.max_torrents)
         )
-        self.downloads.seeding.http_port = self.ports["http"]
+        self.downloads.seeding.http_port = self.ports["peer"]
         self.work["seed-cache"] = self.downloads.seeding.seed_cache
         self.tracker = await self.open(
             TrackerClient(own.trackers(), open_session=self._http, trust=self.trust)

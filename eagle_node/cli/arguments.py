@@ -14,7 +14,7 @@ from eagle_node import __version__
 from eagle_node.cli.help_texts import OPTIONS_MARK, TEXTS
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import parse_size
-from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Option, groups
+from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, REPLACED_OPTIONS, Option, groups
 from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE
 from eagle_node.config.values import SWITCH, did_you_mean
 from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
@@ -22,7 +22,7 @@ from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
 API_VARIABLE = "EAGLE_NODE_API"
 TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
-_DEFAULT_WEB = "127.0.0.1:43080"
+_DEFAULT_WEB = "127.0.0.1:14380"
 _MAX_LISTED_CHOICES = 5
 """Up to this many choices are listed in full after a wrong one."""
 
@@ -146,6 +146,8 @@ def _add_option(group: argparse._ActionsContainer, option: Option, *, hidden: bo
         more = {"nargs": "?", "const": "true"}
     more["help"] = argparse.SUPPRESS if hidden else option.help.replace("%", "%%")
     group.add_argument(option.flag, dest=option.name, metavar=kind.metavar, action="append", **more)
+    if aliases := [f"--{old}" for old, new in REPLACED_OPTIONS.items() if new == option.name]:
+        group.add_argument(*aliases, dest=option.name, action="append", help=argparse.SUPPRESS)
 
 
 def _add_node(parser: Parser) -> None:

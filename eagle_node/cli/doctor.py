@@ -155,7 +155,7 @@ async def _connects(what: str, address: Address) -> Finding:
             _, writer = await asyncio.open_connection(address.host, address.port)
     except OSError as failure:
         text = f"{address} does not accept connections: {error_text(failure)}"
-        remedy = f"start the node there, open its port in the firewall, or correct --{what}"
+        remedy = f"start the node there, open its peer port in the firewall, or correct --{what}"
         return error(what, text, remedy)
     writer.close()
     return ok(what, f"{address} accepts connections")
@@ -195,7 +195,7 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
     for member in status.cluster.members:
         if member.state in ("suspect", "dead"):
             text = f"{member.name or member.id} at {member.address} is {member.state}"
-            remedy = "start it, or open the gossip port (UDP and TCP) in both directions"
+            remedy = "start it, or open the peer port (TCP and UDP) in both directions"
             yield warning("cluster", text, remedy)
 
 

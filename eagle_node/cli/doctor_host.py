@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from eagle_node.app.identity import ON_PEER_PORT
 from eagle_node.cli.node_api import RunningNode
 from eagle_node.cli.service import is_closed_to_service
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
@@ -66,6 +67,7 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
     """Name in ``ports.json``, flag and address of each port, including those of elected roles."""
     roles, host = config.roles | config.elected, config.bind or "0.0.0.0"
     yield "api", "--api-listen", config.api_listen
+    yield "peer", "--peer-port", config.listen_address(config.peer_port)
     if config.cluster_key_file:
         yield "torrent", "--torrent-tls-port", Address(host, config.torrent_tls_port)
     else:
@@ -76,14 +78,8 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
         yield "metrics", "--metrics-listen", config.metrics_listen
     if config.webhook_listen:
         yield "webhook", "--webhook-listen", config.webhook_listen
-    for name, port, is_used in (
-        ("seeder", config.seeder_port, Role.SEEDER in roles),
-        ("tracker", config.tracker_port, Role.TRACKER in roles),
-        ("gossip", config.gossip_port, config.in_cluster),
-        ("raft", config.raft_port, config.in_cluster and not config.lease_store),
-    ):
-        if is_used:
-            yield name, f"--{name}-port", config.listen_address(port)
+    if Role.SEEDER in roles:
+        yield "seeder", "--seeder-port", config.listen_address(config.seeder_port)
 
 
 def _check_running_ports(config: Config, running: RunningNode) -> Iterator[Finding]:
@@ -92,7 +88,8 @@ def _check_running_ports(config: Config, running: RunningNode) -> Iterator[Findi
         remedy = "wait a moment; if it stays so, read its log"
         yield warning("ports", f"{node} runs and does not listen yet", remedy)
         return
-    where = ", ".join(f"{port} ({name})" for name, port in running.ports.items() if port)
+    ports = {name: port for name, port in running.ports.items() if name not in ON_PEER_PORT}
+    where = ", ".join(f"{port} ({name})" for name, port in ports.items() if port)
     yield ok("ports", f"{node} listens on {where}")
     for name, flag, address in _listeners(config):
         if (port := running.ports.get(name)) and address.port not in (0, port):
@@ -105,7 +102,7 @@ def _check_free_ports(config: Config) -> list[Finding]:
     """One finding for all free ports, one for each other node, and one for each other conflict."""
     findings, free, nodes = [], [], dict[int, list[str]]()
     for name, flag, address in _listeners(config):
-        if not (reason := _bind_error(address, with_udp=name == "gossip")):
+        if not (reason := _bind_error(address, with_udp=name == "peer")):
             free.append(f"{address.port} ({name})")
         elif (pid := _process_at(address.port)) and _node_flags(pid):
             nodes.setdefault(pid, []).append(f"{address.port} ({name})")

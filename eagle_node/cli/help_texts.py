@@ -96,7 +96,7 @@ preheat jobs, events and settings. Press ? for the keys.
 In a browser: eagle-node tui --web prints an address that contains a secret.
 Everyone who has the address can see the node; with --no-read-only they can
 control it. From another machine:
-  ssh -L 43080:127.0.0.1:43080 HOST eagle-node tui --web
+  ssh -L 14380:127.0.0.1:14380 HOST eagle-node tui --web
 """,
     "doctor": """Find problems of a node and their solutions
 Check this host and its node: ports, clock, disk, limits, certificates, keys,
@@ -235,7 +235,7 @@ programs (with a configuration file: --config FILE instead of --intercept-host):
   eagle-node ca init --intercept-host registry.example
   eagle-node ca trust --intercept-host registry.example
   eagle-node run --intercept-host registry.example
-Then restart containerd and dockerd with HTTPS_PROXY=http://127.0.0.1:43002.
+Then restart containerd and dockerd with HTTPS_PROXY=http://127.0.0.1:14302.
 """,
     "ca init": """Create the CA
 Create a CA in the data directory. It can only sign for the hosts

@@ -76,7 +76,7 @@ def init(arguments: argparse.Namespace) -> Exit:
 
 def join(arguments: argparse.Namespace) -> Exit:
     """Get the cluster key from a member, and start this host's node with it."""
-    port = int(OPTIONS["tracker-port"].default)
+    port = int(OPTIONS["peer-port"].default)
     address = parse_value(
         lambda text: parse_address(text, default_port=port), arguments.address, "ADDRESS"
     )
@@ -196,12 +196,12 @@ class _Host:
         return set_up(config=self.config, registries=self.registries, assume_yes=is_sure)
 
     def address(self) -> str:
-        """Where other hosts reach this node's HTTP port; the default port is left out."""
+        """Where other hosts reach this node's peer port; the default port is left out."""
         host = advertised_host(self.config)
-        port = self.config.tracker_port
+        port = self.config.peer_port
         if running := running_node(self.config.data_dir):
-            port = running.ports.get("http", port)
-        is_default = port == int(OPTIONS["tracker-port"].default)
+            port = running.ports.get("peer", port)
+        is_default = port == int(OPTIONS["peer-port"].default)
         return host if is_default else str(Address(host, port))
 
     def _runs_with_key(self) -> bool:

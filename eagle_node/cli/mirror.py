@@ -30,6 +30,7 @@ from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.system_files import (
     ALL_OTHERS,
     DEFAULT_PROXY,
+    FORMER_PROXY,
     Activation,
     Backup,
     Change,
@@ -113,7 +114,10 @@ def _check_settled(files: HostFiles, runtimes: Sequence[Runtime], wanted: Mirror
 def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: Backup) -> Mirror:
     """The mirror at ``--proxy``, by default that of the last install."""
     if (url := arguments.proxy) is None:
-        url, *others = sorted(mirrors.installed_urls(backup, runtimes)) or [Mirror().url]
+        urls = mirrors.installed_urls(backup, runtimes)
+        if arguments.action == "install" and FORMER_PROXY in urls:
+            urls = urls - {FORMER_PROXY} | {_current_proxy(arguments)}
+        url, *others = sorted(urls) or [Mirror().url]
         if others:
             choices = " or --proxy ".join([url, *others])
             raise UsageError(f"the runtimes use several nodes: write --proxy {choices}")
@@ -128,6 +132,14 @@ def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: 
 
     names = [parse_value(parse_name, text, "--registry") for text in arguments.registry or ()]
     return Mirror(url=url, registries=tuple(dict.fromkeys(names)))
+
+
+def _current_proxy(arguments: argparse.Namespace) -> str:
+    """What replaces `FORMER_PROXY`. A node that is configured to listen there keeps it."""
+    if HostFiles(Path(arguments.root)).is_this_host:
+        with suppress(UsageError):
+            return _proxy_url(_node_config(arguments.config, arguments.data_dir))
+    return DEFAULT_PROXY
 
 
 def _node_config(file: str | None = None, data_dir: str | None = None) -> Config:
@@ -202,7 +214,7 @@ def _plan_https_proxy(
 
 
 def _plan_uninstall(files: HostFiles, runtimes: Sequence[Runtime], backup: Backup) -> _Operation:
-    node_urls = {DEFAULT_PROXY, *(each.url for each in backup.values() if each.url)}
+    node_urls = {DEFAULT_PROXY, FORMER_PROXY, *(each.url for each in backup.values() if each.url)}
     if files.is_this_host:
         with suppress(UsageError):  # a broken configuration must not prevent the removal
             node_urls.add(_proxy_url(_node_config()))

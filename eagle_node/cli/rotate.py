@@ -56,7 +56,7 @@ def rotate(arguments: argparse.Namespace) -> Exit:
     running = running_node(config.data_dir)
     if running is None or not running.ports:
         raise NoAnswer(f"no node runs on {config.data_dir}")
-    own = local_address(config.listen_address(running.ports["http"]))
+    own = local_address(config.listen_address(running.ports["peer"]))
     rotation = _Rotation(old, own, excluded=arguments.exclude or (), is_forced=arguments.force)
     try:
         asyncio.run(rotation.run())
@@ -68,7 +68,7 @@ def rotate(arguments: argparse.Namespace) -> Exit:
 
 
 class _Rotation:
-    """One run of the command. ``own`` is the HTTP port of this host's node."""
+    """One run of the command. ``own`` is the peer port of this host's node."""
 
     def __init__(
         self, old: KeyRing, own: Address, *, excluded: Sequence[str], is_forced: bool

@@ -32,8 +32,9 @@ from eagle_node.cluster.swim.messages import Member, NodeMetadata
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp
 from eagle_node.common.errors import Finding, Unavailable, error, warning
+from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
@@ -85,7 +86,7 @@ def role_holders(
     """
     holders, addresses = {}, {}
     for role, count in ROLE_COUNTS.items():
-        able = {node: each.meta for node, each in members.items() if _runs(each.meta, role)}
+        able = {n: each.meta for n, each in members.items() if role not in each.meta.excluded_roles}
         leased = {each.holder for each in leases if role_of(each.name) == role}
         holders[role] = asked = (
             {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
@@ -94,23 +95,19 @@ def role_holders(
         )
         if role is Role.TRACKER:
             asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}
-        addresses[role] = frozenset(
-            Address(members[node].address.host, _port(able[node], role)) for node in asked
-        )
+        addresses[role] = frozenset(_address(members[node], role) for node in asked)
     return RoleHolders(holders, addresses)
 
 
-def _runs(meta: NodeMetadata, role: Role) -> bool:
-    """Whether a member runs the role's service."""
-    return bool(_port(meta, role)) and role not in meta.excluded_roles
-
-
-def _port(meta: NodeMetadata, role: Role) -> int:
-    return meta.tracker_port if role is Role.TRACKER else meta.seeder_port
+def _address(member: Member, role: Role) -> Address:
+    """Where a member serves ``role``."""
+    if role is Role.SEEDER and member.meta.seeder_port:
+        return Address(member.address.host, member.meta.seeder_port)
+    return member.address
 
 
 def node_metadata(
-    config: Config, ports: Mapping[str, int], roles: Collection[Role] = (), link_rate: int = 0
+    config: Config, roles: Collection[Role] = (), link_rate: int = 0, *, seeder_port: int = 0
 ) -> NodeMetadata:
     """The metadata of this node with ``roles``; raises `UsageError` if it is too large.
 
@@ -125,28 +122,26 @@ def node_metadata(
         roles=tuple(sorted(config.roles | frozenset(roles))),
         excluded_roles=tuple(sorted(excluded_roles)),
         fixed_roles=tuple(sorted(config.roles & ELECTABLE)),
-        seeder_port=ports.get("seeder", 0),
-        tracker_port=ports.get("tracker", 0),
-        raft_port=ports.get("raft", 0),
+        uses_raft=config.lease_store is None,
         zone=config.zone,
         rack=config.rack,
         name=config.name,
         version=__version__,
         upload_rate=min(rates, default=0),
         vip="" if config.vip is None else str(config.vip.ip),
-        http_port=ports.get("http", 0),
+        seeder_port=seeder_port,
     )
 
 
 def candidate_of(member: Member, joined_at: float, *, in_raft: bool = True) -> Candidate | None:
-    """None if the member uses another lease store. A member without a raft port uses etcd."""
+    """None if the member uses another lease store."""
     meta = member.meta
-    if bool(meta.raft_port) != in_raft:
+    if meta.uses_raft != in_raft:
         return None
-    able = (*[role for role in ROLE_COUNTS if _port(meta, role)], *meta.fixed_roles, VIP, VOTER)
+    able = (*ROLE_COUNTS, *meta.fixed_roles, VIP, VOTER)
     return Candidate(
         node_id=member.node_id,
-        address=Address(member.address.host, meta.raft_port),
+        address=member.address,
         zone=meta.zone,
         rack=meta.rack,
         able_roles=_set(*[role for role in able if role not in meta.excluded_roles]),
@@ -201,7 +196,7 @@ def why_alone(
 class Cluster:
     """This node's membership and leases, as an async context manager.
 
-    ``ports`` are this node's listeners by name. Entering binds the ports and checks the privileges
+    Gossip and raft use ``listener``, which the caller serves. Entering checks the privileges
     (`StartError`); it does not wait for other nodes. Callbacks run in the event loop: ``on_change``
     for role holders, ``on_member`` for members, ``on_state`` for leases.
     """
@@ -215,7 +210,8 @@ class Cluster:
         identity: NodeIdentity | None,
         keys: ClusterKeyFile | None,
         metrics: Metrics,
-        ports: Mapping[str, int],
+        listener: PeerListener,
+        seeder_port: int = 0,
     ) -> None:
         self.holders = role_holders({}, (), config.cluster)
         self.on_change: list[Callable[[RoleHolders], None]] = []
@@ -228,7 +224,8 @@ class Cluster:
         self._trust = Trust.of(has_key=identity is not None, uses_gossip=True)
         self._keys = keys
         self._metrics = metrics
-        self._ports = dict(ports)
+        self._listener = listener
+        self._seeder_port = seeder_port
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._leases: LeaseStore | None = None
@@ -251,22 +248,16 @@ class Cluster:
         return self
 
     async def _open(self) -> None:
-        config, ports = self._config, self._ports
+        config = self._config
         self._has_member = asyncio.Event()
         async with AsyncExitStack() as stack:
             if config.vip is not None:
                 self._vip = await stack.enter_async_context(VirtualIp(config.vip))
-            # A port that the kernel chose is kept after `move`.
-            if config.lease_store is None:
-                listen = config.listen_address(ports.get("raft") or config.raft_port)
-                self._raft_listener = stack.enter_context(listen_tcp(listen, flag="--raft-port"))
-                ports["raft"] = bound_address(self._raft_listener).port
-            listen = config.listen_address(ports.get("gossip") or config.gossip_port)
             self._membership = membership = Membership(
                 node_id=self._node_id,
                 host=self._host,
-                listen=listen,
-                meta=node_metadata(config, ports),
+                listener=self._listener,
+                meta=node_metadata(config, seeder_port=self._seeder_port),
                 cluster=config.cluster,
                 keys=self._keys.keys if self._keys is not None else None,
                 metrics=self._metrics,
@@ -275,8 +266,8 @@ class Cluster:
             await stack.enter_async_context(membership)
             stack.push_async_callback(membership.leave)
             membership.on_change.append(self._member_changed)
-            ports["gossip"] = membership.address.port
-            own = LocalNode(self._node_id, config.cluster, membership.address, listen.host)
+            listen_host = config.listen_address(0).host
+            own = LocalNode(self._node_id, config.cluster, membership.address, listen_host)
             self._discovery = Discovery(config.join, own, config.dns_server)
             await stack.enter_async_context(self._discovery)
             tasks = await stack.enter_async_context(TaskSet())
@@ -291,18 +282,13 @@ class Cluster:
             self._membership.join(addresses)
 
     async def __aexit__(self, *_: object) -> None:
-        """Release the virtual IP and the leases, leave the cluster, and close the ports."""
+        """Release the virtual IP and the leases, and leave the cluster."""
         await self._stack.aclose()
         for due in (self._batch_timer, self._roles_update):
             if due is not None:
                 due.cancel()
 
     # Queries and commands
-
-    @property
-    def ports(self) -> Mapping[str, int]:
-        """The ports of the listeners ``gossip`` and ``raft``."""
-        return {name: self._ports.get(name, 0) for name in ("gossip", "raft")}
 
     @property
     def roles(self) -> frozenset[Role]:
@@ -357,8 +343,8 @@ class Cluster:
         config, leases, discovery = self._config, self._leases, self._discovery
         if leases is None or not self._is_ready:
             remedy = (
-                "wait some seconds; if it stays so, correct --join, or let the gossip port "
-                f"({config.gossip_port}, UDP and TCP) through between the nodes"
+                "wait some seconds; if it stays so, correct --join, or let the peer port "
+                f"({self._listener.address.port}, TCP and UDP) through between the nodes"
             )
             return [error("cluster", "looking for the cluster", remedy)]
         found: list[Finding] = []
@@ -442,8 +428,8 @@ class Cluster:
             self._node_id,
             members,
             cluster=config.cluster,
-            listener=self._raft_listener,
-            address=Address(self._host, self._ports["raft"]),
+            listener=self._listener,
+            address=self._membership.address,
             path=config.data_dir / "raft.sqlite",
             identity=self._identity,
             has_settings=self.has_settings,
@@ -497,7 +483,7 @@ class Cluster:
         for role in sorted(self._logged_roles - roles):
             log.info("this node is no longer a %s", role)
         self._logged_roles = roles
-        meta = node_metadata(self._config, self._ports, roles, self._link_rate)
+        meta = node_metadata(self._config, roles, self._link_rate, seeder_port=self._seeder_port)
         if meta != self._membership.own.meta:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only

@@ -133,7 +133,7 @@ class LocalNode(Struct, frozen=True):
     node_id: NodeId
     cluster: str
     address: Address
-    """Advertised IP address and gossip port."""
+    """Advertised IP address and peer port."""
     listen_host: str
 
     def listens_at(self, address: Address) -> bool:

@@ -44,7 +44,7 @@ class Candidate(Struct, frozen=True):
 
     node_id: NodeId
     address: Address
-    """Of its raft port. Several nodes may share a host."""
+    """Of its peer port. Several nodes may share a host."""
     zone: str = ""
     rack: str = ""
     able_roles: frozenset[str] = frozenset({*ROLE_COUNTS, VIP, VOTER})

@@ -11,6 +11,7 @@
 ``net``          addresses, listening sockets, interfaces
 ``dial``         DNS lookups and outgoing connections
 ``http_server``  limits of HTTP listeners, sendfile
+``listener``     the one port between nodes
 ``sqlite``       SQLite files, each behind one thread
 ``metrics``      every metric
 ``tracing``      request ids and spans

@@ -136,6 +136,11 @@ class Connections:
             self._close(key)
 
 
+def listener_limits() -> Connections:
+    """The limits of one listener, within its share of the open file limit."""
+    return Connections(file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS))
+
+
 class HttpServer(web.Server):
     """An aiohttp server with the limits of ``connections``.
 
@@ -165,6 +170,10 @@ class HttpServer(web.Server):
         # asyncio raises AttributeError if a transport is aborted after it has flushed and closed.
         if timer := self._abort_timers.pop(handler, None):
             timer.cancel()
+
+    async def serve(self, connection: socket.socket, tls: ssl.SSLContext | None = None) -> None:
+        """Take over an accepted connection. Raises `OSError` if the TLS handshake fails."""
+        await asyncio.get_running_loop().connect_accepted_socket(self, connection, ssl=tls)
 
     def end_keep_alive(self) -> None:
         """Close the idle connections now, and the others after their responses."""
@@ -198,26 +207,17 @@ class HttpServer(web.Server):
         self._abort_timers[connection] = loop.call_later(self._open.wait_s, transport.abort)
 
 
-async def accept(
-    listener: socket.socket,
-    server: HttpServer,
-    connections: Connections,
-    tls: ssl.SSLContext | None,
-    prefaces: Mapping[bytes, SocketHandler] | None = None,
-) -> None:
-    """Serve what connects to ``listener`` until cancelled; TLS handshakes count as connections.
+async def accept(listener: socket.socket, connections: Connections, handler: SocketHandler) -> None:
+    """Pass what connects to ``listener`` to ``handler``, until cancelled.
 
-    A connection whose first byte is a key of ``prefaces`` goes to that handler, without this byte.
+    Each handler runs in a task. ``connections`` counts that task as an idle connection, so TLS
+    handshakes are limited too.
     """
     loop = asyncio.get_running_loop()
 
     async def connect(accepted: socket.socket) -> None:
         try:
-            if prefaces and (handler := prefaces.get(await _first_byte(accepted))):
-                accepted.recv(1)
-                await handler(accepted)
-            else:
-                await loop.connect_accepted_socket(server, accepted, ssl=tls)
+            await handler(accepted)
         except OSError:  # mostly a failed TLS handshake
             accepted.close()
         except asyncio.CancelledError:
@@ -235,18 +235,6 @@ async def accept(
             handshake = handshakes.spawn(connect(accepted), name="connection")
             connections.opened(handshake, str(peer[0]), handshake.cancel)
             handshake.add_done_callback(connections.closed)
-
-
-async def _first_byte(connection: socket.socket) -> bytes:
-    """Wait for the first byte, and leave it unread. Empty if the connection ends before it."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection)
-    return connection.recv(1, socket.MSG_PEEK)
 
 
 _MAX_SEND_BYTES = 4 << 20

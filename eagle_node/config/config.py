@@ -15,6 +15,8 @@ from eagle_node.config import values
 from eagle_node.config.values import Role, ValueType
 
 ENVIRONMENT_PREFIX = "EAGLE_NODE_"
+REPLACED_OPTIONS = dict.fromkeys(("gossip-port", "raft-port", "tracker-port"), "peer-port")
+"""Former options and their successors: hidden aliases as flags, and errors in a file."""
 
 
 class Option(Struct, frozen=True):
@@ -105,10 +107,10 @@ class Config:
     )
     tracker: tuple[str, ...] = option(
         values.TRACKER_URL,
-        "Tracker to use when roles are static, as http://HOST:6969; repeatable; required on "
-        "nodes that are not trackers",
+        "Tracker to use when roles are static, as http://HOST[:PORT] (default port 14301); "
+        "repeatable; required on nodes that are not trackers",
         many=True,
-        example='["http://10.0.0.1:6969"]',
+        example='["http://10.0.0.1"]',
     )
     cluster: str = option(
         values.NAME, "Cluster name; nodes only join a cluster with the same name", default="default"
@@ -121,7 +123,7 @@ class Config:
     )
     join: tuple[values.JoinTarget, ...] = option(
         values.JOIN,
-        "Where to find other nodes: an address (a node or the virtual IP; default port 7946), a "
+        "Where to find other nodes: an address (a node or the virtual IP; default port 14301), a "
         "DNS name (SRV, A and AAAA records) or multicast DNS; repeatable (default with --role "
         "auto: mdns)",
         many=True,
@@ -217,13 +219,13 @@ class Config:
         default="auto",
     )
     proxy_listen: Address = option(
-        values.address(43002),
+        values.address(14302),
         "Registry mirror and HTTP proxy for container runtimes",
-        default="127.0.0.1:43002",
+        default="127.0.0.1:14302",
         heading="listeners (port 0 = choose a free port)",
     )
     api_listen: Address = option(
-        values.address(43003), "Control API: status and actions", default="127.0.0.1:43003"
+        values.address(14303), "Control API: status and actions", default="127.0.0.1:14303"
     )
     api_token_file: Path | None = option(
         values.PATH,
@@ -232,14 +234,14 @@ class Config:
         example='"/etc/eagle-node/api-token"',
     )
     metrics_listen: Address | None = option(
-        values.address(43005),
+        values.address(14305),
         "Address that serves only /metrics, /healthz and /readyz, without a token (default: off)",
-        example='"0.0.0.0:43005"',
+        example='"0.0.0.0:14305"',
     )
     webhook_listen: Address | None = option(
-        values.address(43004),
+        values.address(14304),
         "Address for registry webhooks, which preheat pushed images (default: off)",
-        example='"127.0.0.1:43004"',
+        example='"127.0.0.1:14304"',
     )
     webhook_token_file: Path | None = option(
         values.PATH,
@@ -255,6 +257,9 @@ class Config:
     bind: str = option(
         values.IP, "Bind address of the ports for other nodes (default: all)", example='"10.0.0.1"'
     )
+    peer_port: int = option(
+        values.PORT, "The port between nodes, TCP and UDP", default=str(values.PEER_PORT)
+    )
     torrent_port: int = option(values.PORT, "BitTorrent", default="61007")
     torrent_tls_port: int = option(
         values.PORT,
@@ -262,11 +267,6 @@ class Config:
         default="61008",
     )
     seeder_port: int = option(values.PORT, "gRPC service of a seeder", default="55008")
-    tracker_port: int = option(
-        values.PORT, "HTTP between nodes: segments and tracker", default="6969"
-    )
-    gossip_port: int = option(values.PORT, "Cluster membership, UDP and TCP", default="7946")
-    raft_port: int = option(values.PORT, "Election of the leader and of roles", default="7947")
     cache_size: int = option(
         values.SIZE,
         "Maximum cache size, including running downloads; 0 = unlimited",

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config import values
-from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Config, Option
+from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, REPLACED_OPTIONS, Config, Option
 from eagle_node.config.values import RegistryConfig, Role, ValueType, did_you_mean
 
 T = TypeVar("T")
@@ -137,6 +137,8 @@ def parse_toml(text: str, path: Path) -> dict[str, object]:
 
 def _from_key(name: str, value: object, text: str, path: Path) -> object:
     where = f"{_location(text, path, name)}: {name}"
+    if successor := REPLACED_OPTIONS.get(name):
+        raise UsageError(f"{where}: this key was replaced by {successor}; remove or rename it")
     if name not in OPTIONS:
         raise UsageError(f"{where}: unknown key{did_you_mean(name, OPTIONS)}")
     if name == "registry":
@@ -247,6 +249,6 @@ def _in_cluster(config: Config, choice: values.RoleOption) -> Config:
     elected = values.ELECTABLE - roles - config.exclude_role if is_auto else frozenset()
     targets: list[values.JoinTarget] = list(config.join) or [values.MdnsTarget()]
     if config.vip:
-        targets.append(Address(str(config.vip.ip), config.gossip_port))
+        targets.append(Address(str(config.vip.ip), config.peer_port or values.PEER_PORT))
     join = tuple(dict.fromkeys(targets))
     return replace(config, roles=roles, elected=elected, in_cluster=True, join=join)

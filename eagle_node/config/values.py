@@ -23,7 +23,8 @@ HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
 NO_PROXY = "none"
 """The value that disables a proxy."""
-_GOSSIP_PORT = 7946
+PEER_PORT = 14301
+"""The default port between nodes. All default ports are below Linux's ephemeral range."""
 _MAX_NAME_LENGTH = 253
 """RFC 1035 section 2.3.4, without the root label."""
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")
@@ -348,7 +349,7 @@ def _parse_join(text: str) -> JoinTarget:
     forms = "write HOST[:PORT], [IPV6]:PORT, dns:NAME[:PORT] or mdns"
     is_dns = text[:4].lower() == "dns:" and not text[4:].isdecimal()
     try:
-        parsed = _parse_address(text[4:] if is_dns else text, _GOSSIP_PORT)
+        parsed = _parse_address(text[4:] if is_dns else text, PEER_PORT)
     except ValueError:
         raise ValueError(f"{text!r} is not a join target; {forms}") from None
     if parsed.port == 0:
@@ -405,6 +406,13 @@ def parse_http_url(text: str, forms: str = "http://host:port or https://host:por
         if url.scheme in ("http", "https") and has_host and is_plain:
             return text.rstrip("/")
     raise ValueError(f"{text!r} is not a base URL; write {forms}")
+
+
+def _parse_tracker_url(text: str) -> str:
+    url = urlsplit(parse_http_url(text))
+    if url.port is None:
+        url = url._replace(netloc=f"{url.netloc.removesuffix(':')}:{PEER_PORT}")
+    return url.geturl()
 
 
 def _parse_otlp_url(text: str) -> str:
@@ -501,7 +509,7 @@ HOSTS = ValueType("HOSTS", _parse_hosts, unset="")
 JOIN = ValueType("ADDR|dns:NAME|mdns", _parse_join)
 DNS_SERVER = ValueType("IP[:PORT]", _parse_dns_server)
 VIP = ValueType("ADDR/LEN[@IFACE]", _parse_vip)
-TRACKER_URL = ValueType("URL", parse_http_url)
+TRACKER_URL = ValueType("URL", _parse_tracker_url)
 OTLP_URL = ValueType("URL", _parse_otlp_url, unset="")
 REGISTRY_URL = ValueType("URL", parse_registry_url)
 REGISTRY_NAME = ValueType("NAME", parse_registry_name)

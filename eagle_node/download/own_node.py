@@ -79,7 +79,7 @@ class OwnNode:
             group=config.isolation_group,
             upload_rate=config.upload_limit,
             seeder=Role.SEEDER in self.roles,
-            http_port=self.ports["http"],
+            http_port=self.ports["peer"],
         )
 
     def tracker_address(self) -> TrackerAddress | None:

@@ -22,7 +22,9 @@ from msgspec import MsgspecError, Struct, json
 
 from eagle_node.common.errors import EagleError
 
-DEFAULT_PROXY = "http://127.0.0.1:43002"
+DEFAULT_PROXY = "http://127.0.0.1:14302"
+FORMER_PROXY = "http://127.0.0.1:43002"
+"""The default of earlier versions. ``mirror install`` replaces it."""
 ALL_OTHERS = "all other registries"
 """Stands for the registries without settings of their own."""
 BACKUP_DIRECTORY = "/etc/eagle-node/mirror"

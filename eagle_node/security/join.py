@@ -5,9 +5,9 @@ rotation ends it::
 
     expiry (4) │ public key of the cluster's CA (33) │ HMAC of both (16) │ CRC-32 (4)
 
-The new host connects to the HTTP port of any member::
+The new host connects to the peer port of any member::
 
-    new host ──► PREFACE, then TLS 1.3 without a client certificate
+    new host ──► preface, then TLS 1.3 without a client certificate
                  it checks the member's certificate against the token's public key
     new host ──► the token, as one line
     member ────► `Welcome` or `Refusal`, as one line of JSON
@@ -37,13 +37,12 @@ from msgspec import Struct
 
 from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, error_text, peer_address
 from eagle_node.security.certificates import NodeIdentity, authority_of
 from eagle_node.security.cluster_key import KeyRing
 
 log = logging.getLogger(__name__)
-PREFACE = b"J"
-"""No TLS record begins with it (RFC 8446 section 5.1)."""
 NEW_TOKEN = "eagle-node init on a host of the cluster prints a new one"
 _PREFIX = "eagle1-"
 _EXPIRY_BYTES = 4
@@ -165,7 +164,7 @@ async def request_join(address: Address, token: JoinToken) -> Welcome:
     try:
         with closing(writer):
             async with asyncio.timeout(_TIMEOUT_S):
-                writer.write(PREFACE)
+                writer.write(Preface.JOIN.value)
                 await writer.start_tls(_unverified_context())
                 if not token.is_issuer_of(writer.get_extra_info("ssl_object").getpeercert(True)):
                     raise Unavailable(
@@ -196,7 +195,7 @@ def _unverified_context() -> ssl.SSLContext:
 async def answer_join(
     connection: socket.socket, identity: NodeIdentity, admit: Callable[[JoinToken, float], Welcome]
 ) -> None:
-    """Serve and close a connection whose `PREFACE` has been read.
+    """Serve and close a connection whose preface has been read.
 
     ``admit`` gets the token and the Unix time. It refuses by raising `UsageError`.
     """

@@ -26,7 +26,7 @@ from eagle_node.security.cluster_key import KEY_BYTES, KeyRing
 
 STEP_PATH = "/v1/keys/rotation"
 NODES_PATH = "/v1/keys/nodes"
-"""Routes of the HTTP port between nodes. Callers need the key, so the control API has none."""
+"""Routes of the peer port. Callers need the key, so the control API has none."""
 EXCLUSIVE_S = 60.0
 """After a step, a node refuses other rotations for so long."""
 
@@ -56,7 +56,7 @@ class KeyHolder(Struct, frozen=True, kw_only=True):
     id: str
     name: str
     address: Address
-    """Its HTTP port."""
+    """Its peer port."""
 
 
 class RotationInProgress(UsageError):

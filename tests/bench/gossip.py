@@ -36,7 +36,7 @@ from tests.support.netns import Host, network
 from tests.support.process import Process, running
 from tests.support.waiting import until
 
-_PORT = 7946
+_PORT = 14301
 _PAUSE_S = 5.0
 
 

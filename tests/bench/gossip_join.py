@@ -35,6 +35,7 @@ from eagle_node.cluster.swim.messages import (
     encode,
 )
 from eagle_node.cluster.swim.transport import PacketCipher, dial
+from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address
 from tests.bench.gossip_member import META
 from tests.bench.report import Limit, Report, bench
@@ -43,7 +44,7 @@ from tests.support.node import eagle_node
 from tests.support.registry import free_port
 from tests.support.waiting import until
 
-_FLAGS = ("--role", "auto", "--gossip-port", "0", "--raft-port", "0")
+_FLAGS = ("--role", "auto")
 _CIPHER = PacketCipher("default", None)
 
 
@@ -89,7 +90,7 @@ def _members(count: int, port: int) -> tuple[Member, ...]:
         Member(
             id=RawId(random.randbytes(16)),
             address=Address(f"127.1.{number // 250}.{1 + number % 250}", port),
-            meta=replace(META, roles=("peer", "proxy"), name=f"node-{number}", raft_port=port),
+            meta=replace(META, roles=("peer", "proxy"), name=f"node-{number}"),
         )
         for number in range(count)
     )
@@ -125,6 +126,8 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
         nonlocal redirect
         node = ids[writer.get_extra_info("sockname")[0]]
         with closing(writer), suppress(EOFError, OSError):
+            if await reader.readexactly(1) != Preface.RAFT:
+                return
             writer.write(raft.frame(raft.Hello(raft.PROTOCOL, "default", node)))
             for _ in ("hello", "message"):
                 length = raft.frame_length(await reader.readexactly(raft.HEADER))
@@ -137,7 +140,7 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
 
     tcp = socket.socket()
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
-    tcp.bind(("", members[0].meta.raft_port))
+    tcp.bind(("", members[0].address.port))
     return await asyncio.start_server(serve, sock=tcp)
 
 

@@ -21,12 +21,11 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.security.cluster_key import KeyRing
+from tests.support.listener import peer_listener
 
 META = NodeMetadata(
     roles=("peer", "proxy", "seeder"),
-    seeder_port=55008,
-    tracker_port=6969,
-    raft_port=7947,
+    uses_raft=True,
     zone="eu-central-1a",
     rack="rack-17",
     version="1.0.0",
@@ -44,16 +43,19 @@ def main() -> None:
 
 async def _run(number: int, listen: Address, join: Address) -> None:
     metrics = Metrics()
-    async with Membership(
-        node_id=NodeId(f"{number:032x}"),
-        host=listen.host,
-        listen=listen,
-        meta=META,
-        cluster="bench",
-        keys=KeyRing(primary=bytes(32)),
-        metrics=metrics,
-        incarnation=1 << 32,
-    ) as membership:
+    async with (
+        peer_listener(listen) as listener,
+        Membership(
+            node_id=NodeId(f"{number:032x}"),
+            host=listen.host,
+            listener=listener,
+            meta=META,
+            cluster="bench",
+            keys=KeyRing(primary=bytes(32)),
+            metrics=metrics,
+            incarnation=1 << 32,
+        ) as membership,
+    ):
         membership.on_change.append(_on_change)
         membership.join([join])
         while True:

@@ -104,7 +104,7 @@ async def _nodes(options: argparse.Namespace, directory: Path) -> AsyncIterator[
 def _all_options(directory: Path) -> Sequence[str]:
     (directory / "storage").mkdir()
     store, key = f"--blob-store=file://{directory}/storage", cluster_key(directory / "key")
-    return (*key, "--vip", VIRTUAL, store, "--webhook-listen", "127.0.0.1:43004")
+    return (*key, "--vip", VIRTUAL, store, "--webhook-listen", "127.0.0.1:14304")
 
 
 async def _bare_mib(directory: Path) -> float:

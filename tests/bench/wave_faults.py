@@ -13,12 +13,12 @@ import aiohttp
 
 from eagle_node.cluster.lease_store import role_of
 from eagle_node.common.values import rendezvous
+from eagle_node.config.values import PEER_PORT
 from tests.bench.wave_scenario import Scenario
 from tests.support import http
 from tests.support.node import Node
 
 SEEDER_PORT = 55008
-TRACKER_PORT = 6969
 """The fixed port of electable nodes. The hash that selects a holder uses addresses."""
 POLL_S = 0.1
 """Seconds between polls for a successor."""
@@ -38,7 +38,7 @@ class Fault(enum.Enum):
 
 _ROLES = {
     Fault.KILL_SEEDER: ("seeder", f"{{}}:{SEEDER_PORT}"),
-    Fault.KILL_TRACKER: ("tracker", f"http://{{}}:{TRACKER_PORT}"),
+    Fault.KILL_TRACKER: ("tracker", f"http://{{}}:{PEER_PORT}"),
 }
 """Faults that target a role holder, and the holder's name in the selection hash."""
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.bench.usage import cpu_seconds, peak_rss_mib
-from tests.bench.wave_faults import NO_ANSWER, SEEDER_PORT, TRACKER_PORT, Fault, faults
+from tests.bench.wave_faults import NO_ANSWER, SEEDER_PORT, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
 from tests.support.clients.containerd import Containerd, containerd
@@ -20,7 +20,7 @@ from tests.support.clients.route import Route
 from tests.support.fleet import is_converged
 from tests.support.images import Image, push, random_image
 from tests.support.netns import Host, network
-from tests.support.node import Node
+from tests.support.node import DEFAULT_PORT, Node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
 from tests.support.pulls import REPOSITORY, traffic
@@ -160,7 +160,7 @@ class Wave:
     async def _start_nodes(self) -> None:
         """Without elections the first node is seeder, and tracker unless that is killed."""
         scenario, first = self.scenario, self._net["n0"].address
-        seeder, tracker = f"--seeder-port={SEEDER_PORT}", f"--tracker-port={TRACKER_PORT}"
+        seeder = f"--seeder-port={SEEDER_PORT}"
 
         async def start(index: int, *flags: str) -> Node:
             zone = [f"--zone=z{scenario.zone_of(index)}"] if scenario.zones > 1 else []
@@ -168,13 +168,13 @@ class Wave:
 
         others: Sequence[str]
         if scenario.elected:
-            others = ("--role=auto", f"--join={first}:7946", seeder, tracker)
+            others = ("--role=auto", f"--join={first}", seeder, DEFAULT_PORT)
             self.nodes.append(await start(0, *others))
         elif scenario.kill_tracker:
-            second = f"http://{self._net['n1'].address}:{TRACKER_PORT}"
+            second = f"http://{self._net['n1'].address}"
             pins = (f"--seeder={first}:{SEEDER_PORT}", f"--tracker={second}")
             self.nodes.append(await start(0, "--role=proxy,peer,seeder", seeder, *pins))
-            self.nodes.append(await start(1, "--role=proxy,peer,tracker", tracker, *pins))
+            self.nodes.append(await start(1, "--role=proxy,peer,tracker", DEFAULT_PORT, *pins))
             others = ("--role=proxy,peer", *pins)
         else:
             self.nodes.append(await start(0))

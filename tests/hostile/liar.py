@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 from aiohttp import web
-from yarl import URL
 
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.errors import EagleError
+from eagle_node.common.http_server import HttpServer, listener_limits
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
@@ -37,7 +37,7 @@ from eagle_node.rpc.messages import (
 )
 from eagle_node.rpc.server import add_services, open_server
 from eagle_node.tracker.messages import AnnounceReply, PreheatTask, TrackerAddress
-from tests.support import http
+from tests.support.listener import peer_listener
 from tests.support.node import Node
 from tests.support.waiting import until
 
@@ -110,7 +110,7 @@ class Liar(RegistryApi):
     async def get_metainfo(self, url: str) -> bytes:
         return b""
 
-    async def track(self, request: web.Request) -> web.Response:
+    async def track(self, request: web.BaseRequest) -> web.Response:
         """Answer a call of the tracker."""
         self.asked[request.path] += 1
         elsewhere = (TrackerAddress("127.0.0.1", 9),)
@@ -134,10 +134,9 @@ async def lying_member(directory: Path, node: Node) -> AsyncIterator[Liar]:
         "role": ["seeder,tracker"],
         "join": [f"127.0.0.1:{node.port('gossip')}"],
         "data-dir": [str(directory)],
-        "gossip-port": ["0"],
-        "raft-port": ["0"],
     }
-    async with http.web_server(web.route("*", "/{path:.*}", liar.track)) as tracker:
+    tracker = HttpServer(liar.track, listener_limits(), streamed=False)
+    async with peer_listener(http=tracker.serve) as listener:
         liar.cluster = Cluster(
             load(flags, file=None, environment={}),
             node_id=LIAR,
@@ -145,7 +144,8 @@ async def lying_member(directory: Path, node: Node) -> AsyncIterator[Liar]:
             identity=None,
             keys=None,
             metrics=Metrics(),
-            ports={"seeder": seeder_port, "tracker": URL(tracker).port or 0},
+            listener=listener,
+            seeder_port=seeder_port,
         )
         await server.start()
         try:
@@ -154,3 +154,5 @@ async def lying_member(directory: Path, node: Node) -> AsyncIterator[Liar]:
                 yield liar
         finally:
             await server.stop(None)
+            tracker.end_keep_alive()
+            await tracker.shutdown(0.5)

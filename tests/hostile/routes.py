@@ -53,7 +53,7 @@ def routes() -> Iterator[HttpRoute]:
         cast(Downloads, None), upload=RateLimit(0), traffic=HttpTraffic(Metrics())
     ).add_to(segments)
     apps: dict[str, web.Application] = {
-        "http": segments,
+        "peer": segments,
         "tracker": TrackerServer(Config(), Metrics(), None).app(),
         "webhook": Webhooks(cast(PreheatService, None), [], token=None, nodes="seeders").app(),
     }

@@ -51,12 +51,12 @@ async def test_remote_clients_cannot_reach_local_services(tmp_path: Path) -> Non
         scripted_origin(namespace=net["node"].namespace) as local,
     ):
         place, client = net["node"], net["client"].namespace
-        flags = ("--proxy-listen", f"{place.address}:43002", "--allow-connect", "any")
-        get = partial(http.get, namespace=client, proxy=f"http://{place.address}:43002")
+        flags = ("--proxy-listen", f"{place.address}:14302", "--allow-connect", "any")
+        get = partial(http.get, namespace=client, proxy=f"http://{place.address}:14302")
         async with eagle_node(tmp_path, *flags, on=place) as node:
             for target in (f"{name}:{local.port}" for name in SPELLED):
                 assert (await get(f"http://{target}/")).status in (403, 502), target
-                assert await _connected((place.address, 43002), client, target) in (400, 403)
+                assert await _connected((place.address, 14302), client, target) in (400, 403)
             assert (await get(f"http://{node.seeder_address}/")).status == 403
             assert local.requests == []
             assert (await get(f"http://{place.address}:{local.port}/v2/")).body == b"{}"

@@ -55,6 +55,6 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
 async def test_with_a_cluster_key_every_route_requires_a_certificate(tmp_path: Path) -> None:
     async with eagle_node(tmp_path, *cluster_key(tmp_path / "cluster.key")) as node:
         for route, scheme in product(routes(), ("http", "https")):
-            if route.listener in ("http", "tracker"):
+            if route.listener in ("peer", "tracker"):
                 with pytest.raises(aiohttp.ClientError):
                     await http.request(route.method, route.url(node, scheme), ssl=False)

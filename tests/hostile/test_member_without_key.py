@@ -215,7 +215,6 @@ async def test_containerd_gets_the_right_image_beside_a_seeder_with_another_regi
         flags = (
             "--role=auto,seeder,tracker",
             f"--join=127.0.0.1:{node.port('gossip')}",
-            *ELECTED[4:],
         )
         await here.enter(eagle_node(tmp_path / "other", *false.flags, *flags))
         await node.until_status(lambda status: len(status["cluster"]["members"]) == 2)

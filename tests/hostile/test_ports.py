@@ -25,6 +25,7 @@ import pytest
 from eagle_node.cluster.raft.messages import HEADER, PROTOCOL, Hello, frame
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, PushPull, RawId, decode, encode
 from eagle_node.cluster.swim.transport import PacketCipher
+from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.security.certificates import NodeIdentity
@@ -35,6 +36,7 @@ from tests.fuzz.examples import changed
 from tests.fuzz.parsers import PARSERS
 from tests.hostile.routes import LISTENERS, HttpRoute, routes
 from tests.support import MIB, http
+from tests.support.listener import open_stream
 from tests.support.node import ELECTED, Node, eagle_node
 from tests.support.pulls import pull_blob, traffic
 from tests.support.site import pair
@@ -78,9 +80,14 @@ def noise() -> list[bytes]:
     return found
 
 
-async def say(port: int, data: bytes, tls: ssl.SSLContext | None = None) -> None:
+async def say(
+    port: int, data: bytes, preface: Preface | None = None, tls: ssl.SSLContext | None = None
+) -> None:
     """Send ``data`` on a new connection, and read the response."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
+    if preface is None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    else:
+        reader, writer = await open_stream(port, preface, tls)
     try:
         writer.write(data)
         async with asyncio.timeout(5):
@@ -126,8 +133,23 @@ async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
             for data in noise():
                 datagrams.sendto(data[:60_000], ("127.0.0.1", ports["gossip"]))
-        open_ports = [port for port in ports.values() if port]
+        open_ports = {port for port in ports.values() if port}
         await run_within_limits(node, [say(port, data) for port in open_ports for data in noise()])
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_a_node_is_joined_after_garbage_behind_each_preface_and_beside_silent_connections(
+    tmp_path: Path, has_key: bool
+) -> None:
+    shared = flags(tmp_path, has_key=has_key)
+    async with eagle_node(tmp_path / "first", *shared) as node:
+        port = node.port("peer")
+        await run_within_limits(node, [say(port, *each) for each in product(garbage(), Preface)])
+        with ExitStack() as stack:
+            for _ in range(200):
+                stack.enter_context(socket.create_connection((node.host, port)))
+            async with eagle_node(tmp_path / "second", *shared, f"--join={node.host}:{port}"):
+                await node.until_status(lambda status: len(status["cluster"]["members"]) == 2)
 
 
 async def test_nodes_pull_after_garbage_and_beside_unfinished_requests(tmp_path: Path) -> None:
@@ -175,7 +197,7 @@ async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
                     datagrams.sendto(sealed, ("127.0.0.1", node.port("gossip")))
         for data in (*leases.SEEDS, *odd_messages(leases.SEEDS)):
             framed = hello + len(data).to_bytes(HEADER) + data
-            work.append(say(node.port("raft"), framed, tls))
+            work.append(say(node.port("raft"), framed, Preface.RAFT, tls))
         await run_within_limits(node, work)
 
 
@@ -217,7 +239,7 @@ async def push_pull_cost_s(directory: Path, count: int) -> float:
     )
     async with eagle_node(directory, *FLAGS) as node:
         cipher, before = PacketCipher("default", None), cpu_seconds(node.process.pid)
-        reader, writer = await asyncio.open_connection("127.0.0.1", node.port("gossip"))
+        reader, writer = await open_stream(node.port("gossip"), Preface.SWIM)
         request = bytes(16) + encode(PushPull(RawId(b"\xab" * 16), 1, members))
         sealed = cipher.seal(request, b"push-pull ask" + await reader.readexactly(16))
         writer.write(len(sealed).to_bytes(4) + sealed)

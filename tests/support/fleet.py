@@ -14,7 +14,7 @@ from typing import Any
 from tests.support import MIB, http
 from tests.support.images import random_image
 from tests.support.netns import Host, Network
-from tests.support.node import UNMEASURED, Node
+from tests.support.node import DEFAULT_PORT, UNMEASURED, Node
 from tests.support.process import run
 from tests.support.pulls import pull_blob
 from tests.support.registry import Registry
@@ -132,7 +132,7 @@ async def fleet(
     names = [f"n{number}" for number in range(1, count + 1)]
     begun = time.monotonic()
     image = random_image(directory / "image", [BLOB] * blobs)
-    flags = ("--role", "auto", UNMEASURED, *flags)
+    flags = ("--role", "auto", DEFAULT_PORT, UNMEASURED, *flags)
     async with site(directory, *flags, image=image, hosts=[*names, *more]) as here:
         net, prepared_s = here.net, time.monotonic() - begun
         starts = map(here.node, names)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from eagle_node.config.values import PEER_PORT
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from tests.support import http
@@ -22,10 +23,12 @@ EAGLE_NODE = (sys.executable, "-m", "eagle_node")
 ANY_PORT = (
     *("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0"),
     *("--torrent-port", "0", "--torrent-tls-port", "0"),
-    *("--seeder-port", "0", "--tracker-port", "0"),
+    *("--seeder-port", "0", "--peer-port", "0"),
 )
-ELECTED = ("--role", "auto", "--join", "127.0.0.1:1", "--gossip-port", "0", "--raft-port", "0")
+ELECTED = ("--role", "auto", "--join", "127.0.0.1:1")
 """Flags of a node that is a cluster of one."""
+DEFAULT_PORT = f"--peer-port={PEER_PORT}"
+"""The flag of a node on its own host that others find by its address alone."""
 PATIENT = "--source-timeout=15"
 """The flag of a node that does not replace a source because the machine is busy."""
 UNMEASURED = "--measure-bandwidth=false"

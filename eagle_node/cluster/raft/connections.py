@@ -25,6 +25,7 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
+from eagle_node.common.listener import PeerListener, Preface, connect
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
@@ -105,7 +106,8 @@ class _Connection(asyncio.BufferedProtocol):
                 self._owner.on_frame(self, body)
         except Malformed as error:
             if self.node is None:
-                self._owner.warn_once(f"closed {self.peer} on the raft port: {error}", "garbage")
+                text = f"closed the raft connection with {self.peer}: {error}"
+                self._owner.warn_once(text, "garbage")
             else:
                 text = f"closed the connection with node {self.node}: {error}"
                 self._owner.warn_once(text, f"bad {self.node}")
@@ -169,7 +171,7 @@ class RaftConnections:
         self,
         node_id: NodeId,
         cluster: str,
-        listener: socket.socket,
+        listener: PeerListener,
         host: str,
         identity: NodeIdentity | None,
         on_event: Callable[[Received | PeerLost], None],
@@ -191,24 +193,19 @@ class RaftConnections:
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.get_running_loop().create_server(
-            lambda: _Connection(self, None),
-            sock=self._listener,
-            ssl=self._server_tls,
-            ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
-        )
+        self._listener.add_handler(Preface.RAFT, self._accept, counts_as_idle=True)
         if self._identity is not None:
             self._identity.on_change.append(self._keys_changed)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self._is_closed = True
+        self._listener.remove_handler(Preface.RAFT)
         if self._identity is not None:
             self._identity.on_change.remove(self._keys_changed)
         await self._tasks.cancel()
         for connection in tuple(self._open):
             connection.transport.abort()
-        self._server.close()
         await asyncio.sleep(0)  # the transports close their sockets in the next iteration
 
     def send(self, node: NodeId, address: Address | None, message: Message) -> None:
@@ -291,6 +288,15 @@ class RaftConnections:
         tls = connection.transport.get_extra_info("ssl_object")
         return self._identity is None or (tls is not None and self._identity.accepts_peer(tls))
 
+    async def _accept(self, connection: socket.socket) -> None:
+        """Return after the TLS handshake. From then on the listener's limits do not apply."""
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: _Connection(self, None),
+            connection,
+            ssl=self._server_tls,
+            ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
+        )
+
     async def _dial(self, node: NodeId, address: Address) -> None:
         if not is_peer(address.host, self._host):
             self._dial_failed(node)
@@ -299,9 +305,9 @@ class RaftConnections:
             async with asyncio.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, node),
-                    address.host,
-                    address.port,
+                    sock=await connect(address, Preface.RAFT),
                     ssl=self._client_tls,
+                    server_hostname=address.host if self._client_tls else None,
                 )
         except (OSError, OverflowError, UnicodeError):
             # The last two mean an invalid port or host name.

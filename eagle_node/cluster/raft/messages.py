@@ -52,7 +52,7 @@ def node_of(member: MemberId) -> NodeId:
 
 
 class Voter(Record, frozen=True):
-    """A raft member and the address of its raft port."""
+    """A raft member and the address of its peer port."""
 
     member: MemberName
     host: Text

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import logging
 import random
-import socket
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -30,6 +29,7 @@ from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Finding, NoSpace, StartError, Unavailable, UsageError, warning
+from eagle_node.common.listener import PeerListener
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import wait_for_event
 from eagle_node.common.values import NodeId
@@ -48,7 +48,7 @@ _STOP_TIMEOUT_S = 1.0
 
 
 class RaftLeases(LeaseStore):
-    """Leases and settings in the built-in raft. ``listener`` is closed on exit.
+    """Leases and settings in the built-in raft. Others reach ``listener`` at ``address``.
 
     Without ``has_settings``, settings in the log are neither shown nor followed.
     Entering raises `StartError` if the log is from a newer version.
@@ -60,7 +60,7 @@ class RaftLeases(LeaseStore):
         members: Callable[[], tuple[Candidate, ...]],
         *,
         cluster: str,
-        listener: socket.socket,
+        listener: PeerListener,
         address: Address,
         path: Path,
         identity: NodeIdentity | None = None,
@@ -113,7 +113,7 @@ class RaftLeases(LeaseStore):
 
     def why_unavailable(self) -> Finding:
         text = "the cluster has no leader, so roles cannot move"
-        remedy = "start a majority of its voters, and let the raft port through between them"
+        remedy = "start a majority of its voters, and let the peer port through between them"
         return warning("cluster", text, remedy)
 
     # Requests

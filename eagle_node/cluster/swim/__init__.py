@@ -6,7 +6,7 @@ Awareness for More Accurate Failure Detection", 2018).
 
 ::
 
-    service ─┬► transport      UDP and TCP on one port, encrypted
+    service ─┬► transport      UDP and TCP on the peer port, encrypted
              └► node           probes, gossip and push-pulls; no I/O
                   ├► members      the member list and the queued updates
                   └► messages, timing

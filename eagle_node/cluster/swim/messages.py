@@ -67,7 +67,7 @@ def canonical(address: Address) -> Address:
 
 
 class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """Roles, ports and location of a member; raises `UsageError` above `MAX_META` bytes.
+    """Roles and location of a member; raises `UsageError` above `MAX_META` bytes.
 
     Each change is gossiped to all members.
     """
@@ -75,14 +75,11 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     roles: Roles = ()
     """Roles that it holds now."""
     excluded_roles: Roles = ()
-    """Roles that it must not be given."""
+    """Roles that it cannot run, or must not be given."""
     fixed_roles: Roles = ()
     """Roles that its flags give it. They need no lease."""
-    seeder_port: Port = 0
-    """0: it cannot have the role."""
-    tracker_port: Port = 0
-    raft_port: Port = 0
-    """0 if it does not use raft."""
+    uses_raft: bool = False
+    """False: its leases are in etcd."""
     zone: Text = ""
     rack: Text = ""
     name: Text = ""
@@ -92,8 +89,8 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
     """The configured virtual IP."""
-    http_port: Port = 0
-    """Where it answers other nodes, whatever its roles."""
+    seeder_port: Port = 0
+    """The port of its seeder; 0: the peer port."""
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():
@@ -127,7 +124,7 @@ class Member(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
     id: CheckedId
     address: Address
-    """IP and gossip port, for datagrams and for connections."""
+    """IP and peer port, for datagrams and for connections."""
     state: MemberState = MemberState.ALIVE
     incarnation: Incarnation = 0
     """It grows with each refutation and metadata change. Only the member itself raises it."""

@@ -52,6 +52,7 @@ from eagle_node.cluster.swim.transport import (
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, StartError, Unavailable
 from eagle_node.common.files import write_atomically
+from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.tasks import TaskSet
@@ -134,8 +135,7 @@ def next_incarnation(path: Path) -> int:
 class Membership:
     """This node's membership in the cluster, as an async context manager.
 
-    It binds ``listen`` at once, which may have port 0; `StartError` when the port is taken.
-    ``host`` is the IP address at which others reach it. ``incarnation`` comes from
+    ``host`` is the IP address at which others reach ``listener``. ``incarnation`` comes from
     `next_incarnation`. Callbacks in ``on_change`` are called in the loop, in order.
     """
 
@@ -144,22 +144,22 @@ class Membership:
         *,
         node_id: NodeId,
         host: str,
-        listen: Address,
+        listener: PeerListener,
         meta: NodeMetadata,
         cluster: str,
         keys: KeyRing | None,
         metrics: Metrics,
         incarnation: int = 0,
     ) -> None:
-        self._endpoint = Endpoint(listen, self._on_datagram)
+        self._endpoint = Endpoint(listener, self._on_datagram, self._on_connection)
         own = Member(
             id=RawId(bytes.fromhex(node_id)),
-            address=Address(host, self._endpoint.address.port),
+            address=Address(host, listener.address.port),
             incarnation=incarnation,
             meta=meta,
         )
         self.address = own.address
-        """The advertised gossip address."""
+        """The advertised address."""
         self.metrics = metrics
         self.on_change: list[Callable[[Change], None]] = []
         self.join_failures: dict[Address, JoinFailure] = {}
@@ -183,7 +183,7 @@ class Membership:
         self._is_logged_alone = False
 
     async def __aenter__(self) -> Self:
-        await self._endpoint.start(self._on_connection)
+        self._endpoint.start()
         self._set_timer()
         return self
 
@@ -191,7 +191,7 @@ class Membership:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        self._endpoint.close()
+        self._endpoint.stop()
         await self._tasks.cancel()
 
     @property
@@ -344,7 +344,7 @@ class Membership:
         except Unavailable as error:
             log.debug("no member answers at %s: %s", address, error)
             remedy = (
-                "start a node there, let its gossip port through (UDP and TCP), or correct --join"
+                "start a node there, let its peer port through (TCP and UDP), or correct --join"
             )
             self._dial_failed(address, JoinFailure(str(error), remedy, is_foreign=False))
         else:

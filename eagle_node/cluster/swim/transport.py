@@ -1,4 +1,4 @@
-"""One port for datagrams and push-pulls, and the encryption of both.
+"""Datagrams and push-pulls on the peer port, and the encryption of both.
 
 Packets belong to one cluster: AES-256-GCM under the cluster key, or the cluster's name alone.
 
@@ -18,6 +18,7 @@ In a push-pull over TCP each side sends its members.
 
 ::
 
+    dialling ─► preface (1)
     dialled ──► challenge (16)
     dialling ─► length (4) │ sealed: dialling side's challenge (16), push-pull
     dialled ──► length (4) │ sealed: push-pull
@@ -29,7 +30,6 @@ rejected node gets an empty message, whose header shows how the two clusters dif
 from __future__ import annotations
 
 import asyncio
-import errno
 import hashlib
 import secrets
 import socket
@@ -40,14 +40,15 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Literal
 
 from eagle_node.cluster.swim.messages import MAX_PUSH_PULL, PushPull, decode, encode
-from eagle_node.common.errors import EagleError, Malformed, StartError, Unavailable
-from eagle_node.common.net import Address, bound_address, error_text, listen_tcp
+from eagle_node.common.errors import EagleError, Malformed, Unavailable
+from eagle_node.common.listener import PeerListener, Preface
+from eagle_node.common.net import Address, error_text
 from eagle_node.security.cluster_key import KeyRing
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-VERSION = 2
+VERSION = 3
 OVERHEAD = 1 + 1 + 4 + 4 + 12 + 6 + 16
 """The maximum number of bytes that `PacketCipher.seal` adds."""
 _CLEAR, _SEALED = 0, 1
@@ -151,35 +152,27 @@ _BATCH = 256
 """Datagrams that are read before timers run. After a stall, acks must come before timeouts."""
 _RECEIVE_BUFFER = 1 << 20
 """The requested socket buffer. It holds the datagrams that arrive during a stall."""
-_PORT_ATTEMPTS = 20
 _MAPPED = "::ffff:"
-_FLAG = "--gossip-port"
 
 
 class Endpoint:
-    """A UDP socket and a TCP listener on the same port; `StartError` if it cannot be bound."""
+    """Gossip's part of the peer port: all datagrams, and the connections of push-pulls."""
 
-    def __init__(self, listen: Address, on_datagram: Callable[[bytes, Address], None]) -> None:
+    def __init__(
+        self,
+        listener: PeerListener,
+        on_datagram: Callable[[bytes, Address], None],
+        on_connection: Callable[[StreamReader, StreamWriter], None],
+    ) -> None:
+        self._listener = listener
+        self._datagrams = listener.udp
         self._on_datagram = on_datagram
-        for attempts_left in reversed(range(_PORT_ATTEMPTS if listen.port == 0 else 1)):
-            self._listener = listen_tcp(listen, flag=_FLAG)
-            self.address = bound_address(self._listener)
-            self._datagrams = socket.socket(self._listener.family, socket.SOCK_DGRAM)
-            try:
-                self._bind_datagrams()
-                return
-            except OSError as error:
-                self._datagrams.close()
-                self._listener.close()
-                if not attempts_left or error.errno != errno.EADDRINUSE:
-                    raise StartError(
-                        f"cannot listen on {self.address} (UDP): {error.strerror}; stop what uses "
-                        f"it or choose another with {_FLAG}"
-                    ) from error
+        self._on_connection = on_connection
 
-    async def start(self, on_connection: Callable[[StreamReader, StreamWriter], None]) -> None:
+    def start(self) -> None:
         """Accept connections, and read datagrams."""
-        self._server = await asyncio.start_server(on_connection, sock=self._listener)
+        self._datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
+        self._listener.add_handler(Preface.SWIM, self._accept)
         asyncio.get_running_loop().add_reader(self._datagrams, self.drain)
 
     def drain(self) -> None:
@@ -205,20 +198,14 @@ class Endpoint:
             return False
         return True
 
-    def close(self) -> None:
-        """Free the port."""
+    def stop(self) -> None:
+        """Stop accepting and reading. The port stays bound."""
         asyncio.get_running_loop().remove_reader(self._datagrams)
-        self._datagrams.close()
-        self._server.close()
+        self._listener.remove_handler(Preface.SWIM)
 
-    def _bind_datagrams(self) -> None:
-        udp = self._datagrams
-        udp.setblocking(False)
-        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
-        if udp.family == socket.AF_INET6:
-            is_v6_only = self._listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
-            udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_v6_only)
-        udp.bind(self._listener.getsockname())
+    async def _accept(self, connection: socket.socket) -> None:
+        reader, writer = await asyncio.open_connection(sock=connection)
+        self._on_connection(reader, writer)
 
 
 _CHALLENGE = 16
@@ -239,12 +226,14 @@ async def dial(address: Address, request: PushPull, cipher: PacketCipher, count:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
             with closing(writer):
+                writer.write(Preface.SWIM.value)
                 theirs = await reader.readexactly(_CHALLENGE)
                 ours = secrets.token_bytes(_CHALLENGE)
                 await _write(writer, cipher.seal(ours + encode(request), _ASK + theirs), count)
                 return await _decoded(cipher.open(await _read(reader, count), _ANSWER + ours))
-    except EOFError as error:
-        raise Unavailable("it closes the connection: is it an eagle-node?") from error
+    except (EOFError, ConnectionResetError) as error:
+        reason = "it closes the connection: is it an eagle-node that elects roles?"
+        raise Unavailable(reason) from error
     except (OSError, UnicodeError) as error:
         reason = error_text(error) if str(error) else f"no reply for {_TIMEOUT_S:g} s"
         raise Unavailable(reason) from error

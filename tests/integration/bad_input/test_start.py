@@ -36,18 +36,37 @@ async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: 
     [
         "--proxy-listen",
         "--api-listen",
-        *(f"--{name}-port" for name in ("torrent", "seeder", "tracker", "raft", "gossip")),
+        *(f"--{name}-port" for name in ("torrent", "seeder", "peer")),
     ],
 )
 async def test_a_port_in_use_is_named_with_its_flag(tmp_path: Path, flag: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        roles = ELECTED if flag in ELECTED else ()
-        line = await _failure(
-            tmp_path, *roles, flag, port if "port" in flag else f"127.0.0.1:{port}"
-        )
+        line = await _failure(tmp_path, flag, port if "port" in flag else f"127.0.0.1:{port}")
     assert port in line
     assert flag in line
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+async def test_a_node_without_roles_takes_no_other_peer_port(tmp_path: Path, kind: int) -> None:
+    pins = ("--seeder", "127.0.0.1:1", "--tracker", "http://127.0.0.1:1")
+    with socket.socket(type=kind) as taken:
+        taken.bind(("127.0.0.1", 0))
+        port = str(taken.getsockname()[1])
+        line = await _failure(tmp_path, *pins, "--peer-port", port)
+    assert port in line
+    assert line.endswith("--peer-port")
+
+
+async def test_all_services_between_nodes_have_the_peer_port(tmp_path: Path) -> None:
+    """The former flags choose it too."""
+    former = ("--peer-port=1", "--gossip-port=0", "--raft-port=0", "--tracker-port=0")
+    services = ("gossip", "raft", "tracker")
+    async with eagle_node(tmp_path / "elected", *ELECTED, *former) as node:
+        assert {node.port(name) for name in services} == {node.port("peer")} != {1}
+        async with eagle_node(tmp_path / "static", *node.pins) as static:
+            assert [static.port(name) for name in services] == [0, 0, 0]
+            assert static.port("peer")
 
 
 async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path) -> None:

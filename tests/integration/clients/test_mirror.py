@@ -111,7 +111,7 @@ async def test_different_clients_share_one_swarm(tmp_path: Path) -> None:
 
 async def test_clients_read_the_example_files(tmp_path: Path) -> None:
     """A node listens on its default port, before Docker Hub. Each blob is sent to it once."""
-    image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:43002"
+    image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:14302"
     reference, examples = f"docker.io/{REPOSITORY}:latest", ROOT / "examples"
     async with site(tmp_path, image=image, hosts=["host"]) as here:
         hub = f"--registry=docker.io={here.registry.url}"

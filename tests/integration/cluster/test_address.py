@@ -11,7 +11,7 @@ from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
 from tests.support.netns import network
-from tests.support.node import eagle_node, problems
+from tests.support.node import DEFAULT_PORT, eagle_node, problems
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
@@ -48,7 +48,7 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
     """Nodes rejoin at their new addresses and exchange blobs there, without a restart."""
     image, moved = random_image(tmp_path / "image", [MIB] * 2), "10.77.9.9"
     early, late = (layer.digest for layer in image.layers)
-    async with site(tmp_path, "--role", "auto", image=image, hosts=["a", "b"]) as here:
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, image=image, hosts=["a", "b"]) as here:
         a, b, _ = here.net.hosts
         await a.ip(*SECOND_INTERFACE)
         await b.ip("address flush dev eth0")
@@ -79,7 +79,7 @@ async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
         async with docker_registry(
             directory, host=origin.ipv6, namespace=origin.namespace
         ) as registry:
-            flags = ("--role", "auto", *registry.flags, "--join")
+            flags = ("--role", "auto", DEFAULT_PORT, *registry.flags, "--join")
             async with (
                 eagle_node(tmp_path / "a", *flags, b.ipv6, on=a, advertise=False) as first,
                 eagle_node(tmp_path / "b", *flags, a.ipv6, on=b, advertise=False) as second,

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.fleet import change_setting, fleet, until_converged
 from tests.support.netns import network
-from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node, problems
+from tests.support.node import DEFAULT_PORT, EAGLE_NODE, Node, cluster_key, eagle_node, problems
 from tests.support.process import run
 from tests.support.waiting import until, until_value
 
@@ -26,7 +26,8 @@ async def start(tmp_path: Path) -> AsyncIterator[Start]:
     async def node(name: str, *flags: str, join: str = "", **options: Any) -> Node:
         """It joins the hosts in ``join``, or only itself."""
         joins = [f"--join={net[each].address}" for each in join or name]
-        made = eagle_node(tmp_path / name, "--role=auto", *joins, *flags, on=net[name], **options)
+        flags = ("--role=auto", DEFAULT_PORT, *joins, *flags)
+        made = eagle_node(tmp_path / name, *flags, on=net[name], **options)
         return await stack.enter_async_context(made)
 
     async with network(["a", "b", "c"]) as net, AsyncExitStack() as stack:
@@ -47,7 +48,7 @@ async def test_nodes_of_other_clusters_are_rejected(
     await second.until_logged("still trying")
     assert problems((await until_converged(first))[0]) == [], "it looks for nobody but itself"
     (problem,) = problems((await until_converged(second))[0])
-    assert f"{first.host}:7946" in problem["text"]
+    assert f"{first.host}:14301" in problem["text"]
     assert "the same --cluster" in problem["remedy"]
 
 
@@ -57,7 +58,7 @@ async def test_a_silent_join_address_is_logged_once_and_retried(start: Start) ->
     (problem,) = problems((await until_converged(early))[0])
     assert (problem["level"], problem["subject"]) == ("warning", "cluster")
     late = await start("b")
-    assert f"{late.host}:7946" in problem["text"]
+    assert f"{late.host}:14301" in problem["text"]
     assert problems((await until_converged(early, late))[0]) == []
     assert early.log().count("still trying") == 1
 

@@ -17,6 +17,7 @@ import aiohttp
 import pytest
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
 from eagle_node.registry.credentials import ANONYMOUS
@@ -27,13 +28,12 @@ from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, rep
 from eagle_node.security.join import JoinToken
 from tests.support import MIB, http, write
 from tests.support.fleet import until_converged
+from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
 from tests.support.origin import NAME, Origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.site import Site, scripted_site
-
-PORTS = "gossip-port = 0\nraft-port = 0\n"
 
 
 @dataclass
@@ -47,7 +47,7 @@ class Hosts:
         if not path.exists():
             write(
                 path,
-                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n{PORTS}',
+                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n',
             )
         return path
 
@@ -141,7 +141,7 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
         ((address, JoinToken.issue(hosts.keys("a"), 1).text), "expired at 1970"),
         ((address, JoinToken.issue(new_key(), 2**31).text), "not a host of this token's cluster"),
         (("127.0.0.1:9", token), "cannot reach 127.0.0.1:9: Connection refused"),
-        ((f"127.0.0.1:{keyless.port('http')}", token), "no node with a cluster key answers"),
+        ((f"127.0.0.1:{keyless.port('peer')}", token), "no node with a cluster key answers"),
         (("http://a b", token), "ADDRESS"),
         ((address, token, "--advertise", "nowhere"), "--advertise"),
     ]:
@@ -240,14 +240,14 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
     (node,) = await hosts.cluster("a")
     old = NodeIdentity(hosts.keys("a"))
     tls = old.ssl_context(server=False)
-    url = f"https://127.0.0.1:{node.port('http')}/v1/nodes"
+    url = f"https://127.0.0.1:{node.port('peer')}/v1/nodes"
     blob = BlobRef(Repository(NAME, REPOSITORY), hosts.site.registry.add(b"blob"))
     seeder = parse_address(node.seeder_address)
     async with http.client() as session, SeederClient(identity=old) as client:
         async with session.get(url, ssl=tls) as answer:
             assert await answer.json() is not None
         await client.check_blob(seeder, blob, ANONYMOUS)
-        raft, writer = await asyncio.open_connection("127.0.0.1", node.port("raft"), ssl=tls)
+        raft, writer = await open_stream(node.port("raft"), Preface.RAFT, tls)
         new = new_key()
         replace_key_file(hosts.key_file("a"), new)
         await node.until_status(lambda status: status["node"]["key_id"] == new.key_id())

@@ -20,7 +20,7 @@ from tests.support.fleet import until_converged_at
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Network, network
-from tests.support.node import Node, eagle_node
+from tests.support.node import DEFAULT_PORT, Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, manifest_url, pull_blobs
 from tests.support.registry import Registry, docker_registry
@@ -147,7 +147,7 @@ async def start_all(
         others = [net[each].ipv6 for each in ("plain", "arm64") if each != name]
         node = eagle_node(
             directory / name,
-            *("--config", str(config), "--role", "auto"),
+            *("--config", str(config), "--role", "auto", DEFAULT_PORT),
             *(flag for other in others for flag in ("--join", other)),
             *(("--https-proxy", f"http://{proxy.address}") if name == "proxied" else ()),
             host=net[name].ipv6,

@@ -8,8 +8,10 @@ from pathlib import Path
 
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import Address
 from eagle_node.common.tasks import background
 from eagle_node.config.load import load
+from tests.support.listener import peer_listener
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import node_id
 
@@ -20,21 +22,22 @@ PORT = 7950
 @asynccontextmanager
 async def member(directory: Path, number: int) -> AsyncIterator[Cluster]:
     """A running member. All join member 0."""
-    flags = {"role": "auto", "bind": "127.0.0.1", "join": f"127.0.0.1:{PORT}", "raft-port": "0"}
-    flags |= {"data-dir": str(directory / str(number)), "gossip-port": str(PORT + number)}
+    flags = {"role": "auto", "bind": "127.0.0.1", "join": f"127.0.0.1:{PORT}"}
+    flags |= {"data-dir": str(directory / str(number))}
     config = load({name: [value] for name, value in flags.items()}, file=None, environment={})
     config.data_dir.mkdir()
-    cluster = Cluster(
-        config,
-        node_id=node_id(number),
-        host="127.0.0.1",
-        identity=None,
-        keys=None,
-        metrics=Metrics(),
-        ports={"seeder": 1, "tracker": 2},
-    )
-    async with cluster, background(cluster.run(), name="cluster"):
-        yield cluster
+    async with peer_listener(Address("127.0.0.1", PORT + number)) as listener:
+        cluster = Cluster(
+            config,
+            node_id=node_id(number),
+            host="127.0.0.1",
+            identity=None,
+            keys=None,
+            metrics=Metrics(),
+            listener=listener,
+        )
+        async with cluster, background(cluster.run(), name="cluster"):
+            yield cluster
 
 
 async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Path) -> None:

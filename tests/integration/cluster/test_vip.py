@@ -9,8 +9,8 @@ from tests.support.node import eagle_node
 from tests.support.waiting import until_value
 
 VIP = "10.77.0.100"
-FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008", "--tracker-port", "6969")
-PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}:6969")
+FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008")
+PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}")
 DIFFERENT = "nodes have different --vip"
 
 

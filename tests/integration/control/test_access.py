@@ -40,8 +40,8 @@ async def test_the_metrics_listener_serves_metrics_and_health_checks_only(tmp_pa
 
 async def test_the_relay_reaches_routes_of_the_control_api_only(tmp_path: Path) -> None:
     """Beside them, the other node's port has its tracker, which hands out passwords of jobs."""
-    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key"), *ELECTED[4:]) as here:
-        hub = await here.node("hub", *ELECTED[:4], "--name=hub")
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key")) as here:
+        hub = await here.node("hub", *ELECTED, "--name=hub")
         node = await here.node("node", f"--join=127.0.0.1:{hub.port('gossip')}")
         await until_converged(hub, node)
         relay = f"{node.api_url}/v1/nodes/hub"

@@ -16,7 +16,7 @@ from eagle_node.config.values import MdnsTarget
 
 
 async def _browse(node_id: str, cluster: str, host: str) -> None:
-    own = LocalNode(NodeId(node_id), cluster, Address(host, 7946), "0.0.0.0")
+    own = LocalNode(NodeId(node_id), cluster, Address(host, 14301), "0.0.0.0")
     async with Discovery([MdnsTarget()], own) as discovery:
         await discovery.looked_up.wait()
         print("knows:", flush=True)

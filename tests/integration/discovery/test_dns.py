@@ -15,14 +15,14 @@ from tests.support.dns import dns_server
 from tests.support.waiting import until
 
 SERVER = ("127.0.0.53", 53)
-NODES = DnsTarget(name="nodes.test", port=7946)
+NODES = DnsTarget(name="nodes.test", port=14301)
 HOSTS = ["host-record=a.test,10.0.0.1,2001:db8::1", "host-record=b.test,10.0.0.2"]
 SERVICES = {"10.0.0.1:7001", "[2001:db8::1]:7001", "10.0.0.2:7002"}
 
 
 def discovery(target: JoinTarget) -> Discovery:
     """Of a node at 10.0.0.9."""
-    own = LocalNode(NodeId("1"), "default", Address("10.0.0.9", 7946), "10.0.0.9")
+    own = LocalNode(NodeId("1"), "default", Address("10.0.0.9", 14301), "10.0.0.9")
     return Discovery([target], own, Address(*SERVER), min_interval_s=0.2)
 
 
@@ -35,7 +35,7 @@ def srv(owner: str) -> list[str]:
     [
         (NODES, srv("_eagle-node._udp.nodes.test"), SERVICES),
         (NODES, srv("nodes.test"), SERVICES),
-        (NODES, ["host-record=nodes.test,10.0.0.9,2001:db8::1"], {"[2001:db8::1]:7946"}),
+        (NODES, ["host-record=nodes.test,10.0.0.9,2001:db8::1"], {"[2001:db8::1]:14301"}),
         (Address("a.test", 7), HOSTS, {"10.0.0.1:7", "[2001:db8::1]:7"}),
         (Address("192.0.2.7", 7), [], {"192.0.2.7:7"}),
     ],
@@ -57,11 +57,11 @@ async def test_changes_and_outages_are_followed(
     async with discovery(NODES) as running:
         changes = running.changes()
         async with dns_server(tmp_path, *SERVER, ["host-record=nodes.test,10.0.0.1"]):
-            assert await anext(changes) == {Address("10.0.0.1", 7946)}
+            assert await anext(changes) == {Address("10.0.0.1", 14301)}
             caplog.clear()
         await until(lambda: "trying again" in caplog.text)
-        assert running.addresses() == {Address("10.0.0.1", 7946)}
+        assert running.addresses() == {Address("10.0.0.1", 14301)}
         async with dns_server(tmp_path, *SERVER, ["host-record=nodes.test,10.0.0.2"]):
-            assert await anext(changes) == {Address("10.0.0.2", 7946)}
+            assert await anext(changes) == {Address("10.0.0.2", 14301)}
     reported = [r.levelname for r in caplog.records if r.name == "eagle_node.cluster.discovery"]
     assert reported == ["WARNING", "INFO"]

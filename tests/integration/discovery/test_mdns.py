@@ -24,7 +24,7 @@ MDNS_NODE = (sys.executable, "-m", "tests.integration.discovery.mdns_node")
 
 async def until_known(process: Process, *hosts: Host) -> None:
     """Wait until the node knows exactly ``hosts``."""
-    line = " ".join(["knows:", *(f"{host.address}:7946" for host in hosts)])
+    line = " ".join(["knows:", *(f"{host.address}:14301" for host in hosts)])
     await until(lambda: process.log().endswith(f"{line}\n"), what=line)
 
 
@@ -54,7 +54,7 @@ async def test_concurrent_mdns_queries_are_limited() -> None:
     def queries() -> int:
         return sum(each.get_name().startswith("mDNS details") for each in asyncio.all_tasks())
 
-    own = LocalNode(NodeId("1" * 32), "ours", Address("127.0.0.1", 7946), "")
+    own = LocalNode(NodeId("1" * 32), "ours", Address("127.0.0.1", 14301), "")
     async with Mdns(own, lambda _: None):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, bytes([127, 0, 0, 1]))

@@ -71,7 +71,7 @@ def session_config(port: int = 0) -> Config:
 
 def own_node(*seeders: Address, trackers: tuple[str, ...] = ()) -> OwnNode:
     """A node on loopback that knows ``seeders``."""
-    ports = {"torrent": 4321, "http": 0, "seeder": 0, "tracker": 0}
+    ports = {"torrent": 4321, "peer": 0, "seeder": 0, "tracker": 0}
     config = Config(seeder=seeders, tracker=trackers)
     return OwnNode(config, node_id=NodeId("0" * 32), host=LOOPBACK, ports=ports, cluster=None)
 

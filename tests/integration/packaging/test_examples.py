@@ -104,7 +104,7 @@ async def test_a_large_site_pulls_without_its_stores(tmp_path: Path, outage_s: i
         ports = ("7941", "7942", "7943")  # each test process has a network of its own
         flags = [configured("large-site/server.toml", tmp_path, key | stores)]
         flags += [f"--join=127.0.0.1:{port}" for port in ports]
-        servers = await asyncio.gather(*(here.node(p, "--gossip-port", p, *flags) for p in ports))
+        servers = await asyncio.gather(*(here.node(p, "--peer-port", p, *flags) for p in ports))
         pins = [f"--seeder={each.seeder_address}" for each in servers]
         pins += [f"--tracker={each.tracker_url}" for each in servers]
         host = await here.node("host", configured("large-site/host.toml", tmp_path, key), *pins)

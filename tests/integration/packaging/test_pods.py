@@ -92,7 +92,7 @@ async def test_two_hosts_pull_through_their_pods(tmp_path: Path, version: str) -
             record
             for name in "ab"
             for record in (
-                f"srv-host=_eagle-node._udp.{service},{name}.{service},7946",
+                f"srv-host=_eagle-node._udp.{service},{name}.{service},14301",
                 f"host-record={name}.{service},{net[name].address}",
             )
         ]

@@ -186,7 +186,7 @@ async def test_a_parent_with_a_blocked_http_port_sends_by_bittorrent(
         await pull_blob(parent, digest)
         await seeder.until_holders(digest, 2)
         await change_setting(seeder, "upload-limit", "1")
-        port = str(parent.port("http"))
+        port = str(parent.port("peer"))
         rule = ["ip", "rule", "add", "ipproto", "tcp", "sport", port, "blackhole"]
         await run(rule, namespace=parent.namespace)
         await pull_blob(child, digest)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import msgspec
@@ -18,22 +18,30 @@ import msgspec
 from eagle_node.cluster.lease_store import Candidate
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.net import Address, listen_tcp
+from eagle_node.common.net import Address
+from tests.support.listener import peer_listener
 from tests.unit.cluster.raft.builders import node_id
 
 
-def raft_leases(directory: Path, number: int, ports: Sequence[int]) -> RaftLeases:
+@asynccontextmanager
+async def raft_leases(
+    directory: Path, number: int, ports: Sequence[int]
+) -> AsyncIterator[RaftLeases]:
     """Node ``number`` of a cluster whose members listen at ``ports``."""
     members = tuple(Candidate(node_id(n), Address("127.0.0.1", p)) for n, p in enumerate(ports))
     address = members[number].address
-    return RaftLeases(
-        node_id(number),
-        lambda: members,
-        cluster="test",
-        listener=listen_tcp(address, flag="test"),
-        address=address,
-        path=directory / f"{number}.sqlite",
-    )
+    async with (
+        peer_listener(address) as listener,
+        RaftLeases(
+            node_id(number),
+            lambda: members,
+            cluster="test",
+            listener=listener,
+            address=address,
+            path=directory / f"{number}.sqlite",
+        ) as leases,
+    ):
+        yield leases
 
 
 async def _serve(directory: Path, number: int, *ports: int) -> None:

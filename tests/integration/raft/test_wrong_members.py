@@ -13,20 +13,23 @@ import pytest
 from eagle_node.cluster.lease_store import LeaseStatus
 from eagle_node.cluster.raft import messages as wire
 from eagle_node.cluster.raft.connections import RaftConnections
+from eagle_node.cluster.raft.events import Received
 from eagle_node.cluster.raft.log import MAX_SETTINGS
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
-from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.listener import Preface
+from eagle_node.common.net import Address
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.integration.raft.member import raft_leases
+from tests.support.listener import open_stream, peer_listener
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import entry, member, node_id, voter
 
 OTHER = node_id(2)
 HELLO = wire.frame(wire.Hello(wire.PROTOCOL, "test", OTHER))
 REQUEST = wire.Request(1, "colour", "red")
-PORT = 7947
+PORT = 14301
 
 
 @pytest.fixture
@@ -40,7 +43,7 @@ async def leader(tmp_path: Path) -> AsyncIterator[RaftLeases]:
 async def test_a_node_recovers_from_a_message_that_violates_its_log(leader: RaftLeases) -> None:
     """A false leader overwrites committed entries. The node restores itself from disk."""
     await leader.set_setting("colour", "green")
-    reader, writer = await asyncio.open_connection("127.0.0.1", PORT)
+    reader, writer = await open_stream(PORT, Preface.RAFT)
     with closing(writer):
         writer.write(HELLO + wire.frame(wire.Heartbeat(None, voter(2), 1, 1, 0, leaving=False)))
         for _ in ("hello", "reply"):
@@ -83,10 +86,11 @@ async def endpoint(
     number: int, trust: NodeIdentity | None = None
 ) -> AsyncIterator[tuple[RaftConnections, Address, list[object]]]:
     """A node's connections, their address, and their events."""
-    listener, events = listen_tcp(Address("127.0.0.1", 0), flag="test"), list[object]()
-    made = RaftConnections(node_id(number), "test", listener, "127.0.0.1", trust, events.append)
-    async with made:
-        yield made, bound_address(listener), events
+    events: list[object] = []
+    async with peer_listener() as listener:
+        made = RaftConnections(node_id(number), "test", listener, "127.0.0.1", trust, events.append)
+        async with made:
+            yield made, listener.address, events
 
 
 async def until_delivered(own: RaftConnections, address: Address, events: list[object]) -> None:
@@ -104,11 +108,27 @@ async def test_a_host_that_claims_another_nodes_id_does_not_get_its_messages() -
             at.host, at.port, local_addr=("127.0.0.2", 0)
         )
         with closing(writer):
-            writer.write(HELLO + wire.frame(REQUEST))
+            writer.write(Preface.RAFT.value + HELLO + wire.frame(REQUEST))
             await until(lambda: own_events, what="the forged hello to be accepted")
             own.send(OTHER, None, REQUEST)
             await reader.readuntil(wire.frame(REQUEST))
             await until_delivered(own, address, events)
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_a_raft_connection_is_not_closed_as_idle(has_key: bool) -> None:
+    trust = NodeIdentity(KeyRing(primary=b"k" * 32)) if has_key else None
+    events: list[object] = []
+    async with (
+        endpoint(1, trust) as (own, _, _),
+        peer_listener() as listener,
+        RaftConnections(OTHER, "test", listener, "127.0.0.1", trust, events.append),
+    ):
+        await until_delivered(own, listener.address, events)
+        listener.connections.close_waiting()
+        last = wire.Request(2, "colour", "blue")
+        own.send(OTHER, None, last)
+        await until(lambda: Received(node_id(1), last) in events)
 
 
 async def test_an_invalid_address_does_not_block_later_dials() -> None:
@@ -129,7 +149,7 @@ async def test_a_wrong_hello_ends_the_connection(
     hello: wire.Hello, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with endpoint(1) as (_, address, events):
-        _, writer = await asyncio.open_connection(address.host, address.port)
+        _, writer = await open_stream(address.port, Preface.RAFT)
         with closing(writer):
             writer.write(wire.frame(hello) + wire.frame(REQUEST))
             await until(lambda: reason in caplog.text)
@@ -143,7 +163,7 @@ async def test_a_peer_that_catches_up_and_closes_is_no_error(
     request = wire.Request(1, "colour", "x" * 1000)
     async with endpoint(1) as (own, address, events):
         with socket.create_connection((address.host, address.port), timeout=0.2) as peer:
-            peer.sendall(HELLO + wire.frame(request))
+            peer.sendall(Preface.RAFT.value + HELLO + wire.frame(request))
             await until(lambda: events)
             for _ in range(4500):  # more than the socket buffers take
                 own.send(OTHER, None, request)
@@ -162,7 +182,7 @@ async def test_a_malformed_last_frame_over_tls_is_no_error(
     async with endpoint(1, trust) as (_, address, events):
         for size in range(8_000, 64_001, 8_000):
             tls = trust.ssl_context(server=False)
-            reader, writer = await asyncio.open_connection(address.host, address.port, ssl=tls)
+            reader, writer = await open_stream(address.port, Preface.RAFT, tls)
             await reader.read(1)
             writer.write(HELLO + size.to_bytes(wire.HEADER) + bytes(size))
             writer.transport.abort()

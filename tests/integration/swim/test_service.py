@@ -31,9 +31,11 @@ from eagle_node.cluster.swim.node import START_SHIFT
 from eagle_node.cluster.swim.service import MAX_CHECKS, Membership, next_incarnation
 from eagle_node.cluster.swim.transport import PacketCipher, dial
 from eagle_node.common.errors import StartError
+from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address, bound_address
 from eagle_node.security.cluster_key import KeyRing
+from tests.support.listener import peer_listener
 from tests.support.registry import free_port
 from tests.support.waiting import until
 from tests.unit.tracker.builders import node_id
@@ -54,16 +56,19 @@ async def member(
     zone: str = "",
 ) -> AsyncIterator[Membership]:
     """A member that looks for others at ``joins``."""
-    async with Membership(
-        node_id=node_id(number),
-        host=host,
-        listen=listen or Address(host, 0),
-        meta=NodeMetadata(zone=zone),
-        cluster=cluster,
-        keys=keys,
-        metrics=Metrics(),
-        incarnation=incarnation,
-    ) as membership:
+    async with (
+        peer_listener(listen or Address(host, 0)) as listener,
+        Membership(
+            node_id=node_id(number),
+            host=host,
+            listener=listener,
+            meta=NodeMetadata(zone=zone),
+            cluster=cluster,
+            keys=keys,
+            metrics=Metrics(),
+            incarnation=incarnation,
+        ) as membership,
+    ):
         membership.join(joins)
         yield membership
 
@@ -138,14 +143,6 @@ async def test_a_restarted_member_rejoins_before_it_is_declared_dead() -> None:
             assert (one.departed(), two.own.incarnation) == ({}, 2 << 32)
 
 
-async def test_a_port_in_use_is_reported() -> None:
-    with udp_socket() as udp:
-        async with member(1) as one:
-            for address in (one.address, bound_address(udp)):
-                with pytest.raises(StartError, match=rf"{address}.*--gossip-port"):
-                    await member(2, listen=address).__aenter__()
-
-
 async def test_a_join_is_retried_until_a_node_answers(caplog: pytest.LogCaptureFixture) -> None:
     """The silence is logged once, and so is its end."""
     caplog.set_level(logging.DEBUG)
@@ -157,6 +154,12 @@ async def test_a_join_is_retried_until_a_node_answers(caplog: pytest.LogCaptureF
         async with member(2, listen=address) as two:
             await together(one, two)
     assert caplog.text.count("still trying") == caplog.text.count("found the cluster") == 1
+
+
+async def test_a_node_without_gossip_is_named_as_a_wrong_join_address() -> None:
+    async with peer_listener() as static, member(1, static.address) as one:
+        failures = await until(lambda: one.join_failures)
+        assert "an eagle-node that elects roles?" in failures[static.address].reason
 
 
 async def test_a_copied_data_directory_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -198,7 +201,7 @@ async def test_garbage_is_counted_and_does_no_harm(three: list[Membership]) -> N
             udp.sendto(data, (address.host, address.port))
     for data in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, bytes(4), b""):
         reader, writer = await asyncio.open_connection(address.host, address.port)
-        writer.write(data)
+        writer.write(Preface.SWIM.value + data)
         writer.write_eof()
         await reader.read()
         writer.close()

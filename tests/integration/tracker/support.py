@@ -51,7 +51,7 @@ async def tracker(
     path: Path | None = None, *, interval_s: float = 30.0, port: int = 0, store: str = ""
 ) -> AsyncIterator[RunningTracker]:
     """A real server."""
-    listener = listen_tcp(Address("127.0.0.1", port), flag="--tracker-port")
+    listener = listen_tcp(Address("127.0.0.1", port), flag="--peer-port")
     config = Config(announce_interval=interval_s, tracker_store=store)
     running = RunningTracker(bound_address(listener), path, config)
     async with running.service, running.client:

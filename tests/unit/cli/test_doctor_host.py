@@ -25,7 +25,7 @@ from tests.support import write
 from tests.support.certificates import issue
 
 ANY = Address("127.0.0.1", 0)
-PORTS: Any = {f"{name}_port": 0 for name in ("torrent", "seeder", "tracker", "gossip", "raft")}
+PORTS: Any = {f"{name}_port": 0 for name in ("torrent", "seeder", "peer")}
 NODE = Config(data_dir=Path(), proxy_listen=ANY, api_listen=ANY, bind=ANY.host, **PORTS)
 REGISTRY = RegistryConfig(name="r", url="https://r")
 LEAN: dict[str, Any] = {"roles": {Role.PROXY, Role.PEER}}
@@ -50,10 +50,10 @@ def about(subject: str, **options: Any) -> list[Finding]:
 @pytest.mark.parametrize(
     ("options", "names"),
     [
-        ({}, "api torrent proxy seeder tracker"),
-        (LEAN, "api torrent proxy"),
-        ({**LEAN, "webhook_listen": ANY}, "api torrent proxy webhook"),
-        ({**LEAN, **CLUSTERED}, "api torrent proxy seeder gossip raft"),
+        ({}, "api peer torrent proxy seeder"),
+        (LEAN, "api peer torrent proxy"),
+        ({**LEAN, "webhook_listen": ANY}, "api peer torrent proxy webhook"),
+        ({**LEAN, **CLUSTERED}, "api peer torrent proxy seeder"),
     ],
 )
 def test_the_free_ports_of_the_roles_are_one_finding(options: dict[str, Any], names: str) -> None:
@@ -63,24 +63,24 @@ def test_the_free_ports_of_the_roles_are_one_finding(options: dict[str, Any], na
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_a_port_in_use_names_the_process_and_the_flag(kind: int) -> None:
-    """Gossip needs its port for UDP as well."""
+    """The peer port is needed for UDP as well."""
     with socket.socket(type=kind) as taken:
         taken.bind(("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
             taken.listen()
         address = Address(*taken.getsockname())
-        _, wrong = about("ports", in_cluster=True, gossip_port=address.port)
-    assert (wrong.level, wrong.remedy.split()[-1]) == ("error", "--gossip-port")
-    assert f"cannot listen on {address} (gossip)" in wrong.text
+        _, wrong = about("ports", peer_port=address.port)
+    assert (wrong.level, wrong.remedy.split()[-1]) == ("error", "--peer-port")
+    assert f"cannot listen on {address} (peer)" in wrong.text
     assert (f"(process {os.getpid()})" in wrong.text) == (kind == socket.SOCK_STREAM)
 
 
 def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_path: Path) -> None:
     with lock_data_dir(tmp_path):
         Path("ports.json").write_text('{"proxy": 4711, "api": 4712, "torrent": 0}')
-        first, second = about("ports", proxy_listen=Address("127.0.0.1", 43002))
+        first, second = about("ports", proxy_listen=Address("127.0.0.1", 14302))
     assert first.text == f"the node (process {os.getpid()}) listens on 4711 (proxy), 4712 (api)"
-    assert "has proxy on 4711, not 43002" in second.text
+    assert "has proxy on 4711, not 14302" in second.text
     assert running_node(tmp_path) is None
 
 

@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples/https-proxy"
 
 def test_a_dry_run_prints_a_diff_and_changes_nothing(cli: Cli) -> None:
     out = cli("mirror install --root . --runtime docker --dry-run")
-    assert '+    "http://127.0.0.1:43002"\n' in out
+    assert '+    "http://127.0.0.1:14302"\n' in out
     assert "would be created" in out
     assert list(Path().iterdir()) == []
 
@@ -43,7 +43,7 @@ def test_a_missing_runtime_and_a_wrong_proxy_are_usage_errors(cli: Cli) -> None:
 
 def test_an_uneditable_file_fails_with_the_lines_to_add(cli: Cli) -> None:
     write(K3S, "mirrors: {docker.io: {}}\n")
-    lines = '"*":\n      endpoint:\n        - "http://127.0.0.1:43002"'
+    lines = '"*":\n      endpoint:\n        - "http://127.0.0.1:14302"'
     assert lines in cli.error("mirror install --root . --runtime k3s", status=1)
     out = cli("mirror check --root . --runtime k3s --proxy http://127.0.0.1:9", status=1)
     assert "run this again" in out
@@ -56,6 +56,20 @@ def test_later_commands_reuse_the_installed_proxy_url(cli: Cli) -> None:
     assert "pulls through the node" in cli("mirror show --root . --runtime crio")
     error = cli.error("mirror show --root . --runtime docker --runtime podman")
     assert "--proxy http://127.0.0.1:5001 or --proxy http://127.0.0.1:5002" in error
+
+
+@pytest.mark.parametrize("runtime", ["containerd", "docker", "podman", "k3s"])
+def test_an_install_at_the_former_default_port_is_moved(cli: Cli, runtime: str) -> None:
+    def texts() -> str:
+        return "".join(each.read_text() for each in Path().rglob("*") if each.is_file())
+
+    install = f"mirror install --root . --runtime {runtime}"
+    cli(f"{install} --proxy http://127.0.0.1:43002")
+    assert "43002" in cli(f"mirror show --root . --runtime {runtime}")
+    before = texts()
+    cli(install)
+    assert "43002" not in texts()
+    assert texts().count("14302") == before.count("43002")
 
 
 def test_each_action_prints_its_changes_and_the_needed_restarts(cli: Cli) -> None:
@@ -110,7 +124,7 @@ def test_uninstall_removes_hand_written_proxies_that_name_the_node(cli: Cli) -> 
     write(DOCKER, (EXAMPLES / "daemon.json").read_text())
     units = Path("etc/systemd/system")
     drop_in = write(units / "containerd.service.d/a.conf", (EXAMPLES / "proxy.conf").read_text())
-    mixed = "[Service]\nEnvironment=A=b https_proxy=localhost:43002\n"
+    mixed = "[Service]\nEnvironment=A=b https_proxy=localhost:14302\n"
     other = "[Service]\nEnvironment=HTTPS_PROXY=http://127.0.0.1:3128\n"
     kept = {units / "crio.service.d/a.conf": mixed, units / "docker.service.d/a.conf": other}
     for path, text in kept.items():
@@ -120,7 +134,7 @@ def test_uninstall_removes_hand_written_proxies_that_name_the_node(cli: Cli) -> 
     assert "proxies" in DOCKER.read_text()
     out = cli(f"mirror uninstall {flags}")
     assert json.loads(DOCKER.read_text()) == {}
-    assert [x for x in drop_in.read_text().splitlines() if "43002" in x and x[0] != "#"] == []
+    assert [x for x in drop_in.read_text().splitlines() if "14302" in x and x[0] != "#"] == []
     assert {path: path.read_text() for path in kept} == kept
     assert "/crio.service.d/a.conf, line 2, makes the node the proxy of crio" in out
     assert "run: systemctl restart docker" in out

@@ -23,17 +23,16 @@ from eagle_node.config.load import load
 from eagle_node.config.values import DnsTarget, JoinTarget, MdnsTarget, Role
 
 A, B, C, D = (NodeId(letter * 32) for letter in "abcd")
-PORTS = {"proxy": 43002, "seeder": 55008, "tracker": 6969, "raft": 7947}
-THERE = Address("192.0.2.7", 7946)
-DNS = DnsTarget(name="nodes.example", port=7946)
+THERE = Address("192.0.2.7", 14301)
+DNS = DnsTarget(name="nodes.example", port=14301)
 SILENT = JoinFailure("Connection refused", "start it", is_foreign=False)
 FOREIGN = JoinFailure("a node with another cluster key", "give both the same")
 
 
 def member(node_id: NodeId, meta: NodeMetadata | None = None, **fields: Any) -> Member:
     """A member that can have every role, at 10.0.0.10 and so on."""
-    fields = {"seeder_port": 55008, "tracker_port": 6969} | fields
-    address = Address(f"10.0.0.{int(node_id[0], 16)}", 7946)
+    fields = {"seeder_port": 55008} | fields
+    address = Address(f"10.0.0.{int(node_id[0], 16)}", 14301)
     return Member(
         id=RawId(bytes.fromhex(node_id)), address=address, meta=meta or NodeMetadata(**fields)
     )
@@ -52,9 +51,14 @@ def test_leases_decide_the_holders_and_the_virtual_ip_leads_to_a_tracker() -> No
     found = holders_of(ALL, tracker_0=B, seeder_0=C, seeder_1=D, vip=A)
     assert found.holders == {Role.TRACKER: {B}, Role.SEEDER: {C, D}}
     assert found.addresses == {
-        Role.TRACKER: {Address("10.0.0.10", 6969), Address("10.0.0.11", 6969)},
+        Role.TRACKER: {Address("10.0.0.10", 14301), Address("10.0.0.11", 14301)},
         Role.SEEDER: {Address("10.0.0.12", 55008), Address("10.0.0.13", 55008)},
     }
+
+
+def test_a_seeder_without_a_port_of_its_own_is_at_the_peer_port() -> None:
+    seeder = member(A, seeder_port=0)
+    assert holders_of({A: seeder}).addresses[Role.SEEDER] == {seeder.address}
 
 
 def test_a_dead_member_is_no_holder_although_its_lease_lasts() -> None:
@@ -67,9 +71,8 @@ def test_fixed_roles_need_no_lease() -> None:
     assert found.holders[Role.SEEDER] == {B, C}
 
 
-@pytest.mark.parametrize("fields", [{"excluded_roles": ("tracker",)}, {"tracker_port": 0}])
-def test_a_node_that_cannot_have_a_role_is_no_holder(fields: dict[str, Any]) -> None:
-    found = holders_of({A: member(A, **fields)}, tracker_0=A)
+def test_a_node_that_cannot_have_a_role_is_no_holder() -> None:
+    found = holders_of({A: member(A, excluded_roles=("tracker",))}, tracker_0=A)
     assert found.holders == {Role.TRACKER: set(), Role.SEEDER: {A}}
 
 
@@ -104,27 +107,27 @@ def config(**flags: str) -> Config:
 def test_the_leader_learns_which_roles_a_node_may_and_must_have(
     flags: dict[str, str], able: set[str], fixed: set[str]
 ) -> None:
-    meta = node_metadata(config(**flags), PORTS, [Role.SEEDER])
+    meta = node_metadata(config(**flags), [Role.SEEDER])
     candidate = candidate_of(member(A, meta), joined_at=0.0)
     assert candidate is not None
     assert candidate.able_roles == able
     assert candidate.fixed_roles == fixed
     assert candidate.current_roles == {"peer", "proxy", "seeder"}
-    assert candidate.address == Address("10.0.0.10", 7947)
+    assert candidate.address == Address("10.0.0.10", 14301)
 
 
 @pytest.mark.parametrize(("limit", "rates"), [("0", [0, 500, 2000]), ("1kB", [1000, 500, 1000])])
 def test_the_leader_learns_the_link_rate_up_to_the_upload_limit(
     limit: str, rates: list[int]
 ) -> None:
-    metas = [node_metadata(config(upload_limit=limit), PORTS, (), rate) for rate in (0, 500, 2000)]
+    metas = [node_metadata(config(upload_limit=limit), (), rate) for rate in (0, 500, 2000)]
     candidates = [candidate_of(member(A, meta), 0.0) for meta in metas]
     assert [each and each.upload_rate for each in candidates] == rates
 
 
 def test_a_member_of_another_lease_store_is_no_candidate() -> None:
-    assert candidate_of(member(A, raft_port=0), 0.0) is None
-    assert candidate_of(member(A, raft_port=0), 0.0, in_raft=False) is not None
+    assert candidate_of(member(A, uses_raft=False), 0.0) is None
+    assert candidate_of(member(A, uses_raft=False), 0.0, in_raft=False) is not None
 
 
 @pytest.mark.parametrize(
@@ -145,11 +148,11 @@ def test_the_first_node_of_a_cluster_has_no_findings() -> None:
 
 def test_a_name_without_addresses_is_named() -> None:
     (finding,) = why_alone({DNS: []}, {DNS: "the name has no addresses"}, {})
-    assert "--join dns:nodes.example:7946: the name has no addresses" in finding.text
+    assert "--join dns:nodes.example:14301: the name has no addresses" in finding.text
     assert "nodes.example" in finding.remedy
 
 
 def test_many_addresses_are_one_finding() -> None:
-    addresses = [Address(f"192.0.2.{n}", 7946) for n in range(1, 200)]
+    addresses = [Address(f"192.0.2.{n}", 14301) for n in range(1, 200)]
     (finding,) = why_alone({DNS: addresses}, {}, dict.fromkeys(addresses, SILENT))
     assert "and 196 more" in finding.text

@@ -8,6 +8,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -70,7 +71,9 @@ async def serving(
     listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
     made = Server(bound_address(listener).port, Connections(maximum, wait_s=wait_s))
     async with TaskSet() as tasks:
-        tasks.spawn(accept(listener, made.http, made.connections, tls), name="listener")
+        tasks.spawn(
+            accept(listener, made.connections, partial(made.http.serve, tls=tls)), name="listener"
+        )
         try:
             yield made
         finally:

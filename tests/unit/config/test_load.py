@@ -139,9 +139,9 @@ def test_roles_follow_from_options(flags: str, roles: set[Role], elected: set[Ro
     ("flags", "targets"),
     [
         ("role=auto", "mdns"),
-        ("join=10.0.0.1 join=dns:nodes.example", "10.0.0.1:7946 dns:nodes.example:7946"),
-        ("vip=10.0.0.9/24 gossip-port=7000", "mdns 10.0.0.9:7000"),
-        ("vip=10.0.0.9/24 join=10.0.0.9", "10.0.0.9:7946"),
+        ("join=10.0.0.1 join=dns:nodes.example", "10.0.0.1:14301 dns:nodes.example:14301"),
+        ("vip=10.0.0.9/24 peer-port=7000", "mdns 10.0.0.9:7000"),
+        ("vip=10.0.0.9/24 join=10.0.0.9", "10.0.0.9:14301"),
     ],
 )
 def test_join_targets_default_to_mdns_and_include_the_virtual_ip(flags: str, targets: str) -> None:
@@ -176,6 +176,7 @@ def test_conflicting_options_are_named_in_the_error(flags: str, expected: str) -
         ("only-configured-registries", "true", True),
         ("source-timeout", "2.5", 2.5),
         ("seeder", '["10.0.0.1", "a:7"]', (Address("10.0.0.1", 55008), Address("a", 7))),
+        ("tracker", '["http://a/", "https://[::1]"]', ("http://a:14301", "https://[::1]:14301")),
         ("tracker", '"http://10.0.0.1:6969"', ("http://10.0.0.1:6969",)),
         ("data-dir", '"data"', Path("/etc/data")),
         ("containerd-store", '"root"', Path("/etc/root")),
@@ -204,6 +205,7 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
         ("[cache]\nsize = 5", "node.toml:1: cache: unknown key; did you mean cache-size?"),
         ("qqq = 1", "node.toml:1: qqq: unknown key"),
         ("rack = 7", "node.toml:1: rack: 7 is not a string"),
+        *((f"{name}-port = 0", "replaced by peer-port") for name in ("gossip", "raft", "tracker")),
         ("torrent-port = '61007'", "torrent-port: '61007' is not a whole number"),
         ("torrent-port = true", "torrent-port: true is not a whole number"),
         ("only-configured-registries = 'true'", "'true' is not true or false"),

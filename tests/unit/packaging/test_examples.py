@@ -60,7 +60,7 @@ def test_the_example_nodes_form_a_cluster() -> None:
     assert first.roles == frozenset(Role)
     assert other.roles == {Role.PROXY, Role.PEER}
     assert other.seeder == (Address(first.advertise, first.seeder_port),)
-    assert other.tracker == (f"http://{first.advertise}:{first.tracker_port}",)
+    assert other.tracker == (f"http://{first.advertise}:{first.peer_port}",)
     (registry,) = other.registry
     assert registry.ca_file == EXAMPLES / "config" / "registry-ca.pem"
 

@@ -225,9 +225,9 @@ def test_restricted_addresses_bypass_the_proxy(host: str) -> None:
 
 def test_a_proxy_that_is_the_node_itself_is_ignored() -> None:
     """Where the host's runtimes use the node, the variable may be set for all programs."""
-    for own in ("http://127.0.0.1:43002", "http://localhost:43002"):
+    for own in ("http://127.0.0.1:14302", "http://localhost:14302"):
         assert through(str(UP), https_proxy=own) is None
-    for other in ("http://127.0.0.1:3128", "http://proxy.corp:43002"):
+    for other in ("http://127.0.0.1:3128", "http://proxy.corp:14302"):
         assert through(str(UP), https_proxy=other) == other
 
 

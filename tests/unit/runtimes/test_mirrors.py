@@ -242,7 +242,7 @@ systems = st.fixed_dictionaries(
 )
 mirrors = st.builds(
     Mirror,
-    url=st.sampled_from(["http://127.0.0.1:43002", "https://[::1]:1"]),
+    url=st.sampled_from(["http://127.0.0.1:14302", "https://[::1]:1"]),
     registries=st.lists(names, max_size=3, unique=True).map(tuple),
 )
 

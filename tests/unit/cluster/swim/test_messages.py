@@ -96,7 +96,7 @@ def test_oversized_metadata_is_reported() -> None:
 
 @given(st.text(st.characters(codec="utf-8"), max_size=60))
 def test_metadata_contains_no_control_characters(zone: str) -> None:
-    assert decode(encode([[], [], [], 0, 0, 0, zone]), NodeMetadata).zone == printable(zone)
+    assert decode(encode([[], [], [], False, zone]), NodeMetadata).zone == printable(zone)
 
 
 @pytest.mark.parametrize(
