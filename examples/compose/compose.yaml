@@ -1,5 +1,6 @@
 # docker compose up -d (or podman-compose): the node of one host. On several hosts, the same file on
 # each; they find each other by multicast DNS, or name one of them in EAGLE_NODE_JOIN.
+# Open port 14301, TCP and UDP, between the hosts.
 #   docker load -i eagle-node.oci.tar
 services:
   eagle-node:

@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart 3697387251122df5b0fbb9affceefe3c19bf6d96d8a7443041a9fe72e3b164ca.
+# `make chart` makes this file of the Helm chart 90676bdfcaa67f1af21b94c8952f1e9da24ae6deee1cf6c137e5a31ec81d3083.
 ---
 # The node does not use the Kubernetes API.
 apiVersion: v1
@@ -45,12 +45,12 @@ spec:
     app.kubernetes.io/name: eagle-node
     app.kubernetes.io/instance: eagle-node
   ports:
-    - name: gossip
-      port: 7946
+    - name: peer
+      port: 14301
       protocol: TCP
     # The port name defines the SRV record that nodes query first.
     - name: eagle-node
-      port: 7946
+      port: 14301
       protocol: UDP
 ---
 apiVersion: apps/v1
@@ -133,24 +133,20 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
-            - {name: torrent, containerPort: 61008, hostPort: 61008, protocol: TCP}
-            - {name: metainfo, containerPort: 55008, hostPort: 55008, protocol: TCP}
-            - {name: tracker, containerPort: 6969, hostPort: 6969, protocol: TCP}
-            - {name: gossip, containerPort: 7946, hostPort: 7946, protocol: TCP}
-            - {name: gossip-udp, containerPort: 7946, hostPort: 7946, protocol: UDP}
-            - {name: raft, containerPort: 7947, hostPort: 7947, protocol: TCP}
+            - {name: peer, containerPort: 14301, hostPort: 14301, protocol: TCP}
+            - {name: peer-udp, containerPort: 14301, hostPort: 14301, protocol: UDP}
           # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /healthz}
             periodSeconds: 2
             failureThreshold: 60
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /healthz}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

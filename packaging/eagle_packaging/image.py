@@ -28,8 +28,8 @@ CONFIG = "application/vnd.oci.image.config.v1+json"
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 INDEX = "application/vnd.oci.image.index.v1+json"
 
-PORTS = ("43002/tcp", "43003/tcp", "61007/tcp", "61008/tcp", "55008/tcp", "6969/tcp")
-PORTS_OF_CLUSTER = ("7946/tcp", "7946/udp", "7947/tcp")
+PORTS = ("14301/tcp", "14301/udp", "14302/tcp", "14303/tcp")
+BITTORRENT_PORTS = ("14306/tcp", "14307/tcp")
 
 
 def build_image(place: Place, program: Path) -> Path:
@@ -129,7 +129,7 @@ def _config(place: Place, layers: list[bytes], platform: dict[str, str]) -> dict
             "Env": ["PATH=/usr/bin", "EAGLE_NODE_DATA_DIR=/var/lib/eagle-node"],
             "WorkingDir": "/var/lib/eagle-node",
             "Volumes": {"/var/lib/eagle-node": {}},
-            "ExposedPorts": {port: {} for port in (*PORTS, *PORTS_OF_CLUSTER)},
+            "ExposedPorts": {port: {} for port in (*PORTS, *BITTORRENT_PORTS)},
             "StopSignal": "SIGTERM",
             "Labels": {
                 "org.opencontainers.image.title": "eagle-node",

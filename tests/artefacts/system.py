@@ -27,7 +27,7 @@ RELEASE = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
 MAKE_ROOT_S = 1200.0
 
 IMAGE_USER = 65532
-READY = "http://127.0.0.1:43003/readyz"
+READY = "http://127.0.0.1:14303/readyz"
 TIMEOUT_S = 90.0
 CHROOT = "/usr/sbin/chroot"
 PURGED = ("usr/lib/eagle-node", "usr/bin/eagle-node", "etc/eagle-node", "var/lib/eagle-node")

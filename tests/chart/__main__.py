@@ -37,6 +37,7 @@ VARIANTS: Mapping[str, Mapping[str, object]] = {
         "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}],
         "extraVolumeMounts": [{"name": "ca", "mountPath": "/etc/eagle-node/ca"}],
     },
+    "bittorrent": {"config": {"transport": "bittorrent"}},
     "k3s": {"mirror": {"runtime": "k3s"}},
     "uninstall": {"mirror": {"action": "uninstall"}},
     "none": {"mirror": {"action": "none"}, "priorityClassName": "", "tolerations": []},

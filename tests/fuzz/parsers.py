@@ -136,7 +136,7 @@ def _query(kind: type[Struct]) -> Parser:
 
 def _configuration(runtime: Runtime, path: str, *seeds: str) -> Parser:
     """A file of a container runtime, into which a mirror is put."""
-    mirror = Mirror(url="http://127.0.0.1:43002", registries=("docker.io",))
+    mirror = Mirror(url="http://127.0.0.1:14302", registries=("docker.io",))
     return Parser(
         read=lambda data: install(MemoryFiles({path: data}), [runtime], mirror, {}),
         seeds=tuple(seed.encode() for seed in seeds),
@@ -213,7 +213,7 @@ _HEADERS: Mapping[str, Parser] = {
     ),
     "host": _text(
         lambda text: csrf_error("GET", {"Host": text, "Accept-Language": "en"}, names=("a.test",)),
-        "localhost:43002",
+        "localhost:14302",
         "[::1]:80",
     ),
     "connect": Parser(

@@ -46,8 +46,8 @@ _ACCESS = re.compile(
 _QUIET_S = 0.1
 """Seconds within which a registry logs an answered request."""
 
-FIXED_PORTS = range(10_000, 32_768)
-"""Below Linux's ``net.ipv4.ip_local_port_range``."""
+FIXED_PORTS = range(15_000, 32_768)
+"""Above a node's default ports, and below Linux's ``net.ipv4.ip_local_port_range``."""
 
 BCRYPT_SALT = b"$2b$04$abcdefghijklmnopqrstuu"
 """bcrypt's lowest cost and a fixed salt. The passwords are only for tests."""

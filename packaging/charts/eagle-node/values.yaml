@@ -36,7 +36,7 @@ clusterKey:
 clusterDomain: cluster.local
 
 metrics:
-  # Serve /metrics and the health checks, and nothing else, on port 43005 of each host
+  # Serve /metrics and the health checks, and nothing else, on port 14305 of each host
   enabled: false
   serviceMonitor:
     enabled: false

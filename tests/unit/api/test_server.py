@@ -136,11 +136,11 @@ async def test_a_wrong_token_is_refused(guarded: FakeNode, shown: str) -> None:
 
 async def test_without_a_token_only_loopback_names_are_accepted(node: FakeNode) -> None:
     """This prevents DNS rebinding. Tunnels arrive by another port, and by either IP version."""
-    evil = ("evil.example", "evil.example:43003", "127.0.0.1.evil.example")
+    evil = ("evil.example", "evil.example:14303", "127.0.0.1.evil.example")
     for host in (*evil, "10.0.0.1", "", "[::2]:1"):
         answer = await get(f"{node.url}/v1/status", headers={"Host": host})
         assert (answer.status, "--api-token-file" in answer.text) == (403, True), host
-    for host in ("localhost:43003", "127.0.0.1", "127.0.0.53:1", "[::1]:43003"):
+    for host in ("localhost:14303", "127.0.0.1", "127.0.0.53:1", "[::1]:14303"):
         assert (await get(f"{node.url}/v1/status", headers={"Host": host})).status == 200, host
 
 

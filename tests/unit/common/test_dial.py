@@ -78,16 +78,16 @@ def test_only_loopback_clients_count_as_this_host() -> None:
 
 
 async def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
-    targets = DialPolicy(lambda: (43003,))
-    targets.check(("127.0.0.1", 43003), NamedBy.THIS_HOST)
-    targets.check(("192.0.2.1", 43003), NamedBy.ANOTHER_HOST)  # not this host's
+    targets = DialPolicy(lambda: (14303,))
+    targets.check(("127.0.0.1", 14303), NamedBy.THIS_HOST)
+    targets.check(("192.0.2.1", 14303), NamedBy.ANOTHER_HOST)  # not this host's
     with pytest.raises(RefusedAddress, match="is a loopback"):
         targets.check(("127.0.0.1", 5000), NamedBy.ANOTHER_HOST)
     await run(["ip", "address", "add", "192.0.2.99/32", "dev", "lo"])
     try:
         targets.check(("192.0.2.99", 5000), NamedBy.ANOTHER_HOST)
         with pytest.raises(RefusedAddress, match="is this node itself"):
-            targets.check(("192.0.2.99", 43003), NamedBy.ANOTHER_HOST)
+            targets.check(("192.0.2.99", 14303), NamedBy.ANOTHER_HOST)
     finally:
         await run(["ip", "address", "delete", "192.0.2.99/32", "dev", "lo"])
 

@@ -34,7 +34,7 @@ GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Link = tuple[asyncio.Transport, asyncio.StreamReader, asyncio.StreamWriter]
 Names = tuple[str, ...] | None
-OWN = "localhost:43002"
+OWN = "localhost:14302"
 LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
 CONTENT = random.Random(7).randbytes(9 << 20)
 
@@ -237,26 +237,26 @@ def refused(names: Names = (), method: str = "GET", has_pages: bool = False, **s
 
 
 def test_loopback_accepts_its_names_on_any_port() -> None:
-    names = ["localhost", OWN, "LOCALHOST.", "node.localhost:1", "mirror.corp:43002"]
-    for host in (*names, "127.0.0.1", "127.8.0.1:80", "[::1]", "[::1]:43002"):
+    names = ["localhost", OWN, "LOCALHOST.", "node.localhost:1", "mirror.corp:14302"]
+    for host in (*names, "127.0.0.1", "127.8.0.1:80", "[::1]", "[::1]:14302"):
         assert not refused(("mirror.corp",), host=host), host
 
 
 def test_loopback_refuses_other_host_names() -> None:
     """This prevents DNS rebinding. Other listeners accept any name."""
-    names = ["pages.example", "pages.example:43002", "127.0.0.1.pages.example", "localhost.example"]
+    names = ["pages.example", "pages.example:14302", "127.0.0.1.pages.example", "localhost.example"]
     for host in (*names, "10.0.0.1", "[2001:db8::1]:1", "", "xlocalhost", "0x7f000001"):
         assert (refused(host=host), refused(None, host=host)) == (True, False), host
 
 
-@pytest.mark.parametrize("host", ["pages.example:43002", "mirror.corp", "10.0.0.1.pages.example"])
+@pytest.mark.parametrize("host", ["pages.example:14302", "mirror.corp", "10.0.0.1.pages.example"])
 def test_browsers_cannot_use_a_node_by_host_name(host: str) -> None:
     """Registry clients can."""
     assert refused(None, host=host, accept_language="en")
     assert refused(None, host=host, accept_language="")
     assert not refused(None, host=host)
-    assert not refused(None, host="10.0.0.1:43002", accept_language="en")
-    assert not refused(None, host="[2001:db8::1]:43002", accept_language="en")
+    assert not refused(None, host="10.0.0.1:14302", accept_language="en")
+    assert not refused(None, host="[2001:db8::1]:14302", accept_language="en")
 
 
 def test_programs_are_served() -> None:

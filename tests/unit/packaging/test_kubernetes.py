@@ -79,7 +79,7 @@ def test_nodes_find_each_other() -> None:
     labels = DOCUMENTS["DaemonSet"]["spec"]["template"]["metadata"]["labels"]
     assert service["spec"]["selector"].items() <= labels.items()
     ports = {port["port"] for port in service["spec"]["ports"]}
-    assert ports == {config.listen_address(config.peer_port).port}
+    assert ports == {config.peer_port}
 
 
 def test_the_nodes_files_are_mounted() -> None:
@@ -127,10 +127,7 @@ def test_probes_ask_the_control_api() -> None:
 
 def test_the_ports_of_a_node_are_open() -> None:
     """Other nodes reach those, and no more."""
-    config = Config()
-    listeners = (config.peer_port, config.seeder_port)
-    gossip, *others = (config.listen_address(port).port for port in listeners)
-    wanted = {(gossip, "UDP"), *((p, "TCP") for p in (gossip, *others, config.torrent_tls_port))}
+    wanted = {(Config().peer_port, protocol) for protocol in ("TCP", "UDP")}
     ports = CONTAINER["ports"]
     assert {(port["containerPort"], port["protocol"]) for port in ports} == wanted
     assert all(port["hostPort"] == port["containerPort"] for port in ports)

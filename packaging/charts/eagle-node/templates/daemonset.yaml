@@ -98,30 +98,30 @@ spec:
             {{- end }}
             {{- if .Values.metrics.enabled }}
             - name: EAGLE_NODE_METRICS_LISTEN
-              value: 0.0.0.0:43005
+              value: 0.0.0.0:14305
             {{- end }}
           ports:
-            - {name: torrent, containerPort: 61008, hostPort: 61008, protocol: TCP}
-            - {name: metainfo, containerPort: 55008, hostPort: 55008, protocol: TCP}
-            - {name: tracker, containerPort: 6969, hostPort: 6969, protocol: TCP}
-            - {name: gossip, containerPort: 7946, hostPort: 7946, protocol: TCP}
-            - {name: gossip-udp, containerPort: 7946, hostPort: 7946, protocol: UDP}
-            - {name: raft, containerPort: 7947, hostPort: 7947, protocol: TCP}
+            - {name: peer, containerPort: 14301, hostPort: 14301, protocol: TCP}
+            - {name: peer-udp, containerPort: 14301, hostPort: 14301, protocol: UDP}
+            {{- if eq (toString .Values.config.transport) "bittorrent" }}
+            - {name: metainfo, containerPort: 14306, hostPort: 14306, protocol: TCP}
+            - {name: torrent, containerPort: 14307, hostPort: 14307, protocol: TCP}
+            {{- end }}
             {{- if .Values.metrics.enabled }}
-            - {name: metrics, containerPort: 43005, hostPort: 43005, protocol: TCP}
+            - {name: metrics, containerPort: 14305, hostPort: 14305, protocol: TCP}
             {{- end }}
           # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /healthz}
             periodSeconds: 2
             failureThreshold: 60
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /healthz}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 43003, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 14303, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

@@ -13,15 +13,15 @@ spec:
   selector:
     {{- include "eagle-node.selector" . | nindent 4 }}
   ports:
-    - name: gossip
-      port: 7946
+    - name: peer
+      port: 14301
       protocol: TCP
     # The port name defines the SRV record that nodes query first.
     - name: eagle-node
-      port: 7946
+      port: 14301
       protocol: UDP
     {{- if .Values.metrics.enabled }}
     - name: metrics
-      port: 43005
+      port: 14305
       protocol: TCP
     {{- end }}
