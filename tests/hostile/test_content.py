@@ -46,7 +46,7 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
         leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
         layer = piece_layer(leaves, segment.piece_length)
         info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
-        known = f"http://127.0.0.1:{node.port('http')}{segment_path(digest, 0, info_hash)}"
+        known = f"http://127.0.0.1:{node.port('peer')}{segment_path(digest, 0, info_hash)}"
         assert (await http.get(known)).status == 206
         spelled = (b64encode(info_hash).decode(), info_hash.hex(), quote(info_hash))
         assert not [each for each in reported if any(text in each for text in spelled)]
