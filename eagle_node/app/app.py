@@ -49,7 +49,8 @@ from eagle_node.proxy.server import Proxy
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
-from eagle_node.registry.manifests import ManifestCache, ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import Repository
 from eagle_node.rpc.remote_registry import FilesViaSeeder
 from eagle_node.security.certificates import NodeIdentity

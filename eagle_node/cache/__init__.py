@@ -1,7 +1,9 @@
-"""The cache: what a node has, whole blobs and partial ones.
+"""The bytes of blobs on this host. Nothing leaves it unverified, and damage is a miss.
 
-``cache``         opens, commits and evicts blobs, within the limits of size and disk
-``partial_blob``  a blob that is being downloaded: which bytes are here, reserved and requested
-``reader``        bytes of a blob in order, as slices of files
-``files``         directories, segment files, markers; pins and origins in SQLite
+``cache``      which blobs are here; opens them, evicts them, scrubs them
+``blob_file``  one open blob: who reads it, who writes it, which pieces it has
+``hashes``     how a piece is checked
+``files``      the files of a blob on disk; pins and origins in SQLite
+``disk``       notices a disk that stalls or refuses writes
+``external``   blobs in files of other programs
 """

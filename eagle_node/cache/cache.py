@@ -1,131 +1,167 @@
-"""The cache of one node: opens, commits and evicts blobs, within a hard limit.
+"""The cache of one node: opens, commits, evicts and scrubs blobs, within a hard limit.
 
-Suspended blobs are evicted first, then the least recently used ones. A blob that is being read or
-that is pinned is never evicted.
+Partial blobs that nobody uses are evicted first, then the least recently used whole ones. A blob
+that is being read or that is pinned is never evicted.
+
+A new blob always gets a file. If the disk has no room or does not work, that file is in memory.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 import os
-import tempfile
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Self
-from weakref import WeakValueDictionary
+from typing import Any, Self
 
-from eagle_node.cache.files import (
-    MAX_ORIGINS,
-    BlobDirectory,
-    CacheIndex,
-    SuspendedBlob,
-    blob_directory,
-    recover,
-    save_uses,
-)
-from eagle_node.cache.partial_blob import PartialBlob
-from eagle_node.cache.reader import (
-    BlobReader,
-    CommittedReader,
-    CompareWithOrigin,
-    ExternalBlob,
-    ExternalFileChanged,
-    ExternalReader,
-    OriginCheck,
-    PartialBlobReader,
-)
-from eagle_node.common.errors import DigestMismatch, EagleError, NoSpace, StartError, Unavailable
-from eagle_node.common.layout import MAX_SIZE
+from msgspec import Struct
+
+from eagle_node.cache import files
+from eagle_node.cache.blob_file import MIN_WINDOW, BlobFile
+from eagle_node.cache.disk import Disk
+from eagle_node.cache.external import ExternalBlob, ExternalStore
+from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
+from eagle_node.cache.hashes import PieceHashes
+from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
+from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore
-from eagle_node.common.tasks import TaskSet, run_in_thread
+from eagle_node.common.tasks import TaskSet, monotonic, run_to_end
 from eagle_node.common.text import format_size
-from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin
+from eagle_node.common.threads import call_in_loop, start_thread
+from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short_digest
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
-_SAVE_USES_S = 5.0
-"""The LRU order is saved at this interval."""
+_WATCH_S = 3.0
+"""At this interval the disk is checked, and the order of use is saved."""
+_USAGE_S = 0.25
+"""Free space is asked for again after this time."""
 _MIN_FREE_INODES = 100
-"""A blob needs one inode per segment, and a few more."""
+_MAX_WINDOW = 512 << 20
+"""Bytes of the cache that a blob takes which is larger than the cache."""
+_MEMORY_WINDOW = 16 << 20
+_MIN_SCRUB_BYTES = 1 << 30
+"""Before each pass the scrub pauses for as long as so many bytes would take."""
+_CLOSE_S = 2.0
+
+
+class _Place(enum.Enum):
+    """Where an open blob's bytes are."""
+
+    CACHE = enum.auto()
+    UNNAMED = enum.auto()
+    """On the cache's disk, until it is closed."""
+    MEMORY = enum.auto()
+    EXTERNAL = enum.auto()
+
+
+class _Use(Struct):
+    """Who has a blob open."""
+
+    place: _Place
+    users: int = 0
+    uploads: int = 0
+    """They do not prevent eviction."""
 
 
 class BlobCache:
-    """Committed and partial blobs under ``root``; an async context manager.
+    """The blobs under ``root``, and those of an external store; an async context manager.
 
-    Invariant: ``used`` never exceeds the limit, and reservations leave ``--cache-reserve`` free on
-    the disk. After the limit is lowered, blobs in use are evicted when they are released. Until
-    then no new blob is admitted.
+    Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
+    the limit is lowered, blobs in use are evicted when they are released.
+
+    Who gets a `BlobFile` from `open`, `create` or `acquire` calls `release`.
     """
 
     def __init__(self, config: Config, root: Path, metrics: Metrics) -> None:
         self._root = root
+        self._disk = Disk(root)
         self._metrics = metrics
         self._tasks = TaskSet()
-        self._resources = AsyncExitStack()
         self._index = CacheIndex(root / "index.sqlite")
         self._try_index = OptionalStore("the cache index").attempt
 
         self._blobs: dict[Digest, int] = {}
-        """The sizes of the committed blobs, most recently used last."""
-        self._partial_blobs: dict[Digest, PartialBlob] = {}
-        self._suspended: dict[Digest, SuspendedBlob] = {}
+        """The sizes of the verified blobs, most recently used last."""
+        self._blob_bytes = 0
+        self._damaged: dict[Digest, list[ByteRange]] = {}
+        """What verified blobs are known to lack."""
+        self._suspended: dict[Digest, StoredBlob] = {}
+        """Partial blobs that are not open."""
         self._external: dict[Digest, ExternalBlob] = {}
-        """Whole blobs in containerd's files. The cache may have its own copy too."""
-        self._readers: Counter[Digest] = Counter()
+        self._store: ExternalStore | None = None
+        self._open: dict[Digest, dict[BlobFile, _Use]] = {}
+        self._busy: dict[Digest, asyncio.Future[Any]] = {}
+        """The last work on each blob's files. The next waits for it."""
         self._pins: set[Digest] = set()
         """The pin of a missing blob applies once the blob is committed."""
         self._unsaved_uses: dict[Digest, int] = {}
-        """When blobs were last used, in nanoseconds of the wall clock."""
-        self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(MAX_ORIGINS)
+        self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(files.MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
-        self._origin_checks = WeakValueDictionary[tuple[Digest, Origin], OriginCheck]()
 
         self.limit = config.cache_size
         """Bytes; 0 means unlimited. `resize` changes it."""
         self._disk_reserve = config.cache_reserve
+        self._scrub_rate = config.scrub_rate
         self._temporary_bytes = 0
         self._manifest_bytes = 0
-        self._is_over_limit = False
-        """Whether the cache exceeds its limit until blobs in use are released."""
+        self._free_bytes = 0
+        self._lacks_inodes = False
+        self._usage_at = -_USAGE_S
 
+        self.version = 0
+        """Changes with the result of `offered`."""
         self.on_commit: list[Callable[[Digest], None]] = []
         """Called after a blob has become visible."""
         self.on_drop: list[Callable[[Digest], None]] = []
-        """Called before the files of a whole or partial blob are deleted."""
-        self.on_external_removed: list[Callable[[Digest], None]] = []
-        """Called when an external blob turns out to be gone or changed."""
+        """Called before the files of a verified blob are deleted."""
+        self.on_damage: list[Callable[[Digest, str], None]] = []
+        """Called with what is wrong with a blob, and what happens next."""
         metrics.cache_used_bytes.set_function(lambda: self.used)
         metrics.cache_limit_bytes.set_function(lambda: self.limit)
         metrics.cache_blobs.set_function(self.__len__)
 
     async def __aenter__(self) -> Self:
-        async with AsyncExitStack() as resources:
-            with _disk_errors(StartError, f"cannot use cache directory {self._root}"):
-                self._root.mkdir(parents=True, exist_ok=True)
-                await resources.enter_async_context(self._index)
-                self._blobs, self._suspended = await asyncio.to_thread(recover, self._root)
+        async with AsyncExitStack() as stack:
+            try:
+                await asyncio.to_thread(self._root.mkdir, parents=True, exist_ok=True)
+                await stack.enter_async_context(self._index)
+                stored = await asyncio.to_thread(files.recover, self._root)
+            except OSError as error:
+                why = f"cannot use cache directory {self._root}: {error.strerror}"
+                raise StartError(why) from error
             self._pins = await self._index.pins()
             self._origins.update(dict.fromkeys(await self._index.origins()))
-            self._resources = resources.pop_all()
-        self._tasks.spawn(self._keep_saving_recency(), name="cache-recency", essential=True)
+            self._stack = stack.pop_all()
+        self._blobs = {each.digest: each.size for each in stored if each.is_verified}
+        self._blob_bytes = sum(self._blobs.values())
+        self._suspended = {each.digest: each for each in stored if not each.is_verified}
+        known = (each for each in stored if each.is_verified and each.origin)
+        self._origins.update({(each.digest, each.origin): None for each in known})
+        with suppress(DiskFailure):
+            await self._refresh_usage()
         self._trim()
-        if self._is_over_limit:
+        if self._excess() > 0:
             log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
+        self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
+        if self._scrub_rate:
+            self._tasks.spawn(self._scrub_for_ever(), name="cache scrub")
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._is_over_limit = False
-        async with self._resources:
+        async with self._stack:
+            saving = start_thread(files.save_uses, self._disk, self._root, self._unsaved_uses)
+            await asyncio.wait([saving, *self._busy.values()], timeout=_CLOSE_S)
             await self._tasks.cancel()
-            await self._save_recency()
 
-    # Whole blobs
+    # What is here
 
     def __contains__(self, digest: Digest) -> bool:
         return digest in self._blobs or digest in self._external
@@ -134,127 +170,42 @@ class BlobCache:
         return len(self._blobs)
 
     def blobs(self) -> dict[Digest, int]:
-        """The sizes of the committed blobs, most recently used last."""
+        """The sizes of the verified blobs, most recently used last."""
         return dict(self._blobs)
 
+    def offered(self) -> dict[Digest, int]:
+        """The sizes of the blobs that are whole here, external ones too."""
+        own = {digest: size for digest, size in self._blobs.items() if digest not in self._damaged}
+        return {digest: each.size for digest, each in self._external.items()} | own
+
+    def is_whole(self, digest: Digest) -> bool:
+        """Whether the blob is here, without known damage."""
+        return digest not in self._damaged if digest in self._blobs else digest in self._external
+
+    def has_any(self, digest: Digest) -> bool:
+        """Whether any bytes of the blob are here or on their way."""
+        return digest in self or digest in self._open or digest in self._suspended
+
     def has_own_copy(self, digest: Digest) -> bool:
-        """Whether the blob is committed in the cache's own files."""
+        """Whether the verified blob is in the cache's own files."""
         return digest in self._blobs
 
     def size(self, digest: Digest) -> int:
-        """The size of a whole blob. Raises `KeyError` if it is not cached."""
+        """The size of a verified blob. Raises `KeyError` if it is not cached."""
         return self._blobs[digest] if digest in self._blobs else self._external[digest].size
 
-    def directory(self, digest: Digest) -> BlobDirectory:
-        return blob_directory(self._root, digest)
-
-    def external_blobs(self) -> dict[Digest, ExternalBlob]:
-        """Blobs in containerd's files. They use no cache space and are not evicted."""
-        return dict(self._external)
-
-    def add_external(self, external: ExternalBlob) -> None:
-        """Serve a verified blob from an external file."""
-        self._external[external.digest] = external
-
-    def remove_external(self, digest: Digest) -> None:
-        """Stop serving a blob from its external file. Open readers continue."""
-        self._external.pop(digest, None)
-
-    def open(self, digest: Digest) -> BlobReader | None:
-        """A reader of a committed, partial or external blob, or None. It prevents eviction.
-
-        A partial blob hides the external one: its origin's permission covers only its own bytes.
-        """
-        if (size := self._blobs.get(digest)) is not None:
-            self._set_used(digest, size)
-            return CommittedReader(self.directory(digest), size, self._acquire(digest))
-        partial_blob = self._partial_blobs.get(digest)
-        if partial_blob is None and (external := self._external.get(digest)) is not None:
-            try:
-                return ExternalReader(external)
-            except ExternalFileChanged as error:
-                log.info("blob %s: no longer served from its external file: %s", digest, error)
-                self.remove_external(digest)
-                _notify(self.on_external_removed, digest)
-        if partial_blob is None or partial_blob.error is not None:
-            return None
-        return PartialBlobReader(partial_blob, self._acquire(digest))
+    def directory(self, digest: Digest) -> Path:
+        """The directory of a blob's files."""
+        return files.blob_directory(self._root, digest)
 
     def is_in_use(self, digest: Digest) -> bool:
-        """Whether the cache's own copy is being read or downloaded."""
-        return digest in self._readers or digest in self._partial_blobs
+        """Whether the blob is being read, written or uploaded."""
+        return digest in self._open
 
-    def is_pinned(self, digest: Digest) -> bool:
-        """Whether a committed blob is never evicted."""
-        return digest in self._pins and digest in self._blobs
-
-    async def pin(self, digest: Digest, *, pinned: bool) -> bool:
-        """Pin or unpin a committed blob, across restarts. Returns False if it is not cached.
-
-        Pinned blobs count against the limit, so they can leave no space for new ones.
-        """
-        if digest not in self._blobs and (pinned or digest not in self._pins):
-            return False
-        (self._pins.add if pinned else self._pins.discard)(digest)
-        await self._index.pin(digest, pinned=pinned)
-        if self._is_over_limit:
-            self._trim()
-        return True
-
-    async def verify(self, digest: Digest) -> bool:
-        """Hash a committed blob. If it is damaged, drop it and return False.
-
-        Open readers continue. Raises `KeyError` if it is not cached.
-        """
-        size, release = self._blobs[digest], self._acquire(digest)
-        try:
-            is_intact = await asyncio.to_thread(self.directory(digest).has_digest, size)
-        finally:
-            release()
-        if not is_intact and digest in self._blobs:
-            log.error("cached blob %s is damaged on disk; dropped", digest)
-            self._metrics.digest_mismatches.labels("cache").inc()
-            self._evict(digest)
-        return is_intact
-
-    async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
-        """Remove a committed blob. Returns False if it is in use or not cached.
-
-        ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
-        """
-        if digest not in self._blobs or digest in self._readers:
-            return False
-        self._evict(digest, is_duplicate=is_duplicate)
-        return True
-
-    def _acquire(self, digest: Digest) -> Callable[[], None]:
-        """Protect a whole or partial blob from eviction until the result is called."""
-        self._readers[digest] += 1
-        return partial(self._release, digest)
-
-    def _release(self, digest: Digest) -> None:
-        self._readers[digest] -= 1
-        if not self._readers[digest]:
-            del self._readers[digest]
-            if self._is_over_limit:
-                self._trim()
-
-    def _set_used(self, digest: Digest, size: int) -> None:
-        """Make a blob the most recently used one."""
-        self._blobs.pop(digest, None)
-        self._blobs[digest], self._unsaved_uses[digest] = size, time.time_ns()
-
-    async def _keep_saving_recency(self) -> None:
-        while True:
-            await asyncio.sleep(_SAVE_USES_S)
-            await self._save_recency()
-
-    async def _save_recency(self) -> None:
-        used_ns, self._unsaved_uses = self._unsaved_uses, {}
-        if used_ns:
-            await run_in_thread(save_uses, self._root, used_ns)
-
-    # Origins
+    def is_kept(self, file: BlobFile) -> bool:
+        """Whether ``file`` is the blob in `directory`, and has room for all of it."""
+        use = self._open.get(file.digest, {}).get(file)
+        return use is not None and use.place is _Place.CACHE and not file.is_windowed
 
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
         """Whether one of ``origins`` has sent the whole blob with the right digest.
@@ -272,120 +223,452 @@ class BlobCache:
         self._origins[digest, origin] = None
         await self._try_index(self._index.add_origin(digest, origin))
 
-    def check_origin(
-        self, digest: Digest, origin: Origin, compare: CompareWithOrigin
-    ) -> OriginCheck:
-        """Start or join the comparison of a cached blob with the bytes from ``origin``."""
+    # External blobs
 
-        async def run(check: OriginCheck) -> None:
-            try:
-                await compare(check)
-            except EagleError as error:
-                check.error = error
-            finally:  # also at a stop: a client may have had the last byte
-                if check.is_whole:
-                    await self.add_origin(digest, origin)
+    def use_store(self, store: ExternalStore | None) -> None:
+        """Serve the blobs that ``store`` adds."""
+        self._store = store
 
-        check = self._origin_checks.get((digest, origin))
-        if check is None or check.has_ended or check.error is not None:
-            if (reader := self.open(digest)) is None:
-                raise Unavailable(f"{digest} was evicted meanwhile")
-            check = self._origin_checks[digest, origin] = OriginCheck(reader)
-            check.start(self._tasks.spawn(run(check), name=f"origin-check-{digest[7:19]}"))
-        return check
+    async def look_outside(self, digest: Digest) -> None:
+        """Give the external store a moment to add a blob that is not here."""
+        if self._store is not None and not self.has_any(digest):
+            await self._store.ready(digest)
 
-    # Partial blobs
+    def external_blobs(self) -> dict[Digest, ExternalBlob]:
+        """Blobs in the external store. They use no cache space and are not evicted."""
+        return dict(self._external)
 
-    def partial_blobs(self) -> dict[Digest, PartialBlob]:
-        return dict(self._partial_blobs)
+    def add_external(self, external: ExternalBlob) -> None:
+        """Serve a verified blob from an external file."""
+        self._external[external.digest] = external
+        self.version += 1
 
-    def resumable(self, digest: Digest, origin: Origin = UNKNOWN) -> int | None:
-        """The size of a suspended blob that has complete segments from ``origin``, or None.
+    def remove_external(self, digest: Digest) -> None:
+        """Stop serving a blob from its external file. Open readers continue."""
+        self._external.pop(digest, None)
+        self.version += 1
 
-        Segments from another origin are not used: the client may have no permission there.
+    # Opening
+
+    async def open(self, digest: Digest, origins: Collection[Origin] | None = None) -> BlobFile | None:
+        """The whole or partial blob that came from one of ``origins``; None is a miss.
+
+        Without ``origins`` it is the verified blob, wherever it came from.
         """
-        blob = self._suspended.get(digest)
-        return blob.size if blob is not None and blob.segments and blob.origin == origin else None
+        is_allowed = origins is None or self.came_from(digest, origins)
 
-    async def begin(self, digest: Digest, size: int, origin: Origin = UNKNOWN) -> PartialBlob:
-        """Start or resume a partial blob of ``size`` bytes, without reserving space.
+        def find() -> BlobFile | None:
+            found = self._open.get(digest, {})
+            usable = (
+                file
+                for file in found
+                if (is_allowed and file.is_verified) or file.origin in (origins or ())
+            )
+            return next((file for file in usable if self._is_usable(file, found[file])), None)
 
-        Suspended segments are reused if they are intact and came from the same ``origin``.
+        try:
+            while (file := find()) is None and digest in self._busy:
+                await self._wait_until_idle(digest)
+            if file is None:
+                loading = self._load(digest, origins or (), is_allowed=is_allowed)
+                return await self._exclusively(digest, loading)
+        except DiskFailure:
+            return None
+        self.acquire(file)
+        return file
+
+    async def open_for_upload(self, digest: Digest, size: int) -> list[BlobFile]:
+        """All files that may have pieces of a blob. Each needs `release` with ``is_upload``."""
+        verified = await self.open(digest) if digest in self else None
+        suspended = self._suspended.get(digest)
+        opened = verified or (suspended and await self.open(digest, [suspended.origin]))
+        found = [file for file in self._open.get(digest, {}) if file.size == size]
+        for file in found:
+            self._open[digest][file].uploads += 1
+        if opened:
+            self.release(opened)
+        return found
+
+    async def create(self, digest: Digest, size: int, origin: Origin) -> BlobFile:
+        """An empty file for a download. It takes space as bytes arrive.
+
+        It outlasts its use unless the blob is too large, is here from another origin, or the disk
+        cannot take it. Raises `Unavailable` for an impossible size.
         """
-        assert digest not in self._blobs
-        assert digest not in self._partial_blobs
         if size > MAX_SIZE:
             raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
-        resumed, directory = self._suspended.pop(digest, None), self.directory(digest)
-        if resumed is None or (resumed.size, resumed.origin) != (size, origin):
-            resumed = SuspendedBlob(size, origin)
-        self._free_inodes()
-        partial_blob = PartialBlob(directory, resumed, partial(self._make_space, digest))
-        self._partial_blobs[digest] = partial_blob
-        try:
-            with _disk_errors(NoSpace, f"cannot use {directory.path}"):
-                intact = await run_in_thread(directory.begin, resumed)
-        except BaseException:
-            self._close_partial(digest, resumed)
-            raise
-        partial_blob.resume_only(intact)
-        return partial_blob
+        with suppress(DiskFailure):
+            await self._wait_until_idle(digest)
+            file = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
+            if file is not None:
+                return file
+        log.info("%s passes through memory: %s", digest, self.problem or "the cache has no room")
+        self._metrics.fallbacks.labels("uncached").inc()
+        memory = files.create_in_memory()
+        window = min(size, _MEMORY_WINDOW)
+        return self._add(digest, size, origin, memory, _Place.MEMORY, window, max_bytes=window)
 
-    async def commit(self, partial_blob: PartialBlob, torrents: bytes) -> None:
-        """Make a verified partial blob visible. Raises `NoSpace`."""
-        assert partial_blob.is_verified
-        digest, size, origin = partial_blob.digest, partial_blob.layout.size, partial_blob.origin
-        if origin:  # first: without it, the blob could not be served during an outage
-            await self.add_origin(digest, origin)
-        with _disk_errors(NoSpace, f"cannot commit {digest}"):
-            await asyncio.to_thread(partial_blob.directory.commit, size, torrents)
-        self._close_partial(digest)
-        self._set_used(digest, size)
-        self._tasks.spawn(self._flush(digest), name=f"flush-{digest[7:19]}")
-        _notify(self.on_commit, digest)
-        self._trim()
+    def acquire(self, file: BlobFile) -> bool:
+        """Keep an open file open, and its blob from eviction. False: it is closed already."""
+        if (use := self._open.get(file.digest, {}).get(file)) is not None:
+            use.users += 1
+        return use is not None
 
-    async def suspend(self, partial_blob: PartialBlob) -> None:
-        """Close a partial blob. Its bytes stay for a later `begin`, unless they are wrong."""
-        digest, directory = partial_blob.digest, partial_blob.directory
-        if digest not in self._partial_blobs:
+    def note_use(self, digest: Digest) -> None:
+        """Make a verified blob the last one to be evicted."""
+        if digest in self._blobs:
+            self._blobs[digest] = self._blobs.pop(digest)
+            self._unsaved_uses[digest] = time.time_ns()
+
+    def release(self, file: BlobFile, *, is_upload: bool = False) -> None:
+        """End one use. After the last one, a partial blob stays for a later download."""
+        use = self._open.get(file.digest, {}).get(file)
+        if use is None:
             return
-        have, ranges = frozenset(partial_blob.have), tuple(partial_blob.ranges)
-        if isinstance(partial_blob.error, DigestMismatch) or not partial_blob.is_resumable:
-            have, ranges = frozenset(), ()
-        kept = SuspendedBlob(partial_blob.layout.size, partial_blob.origin, have, ranges)
-        _notify(self.on_drop, digest)
-        try:
-            if have or ranges:
-                await run_in_thread(directory.prune, kept)
-            else:
-                await run_in_thread(directory.remove)
-        except OSError as error:
-            log.warning("cannot clean up %s: %s", directory.path, error)
-        finally:
-            self._close_partial(digest, kept)
-
-    def _close_partial(self, digest: Digest, kept: SuspendedBlob | None = None) -> None:
-        self._partial_blobs.pop(digest, None)
-        if kept is not None and (kept.segments or kept.ranges):
-            self._suspended[digest] = kept
-        if self._is_over_limit:
+        if is_upload:
+            use.uploads -= 1
+        else:
+            use.users -= 1
+        if not use.users and not use.uploads:
+            self._close(file)
+        if not use.users and self._excess() > 0:
             self._trim()
 
-    async def _flush(self, digest: Digest) -> None:
+    def discard(self, file: BlobFile, error: EagleError) -> None:
+        """End all use of ``file`` with ``error``. A blob that is not verified is deleted."""
+        file.fail(error)
+        if file in self._open.get(file.digest, {}):
+            self._close(file)
+
+    async def commit(self, file: BlobFile) -> None:
+        """Record a file whose digest was verified: its origin, and the blob if it is kept."""
+        digest = file.digest
+        is_new = self.is_kept(file) and digest not in self._blobs
+        if is_new:
+            self._blobs[digest] = file.size
+            self._blob_bytes += file.size
+            self.note_use(digest)
+        if self.is_kept(file):
+            self._note_damage(file)
+        is_new_origin = bool(file.origin) and not self.came_from(digest, [file.origin])
+        if is_new_origin:
+            self._origins[digest, file.origin] = None
+        if is_new:
+            _notify(self.on_commit, digest)
+        if is_new_origin and digest in self:
+            await self.add_origin(digest, file.origin)
+
+    def _is_usable(self, file: BlobFile, use: _Use) -> bool:
+        """A damaged blob needs a disk that takes its repair."""
+        is_stuck = use.place is _Place.CACHE and file.digest in self._damaged and self._disk.problem
+        return file.error is None and not is_stuck
+
+    async def _load(
+        self, digest: Digest, origins: Collection[Origin], *, is_allowed: bool
+    ) -> BlobFile | None:
+        if digest in self._blobs:
+            stored = StoredBlob(digest, self._blobs[digest], UNKNOWN, True, self._blobs[digest])
+            is_open = self._kept_file(digest) is not None
+            if is_open or not is_allowed or (digest in self._damaged and self._disk.problem):
+                return None
+        elif digest in self._external and is_allowed:
+            return await self._load_external(self._external[digest])
+        elif digest in self._suspended and self._suspended[digest].origin in origins:
+            stored = self._suspended[digest]
+        else:
+            return None
+        load = partial(files.load, is_verified=stored.is_verified)
         try:
-            await asyncio.to_thread(self.directory(digest).sync)
+            opened, hashes, was_damaged = await self._disk.run(
+                load, self._disk, self.directory(digest), digest, stored.size
+            )
         except OSError as error:
-            if digest in self._blobs:
-                log.warning("cannot flush %s to disk: %s", digest, error)
+            self._lose(stored, error)
+            return None
+        if digest not in self._blobs and self._suspended.pop(digest, None) is None:
+            return None  # it was evicted meanwhile
+        if was_damaged:
+            self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
+        known = PieceHashes(layout_of(stored.size), hashes, is_complete=stored.is_verified)
+        file = self._add(
+            *(digest, stored.size, stored.origin, opened, _Place.CACHE, stored.stored_bytes),
+            hashes=known,
+            is_verified=stored.is_verified,
+        )
+        file.drop_damaged(self._damaged.get(digest, []), is_new=False)
+        return file
+
+    async def _load_external(self, external: ExternalBlob) -> BlobFile | None:
+        assert self._store is not None
+        digest, size = external.digest, external.size
+        try:
+            opened = await start_thread(external.open)
+            hashes = PieceHashes(layout_of(size), await self._store.hashes_of(external), is_complete=True)
+        except Unavailable as error:
+            log.info("blob %s: no longer served from its external file: %s", digest, error)
+            self._lose_external(digest)
+            return None
+        place = _Place.EXTERNAL
+        return self._add(digest, size, UNKNOWN, opened, place, size, hashes=hashes, is_verified=True)
+
+    async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobFile | None:
+        first = min(size, MIN_WINDOW)
+        if self._disk.problem or not await self._make_room(first):
+            return None
+        fits = not self.limit or size <= self.limit - self._manifest_bytes
+        self._temporary_bytes += first
+        try:
+            if fits and digest not in self and self._kept_file(digest) is None:
+                self._suspended.pop(digest, None)
+                header = Header(size=size, origin=origin)
+                made = await self._disk.run(files.create, self._disk, self.directory(digest), header)
+                return self._add(digest, size, origin, made, _Place.CACHE, first)
+            made = await self._disk.run(files.create_unnamed, self._disk, self._root)
+            max_bytes = size if fits else max(first, min(self.limit // 2, _MAX_WINDOW))
+            return self._add(digest, size, origin, made, _Place.UNNAMED, first, max_bytes=max_bytes)
+        finally:
+            self._temporary_bytes -= first
+
+    def _add(
+        self,
+        digest: Digest,
+        size: int,
+        origin: Origin,
+        opened: BlobFiles,
+        place: _Place,
+        allotted: int,
+        *,
+        max_bytes: int | None = None,
+        hashes: PieceHashes | None = None,
+        is_verified: bool = False,
+    ) -> BlobFile:
+        """A new open file, with one user."""
+        layout = layout_of(size)
+        file = BlobFile(
+            *(digest, layout, origin, opened, hashes or PieceHashes(layout)),
+            is_verified=is_verified,
+            allotted=allotted,
+            max_bytes=size if max_bytes is None else max_bytes,
+            reserve=self._make_room,
+            on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._found_damage),
+        )
+        self._open.setdefault(digest, {})[file] = _Use(place)
+        self.acquire(file)
+        return file
+
+    def _close(self, file: BlobFile) -> None:
+        digest = file.digest
+        was_kept = self.is_kept(file)
+        place = self._open[digest].pop(file).place
+        if not self._open[digest]:
+            del self._open[digest]
+        if place is not _Place.CACHE or digest in self._blobs:
+            return
+        stored = file.have().total
+        if was_kept and stored and file.is_trusted and file.error is None:
+            self._suspended[digest] = StoredBlob(digest, file.size, file.origin, False, file.allotted)
+            self._in_background(digest, file.save)
+        else:
+            self._delete(digest, file.allotted)
+
+    def _kept_file(self, digest: Digest) -> BlobFile | None:
+        found = self._open.get(digest, {}).items()
+        return next((file for file, use in found if use.place is _Place.CACHE), None)
+
+    # The order of work on a blob's files
+
+    async def _wait_until_idle(self, digest: Digest) -> None:
+        while (busy := self._busy.get(digest)) is not None:
+            with suppress(Unavailable):
+                await self._disk.wait(busy)
+            if not busy.done():
+                self._disk.check()
+            elif self._busy.get(digest) is busy:
+                del self._busy[digest]
+
+    async def _exclusively(self, digest: Digest, opening: Awaitable[BlobFile | None]) -> BlobFile | None:
+        """Await ``opening``. Other work on the blob's files waits for it."""
+        done = asyncio.get_running_loop().create_future()
+        self._busy_with(digest, done)
+        try:
+            return await opening
+        finally:
+            done.set_result(None)
+
+    def _in_background(self, digest: Digest, work: Callable[[], None]) -> None:
+        """Run ``work`` in a thread, after the earlier work on the blob's files."""
+        before = self._busy.get(digest)
+
+        async def run() -> None:
+            if before is not None:
+                await asyncio.wait([before])
+            with suppress(DiskFailure):
+                await start_thread(work)
+
+        self._busy_with(digest, self._tasks.spawn(run(), name=f"files-{short_digest(digest)}"))
+
+    def _busy_with(self, digest: Digest, work: asyncio.Future[Any]) -> None:
+        def forget(_: object) -> None:
+            if self._busy.get(digest) is work:
+                del self._busy[digest]
+
+        self._busy[digest] = work
+        work.add_done_callback(forget)
+
+    # Damage
+
+    async def verify(self, digest: Digest, rate: int = 0) -> bool:
+        """Check each piece of a blob, at ``rate`` bytes/s if that is not 0. False: it is damaged.
+
+        Damaged pieces are fetched again when somebody wants them. This does not count as a use.
+        """
+        size = self.size(digest)
+        opened = await self.open_for_upload(digest, size)
+        try:
+            for file in (each for each in opened if each.is_verified):
+                step = BUFFER_SIZE if rate else 64 * BUFFER_SIZE
+                for start in range(0, size, step):
+                    await file.run(file.scrub, ByteRange(start, min(start + step, size)))
+                    await asyncio.sleep(min(step, size - start) / rate if rate else 0)
+                return not file.missing(ByteRange(0, size))
+            self._disk.check()
+            return False
+        finally:
+            for file in opened:
+                self.release(file, is_upload=True)
+
+    async def _scrub_for_ever(self) -> None:
+        while True:
+            await asyncio.sleep(_MIN_SCRUB_BYTES / self._scrub_rate)
+            for digest in list(self._blobs):
+                with suppress(Unavailable):
+                    if digest in self._blobs:
+                        await self.verify(digest, self._scrub_rate)
+
+    def _found_damage(self, file: BlobFile, pieces: int) -> None:
+        use = self._open.get(file.digest, {}).get(file)
+        what = f"{pieces} {'piece is' if pieces == 1 else 'pieces are'} damaged"
+        if use is not None and use.place is _Place.EXTERNAL:
+            self._lose_external(file.digest)
+            self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
+            self._report_damage(file.digest, pieces, f"{what} in its external file, which is not used")
+            return
+        if file.is_verified and file.digest in self._blobs and (use is None or self.is_kept(file)):
+            self._note_damage(file)
+        self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")
+
+    def _note_damage(self, file: BlobFile) -> None:
+        self._damaged[file.digest] = file.missing(file.range)
+        if not self._damaged[file.digest]:
+            del self._damaged[file.digest]
+        self.version += 1
+
+    def _lose(self, stored: StoredBlob, error: OSError) -> None:
+        digest = stored.digest
+        if digest in self._blobs:
+            self._remove(digest)
+        elif self._suspended.pop(digest, None) is not None:
+            self._delete(digest, stored.stored_bytes)
+        else:
+            return
+        pieces = max(1, -(-stored.stored_bytes // layout_of(stored.size).piece_size))
+        self._report_damage(digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed")
+
+    def _lose_external(self, digest: Digest) -> None:
+        self.remove_external(digest)
+        if self._store is not None:
+            self._store.file_changed(digest)
+
+    def _report_damage(self, digest: Digest, pieces: int, text: str) -> None:
+        log.warning("blob %s: %s", digest, text, extra={"has_event": True})
+        self._metrics.cache_damaged_pieces.inc(pieces)
+        for listener in self.on_damage:
+            listener(digest, text)
+
+    # Pins and eviction
+
+    def is_pinned(self, digest: Digest) -> bool:
+        """Whether a verified blob is never evicted."""
+        return digest in self._pins and digest in self._blobs
+
+    async def pin(self, digest: Digest, *, pinned: bool) -> bool:
+        """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
+
+        Pinned blobs count against the limit, so they can leave no space for new ones.
+        """
+        if digest not in self._blobs and (pinned or digest not in self._pins):
+            return False
+        (self._pins.add if pinned else self._pins.discard)(digest)
+        await self._index.pin(digest, pinned=pinned)
+        self._trim()
+        return True
+
+    async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
+        """Remove a verified blob. Returns False if it is in use or not cached.
+
+        ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
+        """
+        if digest not in self._blobs or self._has_users(digest):
+            return False
+        self._evict(digest, is_duplicate=is_duplicate)
+        with suppress(DiskFailure):
+            await self._wait_until_idle(digest)
+        return True
+
+    def _has_users(self, digest: Digest) -> bool:
+        return any(use.users for use in self._open.get(digest, {}).values())
+
+    def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
+        done = "dropped the copy of" if is_duplicate else "evicted"
+        log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
+        if digest in self._pins:
+            self._pins.remove(digest)
+            unpinning = self._try_index(self._index.pin(digest, pinned=False))
+            self._tasks.spawn(unpinning, name=f"unpin-{short_digest(digest)}")
+        if not is_duplicate:
+            self._metrics.cache_evictions.inc()
+        self._remove(digest)
+
+    def _remove(self, digest: Digest) -> None:
+        """Forget and delete a verified blob. Running uploads keep their open file."""
+        if (file := self._kept_file(digest)) is not None:
+            self._close(file)
+        size = self._blobs.pop(digest)
+        self._blob_bytes -= size
+        self._damaged.pop(digest, None)
+        self.version += 1
+        _notify(self.on_drop, digest)
+        self._delete(digest, size)
+
+    def _delete(self, digest: Digest, size: int) -> None:
+        self._free_bytes += size
+        self._in_background(digest, partial(files.remove, self._disk, self.directory(digest)))
 
     # Space
 
     @property
     def used(self) -> int:
-        """Bytes of committed blobs, reservations and temporary files."""
-        reserved = sum(each.reserved_size for each in self._partial_blobs.values())
-        return self._temporary_bytes + reserved + sum(self._blobs.values())
+        """Bytes of verified blobs, of running downloads and of temporary files."""
+        downloads = sum(
+            file.allotted
+            for digest, found in self._open.items()
+            for file, use in found.items()
+            if use.place is _Place.UNNAMED or (use.place is _Place.CACHE and digest not in self._blobs)
+        )
+        return self._blob_bytes + downloads + self._temporary_bytes
+
+    @property
+    def problem(self) -> str:
+        """Why the disk takes no new blobs; empty if it does."""
+        if problem := self._disk.problem:
+            return problem
+        if self._lacks_inodes and not self._evictable(1):
+            return f"the disk of {self._root} has hardly any free inodes (df -i)"
+        if self._free_bytes < self._disk_reserve + MIN_WINDOW and not self._evictable(1):
+            free = format_size(max(0, self._free_bytes))
+            reserve = format_size(self._disk_reserve)
+            return f"the disk of {self._root} has {free} free, and {reserve} are reserved"
+        return ""
 
     def resize(self, size: int) -> None:
         """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
@@ -407,85 +690,52 @@ class BlobCache:
         self._trim()
 
     @asynccontextmanager
-    async def reserve_file(self, size: int) -> AsyncIterator[BinaryIO]:
-        """A preallocated temporary file for content whose digest is unknown. Raises `NoSpace`."""
-        self._make_space("a file", size)
+    async def temporary_file(self, size: int) -> AsyncIterator[BlobFiles]:
+        """A file for content whose digest is unknown. Raises `DiskFailure`."""
+        if self._disk.problem or not await self._make_room(size):
+            raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
         self._temporary_bytes += size
         try:
-            with ExitStack() as opened:
-                with _disk_errors(NoSpace, f"cannot use {self._root}"):
-                    file = opened.enter_context(tempfile.TemporaryFile(dir=self._root))
-                    if size:
-                        await run_in_thread(os.posix_fallocate, file.fileno(), 0, size)
-                yield file
+            yield await self._disk.run(files.create_unnamed, self._disk, self._root)
         finally:
             self._temporary_bytes -= size
 
-    def check_space(self) -> None:
-        """Raise `NoSpace` if the disk has no space for any blob."""
-        if self._lacks_inodes() and not self._blobs:
-            raise NoSpace(
-                f"the disk of {self._root} has {self._disk().f_favail} free inodes (df -i): remove "
-                "files from it, or choose another --data-dir"
-            )
-        if self._free() < self._disk_reserve and not self._blobs:
-            raise NoSpace(
-                f"the disk of {self._root} has {format_size(self._free())} free, less than the "
-                f"reserve of {format_size(self._disk_reserve)} (--cache-reserve)"
-            )
-
-    def check(self) -> None:
-        """Assert the invariants."""
-        assert self._blobs.keys().isdisjoint(self._partial_blobs)
-        assert self.limit == 0 or self.used <= self.limit or self._is_over_limit
-        assert not (self._is_over_limit and self._evictable(1))
-        for partial_blob in self._partial_blobs.values():
-            partial_blob.check()
+    async def _make_room(self, needed: int) -> bool:
+        """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
+        if monotonic() - self._usage_at > _USAGE_S:
+            await self._refresh_usage()
+        shortfall = self._shortfall(needed)
+        if shortfall > 0 or self._lacks_inodes:
+            spare = sum(each.stored_bytes for each in self._suspended.values())
+            chosen = self._evictable(shortfall - spare)
+            if spare + sum(self._blobs[digest] for digest in chosen) < shortfall:
+                return False
+            self._evict_bytes(max(shortfall, 1))
+        self._free_bytes -= needed
+        return True
 
     def _trim(self) -> None:
-        """Evict unused blobs down to the limit, and record whether it is still exceeded."""
-        self._evict_suspended(self._excess())
-        for digest in self._evictable(self._excess()):
-            self._evict(digest)
-        self._is_over_limit = self._excess() > 0
+        """Evict unused blobs down to the limit, and until the disk's reserve is free."""
+        self._evict_bytes(self._shortfall(0))
 
-    def _make_space(self, what: str, needed: int) -> None:
-        """Evict until ``needed`` more bytes fit under the limit and above the disk's reserve."""
-        self._evict_suspended(self._shortfall(needed))
-        shortfall = self._shortfall(needed)
-        chosen = self._evictable(shortfall)
-        if sum(self._blobs[digest] for digest in chosen) < shortfall:
-            raise NoSpace(
-                f"no space for {format_size(needed)} of {what}: the cache holds "
-                f"{format_size(self.used)} of {format_size(self.limit)} (--cache-size), the disk "
-                f"of {self._root} has {format_size(self._free())} free, of which "
-                f"{format_size(self._disk_reserve)} are reserved (--cache-reserve), and what "
-                "could be evicted is in use or pinned"
-            )
-        for digest in chosen:
+    def _evict_bytes(self, needed: int) -> None:
+        while self._suspended and needed > 0:
+            stored = self._suspended.pop(next(iter(self._suspended)))
+            needed -= stored.stored_bytes
+            self._delete(stored.digest, stored.stored_bytes)
+        for digest in self._evictable(needed):
             self._evict(digest)
-        self._free_inodes()
-
-    def _free_inodes(self) -> None:
-        while self._lacks_inodes() and (self._suspended or self._evictable(1)):
-            if self._suspended:
-                self._evict_suspended(1)
-            else:
-                self._evict(self._evictable(1)[0])
 
     def _excess(self, more: int = 0) -> int:
         """Bytes above the limit after adding ``more``. May be negative."""
         if not self.limit:
             return 0
-        suspended = sum(each.bytes_on_disk for each in self._suspended.values())
+        suspended = sum(each.stored_bytes for each in self._suspended.values())
         return self.used + suspended + self._manifest_bytes + more - self.limit
 
     def _shortfall(self, needed: int) -> int:
         """Bytes to evict so that ``needed`` bytes fit. May be negative."""
-        if not needed:
-            return self._excess()
-        outstanding = sum(each.outstanding for each in self._partial_blobs.values())
-        return max(self._excess(needed), self._disk_reserve + outstanding + needed - self._free())
+        return max(self._excess(needed), self._disk_reserve + needed - self._free_bytes)
 
     def _evictable(self, needed: int) -> list[Digest]:
         """The oldest unprotected blobs that have ``needed`` bytes. They may not be enough."""
@@ -493,56 +743,32 @@ class BlobCache:
         for digest, size in self._blobs.items():
             if needed <= 0:
                 break
-            if digest not in self._readers and digest not in self._pins:
+            if digest not in self._pins and not self._has_users(digest):
                 chosen.append(digest)
                 needed -= size
         return chosen
 
-    def _evict_suspended(self, needed: int) -> None:
-        while self._suspended and needed > 0:
-            digest = next(iter(self._suspended))
-            needed -= self._suspended.pop(digest).bytes_on_disk
-            with suppress(OSError):
-                self.directory(digest).remove()
+    async def _refresh_usage(self) -> None:
+        """Ask the disk once evicted blobs are deleted: else their space would be freed twice."""
+        if any(isinstance(each, asyncio.Task) for each in self._busy.values()):
+            return
+        usage = await self._disk.usage()
+        self._usage_at = monotonic()
+        self._free_bytes = usage.f_bavail * usage.f_frsize
+        self._lacks_inodes = usage.f_files > 0 and usage.f_favail < _MIN_FREE_INODES
 
-    def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
-        done = "dropped the copy of" if is_duplicate else "evicted"
-        log.info("%s %s (%s)", done, digest, format_size(self._blobs.pop(digest)))
-        if digest in self._pins:
-            self._pins.remove(digest)
-            self._tasks.spawn(self._forget_pin(digest), name=f"unpin-{digest[7:19]}")
-        if not is_duplicate:
-            self._metrics.cache_evictions.inc()
-        _notify(self.on_drop, digest)
-        with suppress(OSError):
-            self.directory(digest).remove()
-
-    async def _forget_pin(self, digest: Digest) -> None:
-        await self._try_index(self._index.pin(digest, pinned=False))
-
-    def _lacks_inodes(self) -> bool:
-        """File systems without a limit of inodes report a total of 0."""
-        disk = self._disk()
-        return disk.f_files > 0 and disk.f_favail < _MIN_FREE_INODES
-
-    def _free(self) -> int:
-        disk = self._disk()
-        return disk.f_bavail * disk.f_frsize
-
-    def _disk(self) -> os.statvfs_result:
-        with _disk_errors(NoSpace, f"cannot use cache directory {self._root}"):
-            return os.statvfs(self._root)
+    async def _watch_disk(self) -> None:
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            with suppress(DiskFailure):
+                await self._refresh_usage()
+                self._trim()
+                await self._disk.probe()
+                if used_ns := self._unsaved_uses:
+                    self._unsaved_uses = {}
+                    await self._disk.run(files.save_uses, self._disk, self._root, used_ns)
 
 
 def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:
     for listener in listeners:
         listener(digest)
-
-
-@contextmanager
-def _disk_errors(kind: type[EagleError], text: str) -> Iterator[None]:
-    """Translate an `OSError` to ``kind``."""
-    try:
-        yield
-    except OSError as error:
-        raise kind(f"{text}: {error.strerror}") from error

@@ -1,321 +1,302 @@
-"""The cache on disk: a directory per blob, a file per segment; pins and origins in SQLite.
+"""The cache on disk. All functions block; those of the event loop are in `CacheIndex`.
 
-    CACHE/ab/<hex>/<hex>.0000 …       segment files, as BitTorrent names them
-    CACHE/ab/<hex>/<hex>.0007.ranges  ranges of an incomplete segment; has holes
-    CACHE/ab/<hex>/<hex>.0007.pieces  the first pieces of an incomplete segment
-    CACHE/ab/<hex>/partial            the marker of a partial blob
-    CACHE/ab/<hex>/have               a byte for each of its segments, 1 if that is complete
-    CACHE/ab/<hex>/torrents           the segments' piece hashes, with a checksum
-    CACHE/ab/<hex>/whole              the marker of a verified blob; its mtime is the last use
-    CACHE/ab/<hex>/flushed            empty; exists once the other files survive a power loss
+    CACHE/ab/<hex>/data     the blob itself; a partial one has holes
+    CACHE/ab/<hex>/hashes   a header, then 32 bytes for each piece; its mtime is the last use
+    CACHE/index.sqlite      pins and origins
 
-Markers appear by an atomic rename. Paths never change, so an open torrent survives the commit.
+The header is a line of JSON. A verified blob has the checksum of its hashes there. In a partial one
+a missing piece has zeros for its hash.
+
+Nothing is ever flushed. Each piece is verified when it is read, so what a power loss has taken is a
+miss like any other damage.
 """
 
 from __future__ import annotations
 
-import errno
+import ctypes
 import hashlib
 import logging
 import os
 import shutil
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from functools import cache, lru_cache
-from io import FileIO
-from itertools import compress, count
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
-from eagle_node.common.errors import BadDigest, NoSpace, Unavailable
-from eagle_node.common.files import write_atomically
-from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, Segment, layout_of, segment_count
+from eagle_node.cache.disk import Disk
+from eagle_node.cache.hashes import hash_pieces, root_of, slots_of
+from eagle_node.common.errors import BadDigest, DiskFailure
+from eagle_node.common.layout import MAX_SIZE, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore, tables
-from eagle_node.common.text import format_size
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
 log = logging.getLogger(__name__)
+FORMAT = 7
+"""It changes with the files, the layout or the hash function."""
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
-_WHOLE, _PARTIAL, _HAVE, _FLUSHED = "whole", "partial", "have", "flushed"
-_HASH_CHUNK = 256 << 10
-"""Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
+BUFFER_SIZE = 1 << 20
+"""Bytes that are read, hashed and written at a time. They stay in a core's cache meanwhile."""
+DATA = "data"
+_HASHES = "hashes"
+_HEADER_SIZE = 512
+_PUNCH_HOLE = 3
+"""``FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`` (fallocate(2))."""
 
 
-class _Marker(Struct, frozen=True):
-    """The JSON of a marker file."""
+class Header(Struct, frozen=True, kw_only=True):
+    """The start of ``hashes``."""
 
-    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIZE)]
-    layout: int
-    boot: str = ""
-    """The boot in which the files were written."""
+    size: Annotated[int, Meta(ge=0, le=MAX_SIZE)]
     origin: Origin = UNKNOWN
+    checksum: bytes | None = None
+    """None until the digest is verified."""
+    format: int = FORMAT
 
 
-class SuspendedBlob(Struct, frozen=True):
-    """A partial blob that no download writes to."""
+class Descriptor:
+    """An open file. It is closed with its last reference, since a thread may hang in a call."""
 
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __del__(self) -> None:
+        with suppress(OSError):
+            os.close(self.number)
+
+
+class BlobFiles(Struct, frozen=True):
+    """The open files of one blob. Writes raise `DiskFailure`."""
+
+    disk: Disk
+    data: Descriptor
+    hashes: Descriptor | None = None
+    """None for a blob that does not outlast its use."""
+
+    def read(self, buffer: memoryview, offset: int) -> int:
+        """Fill ``buffer``. Returns fewer bytes if the file is cut, and 0 after an error."""
+        with suppress(OSError), self.disk.reading():
+            return os.preadv(self.data.number, [buffer], offset)
+        return 0
+
+    def length(self) -> int:
+        """Bytes of the file; 0 after an error."""
+        with suppress(OSError), self.disk.reading():
+            return os.fstat(self.data.number).st_size
+        return 0
+
+    def write(self, data: memoryview, offset: int) -> None:
+        """Write bytes of the blob."""
+        with self.disk.writing():
+            _write(self.data, data, offset)
+
+    def punch(self, run: ByteRange) -> None:
+        """Give the space of ``run`` back to the file system."""
+        libc = ctypes.CDLL(None, use_errno=True)
+        place = (ctypes.c_int64(run.start), ctypes.c_int64(run.length))
+        with self.disk.writing():
+            if libc.fallocate(self.data.number, _PUNCH_HOLE, *place):
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+    def save_hashes(self, hashes: bytes, at: int) -> None:
+        """Write ``hashes`` from byte ``at`` of all hashes on."""
+        if self.hashes is not None:
+            with self.disk.writing():
+                _write(self.hashes, memoryview(hashes), _HEADER_SIZE + at)
+
+    def save_verified(self, size: int, origin: Origin, hashes: bytes) -> None:
+        """Record that the blob with these hashes has its digest."""
+        self.save_hashes(hashes, 0)
+        self.save_header(Header(size=size, origin=origin, checksum=root_of(hashes)))
+
+    def save_header(self, header: Header) -> None:
+        """Replace the header."""
+        if self.hashes is not None:
+            line = msgspec.json.encode(header).ljust(_HEADER_SIZE - 1) + b"\n"
+            with self.disk.writing():
+                _write(self.hashes, memoryview(line), 0)
+
+
+def _write(file: Descriptor, data: memoryview, offset: int) -> None:
+    while data:
+        count = os.pwrite(file.number, data, offset)
+        data = data[count:]
+        offset += count
+
+
+def blob_directory(root: Path, digest: Digest) -> Path:
+    """The directory of a blob's files."""
+    name = digest_hex(digest)
+    return root / name[:2] / name
+
+
+def create(disk: Disk, directory: Path, header: Header) -> BlobFiles:
+    """Empty files for a new blob, in place of any old ones. Raises `DiskFailure`."""
+    remove(disk, directory)
+    with disk.writing():
+        directory.mkdir(parents=True, exist_ok=True)
+        flags = os.O_RDWR | os.O_CREAT
+        files = BlobFiles(disk, _open(directory / DATA, flags), _open(directory / _HASHES, flags))
+    files.save_header(header)
+    return files
+
+
+def create_unnamed(disk: Disk, root: Path) -> BlobFiles:
+    """A file on disk that goes when it is closed. Raises `DiskFailure`."""
+    with disk.writing(), tempfile.TemporaryFile(dir=root) as file:
+        return BlobFiles(disk, Descriptor(os.dup(file.fileno())))
+
+
+def create_in_memory() -> BlobFiles:
+    """A file in memory. Raises `DiskFailure`."""
+    memory = Disk(None)
+    with memory.writing():
+        return BlobFiles(memory, Descriptor(os.memfd_create("blob", os.MFD_CLOEXEC)))
+
+
+def load(
+    disk: Disk, directory: Path, digest: Digest, size: int, *, is_verified: bool
+) -> tuple[BlobFiles, bytes, bool]:
+    """A stored blob's files, its hashes, and whether these were damaged and are computed again.
+
+    Raises `OSError` if the blob is lost.
+    """
+    with disk.reading():
+        data = _open_existing(directory / DATA)
+        header, hashes = _read_hashes(directory, size)
+    files = BlobFiles(disk, data)
+    with suppress(OSError), disk.reading():
+        files = BlobFiles(disk, data, _open(directory / _HASHES, os.O_RDWR | os.O_CREAT))
+    if not is_verified or (header is not None and header.checksum == root_of(hashes)):
+        return files, hashes, False
+    hasher = FileHasher(files, size)
+    while hasher.step():
+        pass
+    if hasher.digest != digest:
+        raise OSError(0, "its bytes and its hashes are damaged")
+    with suppress(DiskFailure):
+        files.save_verified(size, header.origin if header else UNKNOWN, hasher.hashes)
+    return files, hasher.hashes, True
+
+
+class FileHasher:
+    """Computes digest and piece hashes of a file, a step at a time."""
+
+    def __init__(self, files: BlobFiles, size: int) -> None:
+        self._files = files
+        self._size = size
+        self._offset = 0
+        self._sha256 = hashlib.sha256()
+        self._hashes: list[bytes] = []
+        self._buffer = memoryview(bytearray(min(size, BUFFER_SIZE)))
+
+    def step(self) -> int:
+        """Hash the next bytes; returns their number, 0 at the end. Raises `OSError`."""
+        data = self._buffer[: self._size - self._offset]
+        if self._files.read(data, self._offset) < len(data):
+            raise OSError(0, "the file is cut, or cannot be read")
+        self._sha256.update(data)
+        self._hashes.append(hash_pieces(data, piece_size_of(self._size)))
+        self._offset += len(data)
+        return len(data)
+
+    @property
+    def digest(self) -> Digest:
+        """The digest of the bytes so far."""
+        return Digest(f"sha256:{self._sha256.hexdigest()}")
+
+    @property
+    def hashes(self) -> bytes:
+        """The piece hashes of the bytes so far."""
+        return b"".join(self._hashes)
+
+
+def remove(disk: Disk, directory: Path) -> None:
+    """Delete a blob's files, as far as that is possible."""
+    with disk.reading():
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def _open(path: Path, flags: int) -> Descriptor:
+    return Descriptor(os.open(path, flags | os.O_CLOEXEC, 0o666))
+
+
+def _open_existing(path: Path) -> Descriptor:
+    """On a read-only disk the blob can still be served."""
+    try:
+        return _open(path, os.O_RDWR)
+    except OSError:
+        return _open(path, os.O_RDONLY)
+
+
+def _read_hashes(directory: Path, size: int) -> tuple[Header | None, bytes]:
+    """The header, unless it is damaged, and the hashes of the first ``size`` bytes."""
+    count = slots_of(ByteRange(0, size), piece_size_of(size)).stop
+    with suppress(OSError), (directory / _HASHES).open("rb") as file:
+        line = file.read(_HEADER_SIZE)
+        with suppress(msgspec.MsgspecError, RecursionError):
+            return msgspec.json.decode(line, type=Header), file.read(count)
+    return None, b""
+
+
+class StoredBlob(Struct, frozen=True):
+    """A blob on disk that is not open."""
+
+    digest: Digest
     size: int
     origin: Origin
-    """Where all of its bytes came from; empty if unknown."""
-    segments: frozenset[int] = frozenset()
-    """The complete segments."""
-    ranges: tuple[ByteRange, ...] = ()
-    """Ranges of the other segments. They do not survive a restart."""
-
-    @property
-    def bytes_on_disk(self) -> int:
-        segments = layout_of(self.size).segments
-        ranges = sum(each.length for each in self.ranges)
-        return ranges + sum(segments[index].length for index in self.segments)
+    is_verified: bool
+    stored_bytes: int
 
 
-class BlobDirectory(Struct, frozen=True):
-    """The directory of a whole or partial blob. Methods that use the disk block."""
-
-    path: Path
-    digest: Digest
-
-    def segment(self, index: int) -> Path:
-        return _joined(self.path, segment_name(self.digest, index))
-
-    def range_file(self, index: int) -> Path:
-        """The sparse file with the downloaded ranges of segment ``index``."""
-        return _joined(self.path, f"{segment_name(self.digest, index)}.ranges")
-
-    def piece_file(self, index: int) -> Path:
-        """The file with the first pieces of segment ``index``. They are verified, unlike ranges."""
-        return _joined(self.path, f"{segment_name(self.digest, index)}.pieces")
-
-    @property
-    def torrents(self) -> Path:
-        """The file with the segments' piece hashes."""
-        return self.path / "torrents"
-
-    def begin(self, blob: SuspendedBlob) -> frozenset[int]:
-        """Delete all files but those of ``blob``, and mark it as partial. Returns as `prune`."""
-        (self.path / _PARTIAL).unlink(missing_ok=True)
-        intact = self.prune(blob)
-        have = bytes(index in intact for index in range(segment_count(blob.size)))
-        (self.path / _HAVE).write_bytes(have)
-        self._write_marker(_PARTIAL, blob.size, blob.origin)
-        return intact
-
-    def record_segment(self, index: int, *, is_complete: bool) -> None:
-        """Tell the next start about a segment, if that is possible."""
-        with suppress(OSError), FileIO(_joined(self.path, _HAVE), "r+") as file:
-            os.pwrite(file.fileno(), bytes([is_complete]), index)
-
-    def commit(self, size: int, torrents: bytes) -> None:
-        """Make the blob visible: all of its segments are here and verified."""
-        (self.path / _FLUSHED).unlink(missing_ok=True)
-        write_atomically(self.torrents, torrents)
-        self._write_marker(_WHOLE, size)
-        for name in (_PARTIAL, _HAVE):
-            (self.path / name).unlink(missing_ok=True)
-
-    def sync(self) -> None:
-        """Flush the files and the directory to disk, so that they survive a power loss."""
-        for entry in (*self.path.glob("[!.]*"), self.path):  # without temporary files
-            descriptor = os.open(entry, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
-        (self.path / _FLUSHED).touch()
-
-    def remove(self) -> None:
-        """Delete everything of the blob; the marker goes first."""
-        (self.path / _WHOLE).unlink(missing_ok=True)
-        shutil.rmtree(self.path, ignore_errors=True)
-
-    def remove_partial_files(self, index: int) -> None:
-        """Delete the range file and the piece file of a segment, if that is possible."""
-        for path in (self.range_file(index), self.piece_file(index)):
-            with suppress(OSError):
-                path.unlink()
-
-    def prune(self, blob: SuspendedBlob) -> frozenset[int]:
-        """Delete all files but those of ``blob``. Returns its segments that are intact."""
-        layout = layout_of(blob.size)
-        intact = frozenset(
-            each.index
-            for each in layout.segments
-            if each.index in blob.segments and self._has(each)
-        )
-        kept = {*map(self.segment, intact), self.path / _PARTIAL, self.path / _HAVE}
-        for each in blob.ranges:
-            kept.update(self.range_file(s.index) for s in layout.covering(each.start, each.stop))
-        self.path.mkdir(parents=True, exist_ok=True)
-        for entry in set(self.path.iterdir()) - kept:
-            shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-        return intact
-
-    def is_whole(self, marker: _Marker) -> bool:
-        """Whether all bytes are here. They are hashed if a power loss may have damaged them."""
-        if not all(map(self._has, layout_of(marker.size).segments)):
-            return False
-        if marker.boot == _boot_id() or (self.path / _FLUSHED).exists():
-            return True
-        if is_intact := self.has_digest(marker.size):
-            with suppress(OSError):
-                self.sync()
-        return is_intact
-
-    def resume(self) -> SuspendedBlob | None:
-        """The intact part of a partial blob of this boot and layout. Other files are deleted."""
-        marker = self.read_marker(_PARTIAL)
-        if marker is not None and (marker.layout, marker.boot) == (LAYOUT_VERSION, _boot_id()):
-            with suppress(FileNotFoundError):
-                have = frozenset(compress(count(), (self.path / _HAVE).read_bytes()))
-                if intact := self.prune(SuspendedBlob(marker.size, marker.origin, have)):
-                    return SuspendedBlob(marker.size, marker.origin, intact)
-        return None
-
-    def hash_segments(self, indices: Iterable[int], hashed: hashlib._Hash) -> None:
-        """Add the files of these segments to ``hashed``. Raises `Unavailable`."""
-        chunk = memoryview(bytearray(_HASH_CHUNK))
+def recover(root: Path) -> list[StoredBlob]:
+    """The blobs below ``root``, the most recently used last. Other directories are removed."""
+    found: list[tuple[int, StoredBlob]] = []
+    removed = 0
+    for directory, digest in _directories(root):
         try:
-            for index in indices:
-                with self.segment(index).open("rb", buffering=0) as file:
-                    while length := file.readinto(chunk):
-                        hashed.update(chunk[:length])
-        except OSError as error:
-            raise Unavailable(f"cannot read back {self.path}: {error}") from error
-
-    def has_digest(self, size: int) -> bool:
-        """Whether the files of a whole blob match its digest."""
-        hashed = hashlib.sha256()
-        try:
-            self.hash_segments(range(len(layout_of(size).segments)), hashed)
-        except Unavailable as error:
-            log.warning("%s", error)
-            return False
-        return hashed.hexdigest() == digest_hex(self.digest)
-
-    def _has(self, segment: Segment) -> bool:
-        try:
-            return self.segment(segment.index).stat().st_size == segment.length
-        except OSError:
-            return False
-
-    def _write_marker(self, name: str, size: int, origin: Origin = UNKNOWN) -> None:
-        marker = _Marker(size, LAYOUT_VERSION, _boot_id(), origin)
-        write_atomically(self.path / name, msgspec.json.encode(marker))
-
-    def read_marker(self, name: str) -> _Marker | None:
-        """None if it is missing or malformed."""
-        try:
-            return msgspec.json.decode((self.path / name).read_bytes(), type=_Marker)
-        except (OSError, ValueError, msgspec.MsgspecError):
-            return None
+            found.append(_inspect(directory, digest))
+        except (OSError, ValueError):
+            shutil.rmtree(directory, ignore_errors=True)
+            removed += 1
+    if removed:
+        log.warning("removed %d blobs of another format, or without data, from %s", removed, root)
+    return [blob for _, blob in sorted(found, key=lambda each: each[0])]
 
 
-def segment_name(digest: Digest, index: int) -> str:
-    """The name of a segment's file and torrent."""
-    return f"{digest_hex(digest)}.{index:04d}"
+def _directories(root: Path) -> Iterator[tuple[Path, Digest]]:
+    for directory in root.glob("[0-9a-f][0-9a-f]/*"):
+        with suppress(BadDigest):
+            yield directory, parse_digest(f"sha256:{directory.name}")
 
 
-@lru_cache(maxsize=256)
-def _joined(directory: Path, name: str) -> Path:
-    """Cached, because pathlib is slow and every cache hit joins paths."""
-    return directory / name
+def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
+    """A blob and its last use. Without a header it counts as verified: `load` finds out."""
+    data = (directory / DATA).stat()
+    header, _ = _read_hashes(directory, 0)
+    if header is None:
+        if data.st_size > MAX_SIZE:
+            raise ValueError("too large")
+        return data.st_mtime_ns, StoredBlob(digest, data.st_size, UNKNOWN, True, data.st_size)
+    if header.format != FORMAT:
+        raise ValueError("another format")
+    is_verified = header.checksum is not None
+    stored = header.size if is_verified else min(header.size, data.st_blocks * 512)
+    used_ns = (directory / _HASHES).stat().st_mtime_ns
+    return used_ns, StoredBlob(digest, header.size, header.origin, is_verified, stored)
 
 
-def blob_directory(root: Path, digest: Digest) -> BlobDirectory:
-    name = digest_hex(digest)
-    return BlobDirectory(_joined(root, f"{name[:2]}/{name}"), digest)
-
-
-def scan(root: Path) -> Iterator[BlobDirectory]:
-    """Every blob directory under ``root``. Other entries are skipped."""
-    for prefix in sorted(root.glob("[0-9a-f][0-9a-f]/")):
-        for entry in sorted(prefix.iterdir()):
-            with suppress(BadDigest):
-                yield BlobDirectory(entry, parse_digest(f"sha256:{entry.name}"))
-
-
-def recover(root: Path) -> tuple[dict[Digest, int], dict[Digest, SuspendedBlob]]:
-    """The sizes of the whole blobs, most recently used last, and the suspended blobs.
-
-    Unusable files are deleted. Raises `OSError`.
-    """
-    whole, suspended, outdated = [], {}, []
-    for directory in scan(root):
-        if (marker := directory.read_marker(_WHOLE)) is None:
-            if (blob := directory.resume()) is not None:
-                suspended[directory.digest] = blob
-                continue
-        elif marker.layout != LAYOUT_VERSION:
-            outdated.append(marker.size)
-        elif directory.is_whole(marker):
-            used_ns = (directory.path / _WHOLE).stat().st_mtime_ns
-            whole.append((used_ns, directory.digest, marker.size))
-            continue
-        else:
-            log.warning("cached blob %s is damaged on disk; dropped", directory.digest)
-        directory.remove()
-    if outdated:
-        text = "%d blobs of another layout (%s) are dropped, and fetched again when asked for"
-        log.info(text, len(outdated), format_size(sum(outdated)))
-    return {digest: size for _, digest, size in sorted(whole)}, suspended
-
-
-def save_uses(root: Path, used_ns: Mapping[Digest, int]) -> None:
-    """Record when whole blobs were last used. A failure changes only the order of eviction."""
+def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:
+    """Record when blobs were last used, in nanoseconds of the wall clock."""
     for digest, at in used_ns.items():
-        with suppress(OSError):
-            os.utime(blob_directory(root, digest).path / _WHOLE, ns=(at, at))
-
-
-def open_for_writing(path: Path) -> FileIO:
-    """Open or create a file, and keep its content. Raises `NoSpace` or `Unavailable`."""
-    with write_errors(path):
-        return FileIO(
-            path, "r+", opener=lambda name, flags: os.open(name, flags | os.O_CREAT, 0o644)
-        )
-
-
-def write_at(file: FileIO, data: bytes | memoryview, offset: int) -> None:
-    """Write all of ``data``; blocks. Raises `NoSpace` or `Unavailable`."""
-    left = memoryview(data)
-    with write_errors(file.name):
-        while left:
-            written = os.pwrite(file.fileno(), left, offset)
-            left, offset = left[written:], offset + written
-
-
-@contextmanager
-def write_errors(path: Path) -> Iterator[None]:
-    """Translate an `OSError` to `NoSpace` or `Unavailable`."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise NoSpace(f"the disk is full: cannot write {path}") from error
-        raise Unavailable(f"cannot write {path}: {error.strerror}") from error
-
-
-@cache
-def _boot_id() -> str:
-    """The kernel's boot id. Unflushed data of another boot may be lost."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return "unknown"
-
-
-def boot_and_layout() -> str:
-    """Unflushed segments are valid only while this value is unchanged.
-
-    In another layout version, the same segment number means other bytes.
-    """
-    return f"{_boot_id()} layout {LAYOUT_VERSION}"
+        with suppress(OSError), disk.reading():
+            os.utime(blob_directory(root, digest) / _HASHES, ns=(at, at))
 
 
 class CacheIndex(TableStore):
@@ -333,6 +314,7 @@ class CacheIndex(TableStore):
         return await self._rows("SELECT digest, origin FROM came_from ORDER BY rowid")
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
+        """Record that ``origin`` has sent a blob."""
         oldest = "DELETE FROM came_from WHERE rowid <= (SELECT max(rowid) FROM came_from) - ?"
         await self._execute(
             ("INSERT OR REPLACE INTO came_from VALUES (?, ?)", [(digest, origin)]),
@@ -340,9 +322,12 @@ class CacheIndex(TableStore):
         )
 
     async def pins(self) -> set[Digest]:
+        """The pinned blobs."""
         return {digest for (digest,) in await self._rows("SELECT digest FROM pinned")}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
+        """Record a pin, or remove it."""
+
         def record(connection: sqlite3.Connection) -> None:
             pins = tables(connection).table("pinned")
             if pinned:

@@ -69,6 +69,10 @@ class Unreachable(Unavailable):
     """Another node cannot be reached."""
 
 
+class NoProgress(Unavailable):
+    """A download has passed its deadline without a byte."""
+
+
 class NoAnswer(Unavailable):
     """A command or the dashboard cannot reach the node."""
 
@@ -85,7 +89,11 @@ class Unverifiable(EagleError):
     """A manifest that cannot be verified or kept here; its registry's own answer is passed on."""
 
 
-class NoSpace(Unavailable):
+class DiskFailure(Unavailable):
+    """The cache's disk is full, refuses writes, or does not answer."""
+
+
+class NoSpace(DiskFailure):
     """The cache limit or the disk reserve leaves no room for a blob."""
 
 

@@ -1,11 +1,11 @@
-"""How a blob is cut into segments: a pure function of its size, the same on every node.
+"""How a blob is cut into segments and pieces: a pure function of its size, the same on every node.
 
-The layout is a wire constant (`LAYOUT_VERSION`): metainfo, tracker bitmaps and files on disk name
-segments by number.
+A **piece** is verified alone, and passed on at once. A **segment** is a run of pieces with one
+root, which a seeder can send only when it has all of them. So the largest segment delays a cold
+wave: it is about 1 % of the blob. The first segments are smaller, for the time to the first byte.
+So are the last ones, for which clients wait after the seeder has finished.
 
-A seeder shares a segment only once it has all of it, so the largest one delays a cold wave: it is
-about 1 % of the blob. The first segments are smaller, for the time to the first byte. So are the
-last ones, for which clients wait after the seeder has finished.
+The layout is part of the wire and of the cache's format.
 """
 
 from __future__ import annotations
@@ -18,26 +18,23 @@ from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
-LAYOUT_VERSION = 6
+from eagle_node.common.ranges import ByteRange
+
 MAX_SIZE = 1 << 40
 """Maximum blob size in bytes. Sizes are untrusted input, and a layout's cost grows with them."""
 
 _SEGMENTS = 96
-"""Most segments are at most 1/N of the blob. Each costs about 2 ms of CPU on every node."""
+"""Most segments are at most 1/N of the blob. Each costs a request on every node."""
 _FULL_SIZES = (512 << 10, 64 << 20)
 """Bounds of their size in bytes."""
 _MIN_SIZE = 256 << 10
 """Bytes of the first and last segments."""
 _RAMP = 2
 """A segment is at most 1/N of the bytes before it, and of the bytes from its start on."""
-_PIECES = 16
-"""Target number of pieces per segment."""
-_PIECE_SIZES = (16 << 10, 64 << 10)
-"""Smallest and largest piece in bytes. A peer forwards only complete pieces, so small ones lower
-the delay per hop. But each costs a 32-byte hash and a ``have`` message.
-"""
-_MAX_PIECES = 64
-"""Larger segments get larger pieces to stay within this number."""
+_PIECE_SIZES = ((16 << 20, 16 << 10), (256 << 20, 32 << 10), (4 << 30, 64 << 10))
+"""Up to each size of a blob, that of its pieces. Small pieces lower the delay per hop."""
+MAX_PIECE_SIZE = 256 << 10
+"""That of larger blobs."""
 
 
 class Segment(Struct, frozen=True):
@@ -49,20 +46,13 @@ class Segment(Struct, frozen=True):
 
     @property
     def length(self) -> int:
+        """Bytes."""
         return self.stop - self.start
 
     @property
-    def piece_length(self) -> int:
-        """Bytes of a BitTorrent piece: a power of two, at least 16 KiB (BEP 52)."""
-        return _piece_length(self.stop - self.start)
-
-
-@lru_cache(maxsize=64)
-def _piece_length(length: int) -> int:
-    piece, largest = _PIECE_SIZES
-    while (piece * _PIECES < length and piece < largest) or piece * _MAX_PIECES < length:
-        piece *= 2
-    return piece
+    def range(self) -> ByteRange:
+        """Its bytes."""
+        return ByteRange(self.start, self.stop)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +63,27 @@ class Layout:
     segments: tuple[Segment, ...]
     _starts: tuple[int, ...] = field(repr=False, compare=False)
 
+    @property
+    def piece_size(self) -> int:
+        """Bytes of each piece but the last: a power of two, at which all segments start."""
+        return piece_size_of(self.size)
+
+    def aligned(self, wanted: ByteRange) -> ByteRange:
+        """The whole pieces that hold ``wanted``."""
+        piece = self.piece_size
+        stop = min(wanted.stop + -wanted.stop % piece, self.size)
+        return ByteRange(wanted.start - wanted.start % piece, stop)
+
+    def split(self, wanted: ByteRange) -> list[ByteRange]:
+        """``wanted``, cut at the borders of segments."""
+        segments = self.covering(wanted.start, wanted.stop)
+        return [ByteRange(max(s.start, wanted.start), min(s.stop, wanted.stop)) for s in segments]
+
+    def is_span(self, run: ByteRange) -> bool:
+        """Whether ``run`` is whole pieces of one segment. Only a span has a root."""
+        is_inside = 0 <= run.start < run.stop <= self.size
+        return is_inside and self.aligned(run) == run and run.stop <= self.at(run.start).stop
+
     def at(self, offset: int) -> Segment:
         """The segment that holds byte ``offset`` (``0 <= offset < size``)."""
         return self.segments[bisect.bisect_right(self._starts, offset) - 1]
@@ -82,6 +93,12 @@ class Layout:
         if stop <= start:
             return ()
         return self.segments[self.at(start).index : self.at(stop - 1).index + 1]
+
+
+@lru_cache(maxsize=256)
+def piece_size_of(size: int) -> int:
+    """`Layout.piece_size` for a blob of ``size`` bytes."""
+    return next((piece for limit, piece in _PIECE_SIZES if size <= limit), MAX_PIECE_SIZE)
 
 
 @lru_cache(maxsize=256)

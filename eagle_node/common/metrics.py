@@ -112,6 +112,9 @@ class Metrics:
     digest_mismatches = _counter(
         "eagle_digest_mismatches", "Blobs discarded for a wrong digest", "source"
     )
+    cache_damaged_pieces = _counter(
+        "eagle_cache_damaged_pieces", "Pieces in the cache that were wrong or lost, and are dropped"
+    )
     piece_hash_failures = _counter(
         "eagle_piece_hash_failures", "Pieces of blobs from other nodes, discarded for a wrong hash"
     )

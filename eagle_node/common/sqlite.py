@@ -6,7 +6,7 @@ import asyncio
 import logging
 import shutil
 import sqlite3
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Coroutine, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -176,8 +176,11 @@ class TableStore(Database):
         await self.write(work)
 
 
+_ANSWER_S = 3.0
+
+
 class OptionalStore:
-    """Ignores failures of a store that the node can run without, for example on a full disk.
+    """Ignores failures of a store that the node can run without, as on a full or stalled disk.
 
     The first failure and the recovery are logged; ``what`` names the data there.
     """
@@ -185,11 +188,22 @@ class OptionalStore:
     def __init__(self, what: str) -> None:
         self._what = what
         self._is_working = True
+        self._late: asyncio.Future[Any] | None = None
+        """A use that has not ended in time. Until it does, the store is left alone."""
 
     async def attempt(self, use: Awaitable[T]) -> T | None:
         """The result of ``use``, or None if the store fails."""
+        if self._late is not None and not self._late.done():
+            if isinstance(use, Coroutine):
+                use.close()
+            return None
+        running = asyncio.ensure_future(use)
+        running.add_done_callback(retrieve_error)
         try:
-            result = await use
+            if not (await asyncio.wait([running], timeout=_ANSWER_S))[0]:
+                self._late = running
+                raise Unavailable(f"the disk has not answered for {_ANSWER_S:g} s")
+            result = running.result()
         except Unavailable as error:
             if self._is_working:
                 log.warning("cannot save %s: %s", self._what, error)

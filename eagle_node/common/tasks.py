@@ -112,6 +112,38 @@ async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterato
         await asyncio.gather(task, return_exceptions=True)
 
 
+class Subtasks:
+    """Tasks that end with the block of this async context manager.
+
+    The first failure cancels the block and the other tasks, and is raised as it is.
+    """
+
+    def __init__(self) -> None:
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Self:
+        await self._group.__aenter__()
+        return self
+
+    async def __aexit__(self, *error: Any) -> None:
+        for task in self._tasks:
+            task.cancel()
+        try:
+            await self._group.__aexit__(*error)
+            return
+        except BaseExceptionGroup as errors:
+            failure = first_error(errors)
+        raise failure
+
+    def start(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
+        """Run ``work`` as a task."""
+        task = self._group.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
     """Whether ``event`` is set within ``timeout_s``."""
     with suppress(TimeoutError):
@@ -187,27 +219,28 @@ class SingleFlight(Generic[K, T]):
 
 
 class RateLimit:
-    """A token bucket of ``rate`` bytes/s; 0 is unlimited.
+    """A token bucket of ``rate`` bytes/s, for the event loop and for threads; 0 is unlimited.
 
-    ``take`` waits in FIFO order. ``charge`` deducts bytes that libtorrent has already transferred,
-    which delays later calls of ``take``.
+    Callers wait in the order of their calls. ``charge`` deducts bytes that libtorrent has already
+    transferred, which delays later callers.
     """
 
     BURST_S = 0.1
     """Seconds of unused rate that may be saved up."""
     DEBT_S = 1.0
     """Maximum deficit from ``charge``, in seconds of rate, so that it cannot starve ``take``."""
+    _RECHECK_S = 0.25
+    """A waiting caller notices a new rate within this time."""
 
     def __init__(self, rate: int, *, clock: Clock = monotonic) -> None:
         self._rate = rate
         self._clock = clock
-        self._tokens = rate * self.BURST_S
+        self._allowed = rate * self.BURST_S
+        """How far ``taken`` may have come by now."""
         self._updated = clock()
-        self._lock = asyncio.Lock()
+        self._lock = threading.Lock()
         self.taken = 0
         """Bytes taken so far, limited or not."""
-        self.waiting = 0
-        """Number of callers blocked in ``take``."""
 
     @property
     def rate(self) -> int:
@@ -216,35 +249,53 @@ class RateLimit:
 
     @rate.setter
     def rate(self, rate: int) -> None:
-        self._refill()
-        self._rate = rate
-        self._tokens = min(self._tokens, rate * self.BURST_S)
+        with self._lock:
+            self._refill()
+            self._rate = rate
+            self._refill()
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether a caller waits for its bytes."""
+        return self._delay_s(self.taken) > 0
+
+    def step(self, maximum: int) -> int:
+        """Bytes to move at a time, so that callers take turns many times a second."""
+        return min(maximum, max(1024, int(self._rate * self.BURST_S / 2))) if self._rate else maximum
 
     async def take(self, count: int) -> None:
         """Wait until ``count`` bytes may move; a count may be larger than the burst."""
-        self.taken += count
-        if self._rate <= 0:
-            return
-        self.waiting += 1
-        try:
-            async with self._lock:
-                self._refill()
-                self._tokens -= count
-                while self._rate > 0 and self._tokens < 0:
-                    await asyncio.sleep(min(1.0, -self._tokens / self._rate))
-                    self._refill()
-        finally:
-            self.waiting -= 1
+        turn = self._queue(count)
+        while (delay_s := self._delay_s(turn)) > 0:
+            await asyncio.sleep(min(self._RECHECK_S, delay_s))
+
+    def take_blocking(self, count: int) -> None:
+        """`take` for threads."""
+        turn = self._queue(count)
+        while (delay_s := self._delay_s(turn)) > 0:
+            time.sleep(min(self._RECHECK_S, delay_s))
 
     def charge(self, count: int) -> None:
         """Deduct ``count`` bytes that were already transferred."""
-        if self._rate > 0:
+        with self._lock:
             self._refill()
-            bound = min(self._tokens, -self._rate * self.DEBT_S)
-            self._tokens = max(bound, self._tokens - count)
+            bound = min(self._allowed, self.taken - self._rate * self.DEBT_S)
+            self._allowed = max(bound, self._allowed - count)
+
+    def _queue(self, count: int) -> int:
+        with self._lock:
+            self._refill()
+            self.taken += count
+            return self.taken
+
+    def _delay_s(self, turn: int) -> float:
+        with self._lock:
+            self._refill()
+            return (turn - self._allowed) / self._rate if self._rate > 0 else 0.0
 
     def _refill(self) -> None:
         now = self._clock()
-        limit = self._rate * self.BURST_S
-        self._tokens = min(limit, self._tokens + (now - self._updated) * self._rate)
+        most = self.taken + self._rate * self.BURST_S
+        earned = (now - self._updated) * self._rate
+        self._allowed = min(most, self._allowed + earned) if self._rate > 0 else self.taken
         self._updated = now

@@ -96,3 +96,8 @@ class BoundedDict(OrderedDict[T, V]):
         self.move_to_end(key)
         while len(self) > self._max_size:
             self.popitem(last=False)
+
+
+def short_digest(digest: Digest) -> str:
+    """The first twelve hex digits, for the names of tasks."""
+    return digest_hex(digest)[:12]

@@ -276,6 +276,11 @@ class Config:
     cache_reserve: int = option(
         values.SIZE, "Free space to leave on the file system", default="1GiB"
     )
+    scrub_rate: int = option(
+        values.SIZE,
+        "Read rate of the background check that finds damage in cached blobs; 0 = off",
+        default="1MiB",
+    )
     containerd_store: Path | Literal["auto"] | None = option(
         values.CONTAINERD_STORE,
         "Share the blobs in containerd's content store: its root directory, or auto to read "

@@ -1,25 +1,15 @@
-"""A blob's way into the cache: from other nodes, else from the registry.
+"""Chooses the sources of a blob. It opens no file and no socket. A pull reads from top to bottom:
 
-``manager``            opens a blob for a client whom the registry would serve
-``download``           one download for each digest, from the first request to the commit;
-                       it limits the ranges that are fetched at a time
-``verified_reader``    holds back the bytes of untrusted nodes until the digest proves them
-``p2p_source``         other nodes: segments, from the parents that the trackers plan
-``segment_scheduler``  which segments are fetched, what is tried next (no IO)
-``transports``         moves each active segment from its parent, over HTTP or by BitTorrent
-``seeder_failover``    which seeder is asked (no IO)
-``plan_follower``      asks the trackers for parents
-``segment_server``     sends segments over HTTP
-``segment_client``     receives, verifies and writes them
-``range_source``       small ranges of segments: from holders, else from the seeders
-``origin_source``      blob store and registry
-``origin_scheduler``   resumes byte streams; which downloads may use the link to the registry now
-``prefetcher``         blobs that a manifest names, before they are asked for
-``blob_store``         the blob store behind a seeder
-``seeding``            which torrents this node offers; ``announcer`` tells the trackers
-``bandwidth_probe``    measures the idle link
-``context``            what all downloads work with; ``own_node``: this node among others
+``reader``            sends a blob to a client; opens it again if its file fails
+``manager``           checks the permission, and opens the blob's file
+``downloads``         runs one task for each file that lacks pieces, and ends it in time
+``from_peers``        fetches from other nodes: roots from ``seeders``, bytes along the ``plan``
+``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
+``download``          what these share
 
-If a source fails, the next one is used: the planned parent, the next parent, all peers of the plan,
-another seeder, the registry. After any progress it starts again with the planned parent.
+Beside that:
+
+``prefetcher``        fetches the layers of a manifest before they are asked for
+``announcer``         tells the trackers what this node has
+``own_node``          this node's address and roles; the current seeders and trackers
 """

@@ -5,22 +5,32 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, nullcontext, suppress
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.reader import BlobReader
-from eagle_node.common.errors import DigestMismatch, EagleError
+from functools import partial
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, TaskSet
-from eagle_node.common.values import Digest, Origin, digest_hex
-from eagle_node.download.origin_scheduler import ByteSource, ByteStream
+from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
+from eagle_node.upstream.interface import ByteSource
 from eagle_node.storage.interface import BlobNotFound, Storage
 
 log = logging.getLogger(__name__)
 
-_READ = 1 << 20
+
+class _StoredBytes(Struct, frozen=True):
+    """A `ByteStream` of the store."""
+
+    size: int
+    chunks: Callable[[], AsyncIterator[bytes]]
+    ignores_range: bool = False
 
 
 class BlobStore:
@@ -64,8 +74,8 @@ class BlobStore:
         except EagleError as error:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
-        return lambda start, stop: nullcontext(
-            ByteStream(info.size, self._read(digest, start, stop))
+        return lambda wanted: nullcontext(
+            _StoredBytes(info.size, partial(self._read, digest, wanted.start, wanted.stop))
         )
 
     async def _read(self, digest: Digest, start: int, stop: int | None) -> AsyncIterator[bytes]:
@@ -97,7 +107,7 @@ class BlobStore:
 
     def upload(self, digest: Digest) -> None:
         """Upload a committed blob, when its turn comes."""
-        self._tasks.spawn(self._upload(digest), name=f"blob-store-{digest[7:19]}")
+        self._tasks.spawn(self._upload(digest), name=f"blob-store-{short_digest(digest)}")
 
     async def _has(self, name: str, size: int) -> bool:
         """Whether the store has the object already: the blob may have come from there."""
@@ -108,32 +118,36 @@ class BlobStore:
 
     async def _upload(self, digest: Digest) -> None:
         async with self._turn:
-            reader = self._cache.open(digest)
-            if reader is None:
+            file = await self._cache.open(digest)
+            if file is None:
                 return
             name = object_name(digest)
             try:
                 for origin in self._cache.origins_of(digest):
                     if not await self._has(marker := origin_name(digest, origin), 0):
                         await self._storage.upload(marker, _nothing(), size=0)
-                if not await self._has(name, reader.size):
-                    chunks = _chunks(reader, self._upload_limit)
-                    await self._storage.upload(name, chunks, size=reader.size)
+                if not await self._has(name, file.size):
+                    chunks = _chunks(file, self._upload_limit)
+                    await self._storage.upload(name, chunks, size=file.size)
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
             finally:
-                reader.close()
+                self._cache.release(file)
 
 
 async def _nothing() -> AsyncIterator[bytes]:
     yield b""
 
 
-async def _chunks(reader: BlobReader, limit: RateLimit) -> AsyncIterator[bytes]:
-    async with aclosing(reader.chunks(ByteRange(0, reader.size), _READ)) as chunks:
-        async for chunk in chunks:
-            await limit.take(len(chunk))
-            yield chunk
+async def _chunks(file: BlobFile, limit: RateLimit) -> AsyncIterator[bytes]:
+    buffer = memoryview(bytearray(file.buffer_size(file.range)))
+    with file.cursor(Reading.UPLOAD, file.range) as cursor:
+        while cursor.unread.length:
+            if not (data := await file.run(file.read, cursor, buffer, 0.0)):
+                raise Unavailable(f"its piece at {cursor.offset} is damaged")
+            await limit.take(len(data))
+            yield bytes(data)
+            file.advance(cursor, len(data))
 
 
 def object_name(digest: Digest) -> str:

@@ -31,8 +31,8 @@ from eagle_node.proxy.blobs import credentials_of
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.files import FileDigest, FileRef, FileStore, TrustedDigest
 from eagle_node.registry.names import BadName, authority_of, oci_error, parse_registry
-from eagle_node.rpc.messages import HeartbeatEvent
-from eagle_node.rpc.remote_registry import FileResolverApi
+from eagle_node.peer.protocol import Heartbeat
+from eagle_node.peer.remote_registry import FileResolverApi
 
 PATH = "/eagle/v1/file"
 RESOLVE_PATH = "/eagle/v1/resolve"
@@ -95,7 +95,7 @@ class ResolveHandler(Struct, frozen=True):
         try:
             async with aclosing(self.resolver.resolve(file, credentials_of(request))) as replies:
                 async for reply in replies:
-                    if isinstance(reply, HeartbeatEvent):
+                    if isinstance(reply, Heartbeat):
                         yield _line(received=reply.received)
                         continue
                     trust = _check_trust(file, trusted, reply, trust_new=trust_new)

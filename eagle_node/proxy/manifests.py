@@ -27,7 +27,8 @@ from eagle_node.proxy.pulls import Pulls
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
-from eagle_node.registry.manifests import ManifestCache, ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import Manifest
 

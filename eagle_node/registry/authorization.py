@@ -40,11 +40,8 @@ from eagle_node.registry.credentials import (
     Credentials,
     identity_of,
 )
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
-
-if TYPE_CHECKING:
-    from eagle_node.registry.manifests import ManifestQuery
 
 DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
@@ -58,6 +55,18 @@ AuthorizationKey = NewType("AuthorizationKey", bytes)
 _GROUP = slice(16)
 """The part of a key that identifies credentials and repository."""
 _Subject = tuple[BlobRef | Repository, Credentials]
+
+
+class ManifestQuery(ImageReference, frozen=True):
+    """A client's request for a manifest."""
+
+    method: str
+    """GET or HEAD."""
+    accept: tuple[str, ...] = ()
+    """Values of ``Accept``, in their order; they choose between the forms of a tag's manifest."""
+    credentials: Credentials = NODE_CREDENTIALS
+    no_cache: bool = False
+    """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
 
 
 class RegistryApi(Protocol):
@@ -105,16 +114,13 @@ class AuthorizationCache:
         store: AuthorizationStore | None = None,
         metrics: Metrics | None = None,
         *,
-        aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
         clock: Clock = monotonic,
         limit: int = _MAX_PERMISSIONS,
     ) -> None:
-        """``aliases`` returns all names of a registry, starting with its argument."""
         self.source = source
         self._config = config
         self._store = store
         self._metrics = metrics
-        self._aliases = aliases
         self._clock = clock
         self._limit = limit
         self._in_flight = SingleFlight[_Subject, BlobPermission]("authorization check")
@@ -125,13 +131,6 @@ class AuthorizationCache:
         self._evicted_denial = (-math.inf, 0)
         """It stands for the groups that have no entry, so that no revoked permission returns."""
         self._denials = 0
-
-    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
-        """All names of the blob's origin.
-
-        The origin's permission is valid for a cached copy that came from one of them.
-        """
-        return tuple(map(blob.origin, self._aliases(blob.registry)))
 
     async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see. Decisions are cached under them."""

@@ -29,7 +29,7 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.endpoints import with_mirror_links, without_ns
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
@@ -65,7 +65,7 @@ _MAX_SIZES = 65536
 _NOT_FORWARDED = ("host", "expect")
 
 
-class _Resource(Struct, frozen=True):
+class Resource(Struct, frozen=True):
     """A blob, file or manifest on a server, and the credentials to read it with."""
 
     repository: Repository
@@ -78,11 +78,9 @@ class _Resource(Struct, frozen=True):
     """Whether a client supplied the URL, which may be signed for GET only."""
 
     @classmethod
-    def of(cls, ref: BlobRef | FileRef, credentials: Credentials) -> _Resource:
-        if isinstance(ref, FileRef):
-            return cls(ref.repository, ref.url_path, f"file {ref}", credentials, is_client_url=True)
-        is_url = bool(ref.url_path)
-        return cls(ref.repository, ref.path, f"blob {ref}", credentials, ref.digest, is_url)
+    def of(cls, blob: BlobRef, credentials: Credentials) -> Resource:
+        """A blob at its path in its repository."""
+        return cls(blob.repository, blob.path, f"blob {blob}", credentials, blob.digest)
 
 
 class RegistryClient(RegistryApi):
@@ -133,7 +131,7 @@ class RegistryClient(RegistryApi):
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """GET or HEAD a manifest. Raises `DigestMismatch` if the digest does not match."""
         subject = f"manifest {query}"
-        resource = _Resource(query.repository, query.path, subject, query.credentials)
+        resource = Resource(query.repository, query.path, subject, query.credentials)
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         async with self._read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)
@@ -151,10 +149,7 @@ class RegistryClient(RegistryApi):
         return replace(found, warnings=registry_warnings(reply.headers.getall("Warning", ())))
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        return BlobPermission(size=(await self._state(_Resource.of(blob, credentials))).size)
-
-    async def file_state(self, file: FileRef, credentials: Credentials) -> FileState:
-        return await self._state(_Resource.of(file, credentials))
+        return BlobPermission(size=(await self.state(Resource.of(blob, credentials))).size)
 
     def open_blob(
         self,
@@ -164,17 +159,8 @@ class RegistryClient(RegistryApi):
         stop: int | None = None,
         credentials: Credentials = NODE_CREDENTIALS,
     ) -> AbstractAsyncContextManager[BlobStream]:
-        """The bytes ``[start, stop)`` of ``blob``, unverified; ``stop`` None is its end.
-
-        Entering the context raises if the registry refuses, or sends another range.
-        """
-        return self._open(_Resource.of(blob, credentials), RequestedRange(start, stop))
-
-    def open_file(
-        self, file: FileRef, *, start: int, credentials: Credentials
-    ) -> AbstractAsyncContextManager[BlobStream]:
-        """The bytes of a file from ``start`` on; as for `open_blob`."""
-        return self._open(_Resource.of(file, credentials), RequestedRange(start))
+        """The bytes ``[start, stop)`` of ``blob``, as `open` gives them; None is its end."""
+        return self.open(Resource.of(blob, credentials), RequestedRange(start, stop))
 
     @asynccontextmanager
     async def forward(
@@ -230,7 +216,7 @@ class RegistryClient(RegistryApi):
             reply.headers = end_to_end(reply.headers)
             yield reply
 
-    async def _state(self, resource: _Resource) -> FileState:
+    async def state(self, resource: Resource) -> FileState:
         """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""
         async with self._read("HEAD", resource, {}) as reply:
             if 200 <= reply.status < 300:
@@ -246,8 +232,11 @@ class RegistryClient(RegistryApi):
             return FileState(size=size, validator=validator_of(reply.headers))
 
     @asynccontextmanager
-    async def _open(self, resource: _Resource, wanted: RequestedRange) -> AsyncIterator[BlobStream]:
-        """Open the range ``wanted``, or the whole blob if the server ignores ``Range``."""
+    async def open(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[BlobStream]:
+        """The unverified range ``wanted``, or the whole blob if the server ignores ``Range``.
+
+        Entering the context raises if the server refuses, or sends another range.
+        """
         subject = resource.subject
         async with self._read("GET", resource, wanted.headers()) as reply:
             size, chunks = await self._checked_size(resource, wanted, reply), reply.chunks()
@@ -257,7 +246,7 @@ class RegistryClient(RegistryApi):
                     raise RangesNotSupported(f"{reply.name} sends ranges of {subject} encoded")
                 size, chunks = known, decoded(reply, coding, subject)
             elif size is None:
-                size = known if known is not None else (await self._state(resource)).size
+                size = known if known is not None else (await self.state(resource)).size
             if size is not None:
                 try:
                     yield BlobStream(reply, chunks, wanted, size, subject)
@@ -269,11 +258,11 @@ class RegistryClient(RegistryApi):
                 raise Unavailable(f"{reply.name} does not report the size of {subject}")
             log.info("%s does not report the size of %s: reading it twice", reply.name, subject)
             self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks])
-        async with self._open(resource, wanted) as stream:
+        async with self.open(resource, wanted) as stream:
             yield stream
 
     async def _checked_size(
-        self, resource: _Resource, wanted: RequestedRange, reply: Reply
+        self, resource: Resource, wanted: RequestedRange, reply: Reply
     ) -> int | None:
         """Validate the response to a GET. Returns the size of the whole blob, if it is known."""
         if reply.status == 200:
@@ -285,7 +274,7 @@ class RegistryClient(RegistryApi):
         self._refuse_web_page(resource, reply, size)
         return size
 
-    def _refuse_web_page(self, resource: _Resource, reply: Reply, size: int | None) -> None:
+    def _refuse_web_page(self, resource: Resource, reply: Reply, size: int | None) -> None:
         """Refuse an HTML response, unless its size matches a manifest's descriptor.
 
         Some servers send all blobs as text/html, but a login page must not count as a permission.
@@ -294,7 +283,7 @@ class RegistryClient(RegistryApi):
             check_content_type(reply, resource.subject)
 
     def _read(
-        self, method: str, resource: _Resource, headers: Mapping[str, str]
+        self, method: str, resource: Resource, headers: Mapping[str, str]
     ) -> AbstractAsyncContextManager[Reply]:
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)

@@ -22,7 +22,8 @@ from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
-from eagle_node.registry.names import DOCKER_HUB, BadName, parse_registry
+from eagle_node.registry.files import FileRef
+from eagle_node.registry.names import DOCKER_HUB, BadName, BlobRef, parse_registry
 
 log = logging.getLogger(__name__)
 
@@ -321,9 +322,9 @@ class CredentialForwarding(Struct, kw_only=True):
         named = seeder in self.named and is_loopback(seeder.host)
         return self.is_encrypted or named or self.is_own(seeder)
 
-    def may_see_url(self, seeder: Address, url_path: str) -> bool:
-        """Whether ``url_path`` may be sent to ``seeder``. A signed URL is a credential."""
-        return self.may_see_credentials(seeder) or not is_signed(url_path)
+    def may_see_name(self, seeder: Address, name: BlobRef | FileRef) -> bool:
+        """Whether ``name`` may be sent to ``seeder``. A signed URL is a credential."""
+        return self.may_see_credentials(seeder) or not is_signed(name.url_path)
 
     async def forwardable(self, registry: str, credentials: Credentials) -> Credentials:
         """Replace `NODE_CREDENTIALS` with the node's login: a seeder does not use its own.

@@ -63,12 +63,14 @@ class FileRef:
 
 
 class FileState(Struct, frozen=True, kw_only=True):
-    """A file's metadata from a HEAD."""
+    """What a name means at this moment, as its server says without sending the content."""
 
     size: int | None
     """None if the server does not report it."""
     validator: str
     """Changes whenever the file does (RFC 9110 section 8.8); empty: the server gives none."""
+    digest: Digest | None = None
+    """None if only the content can tell."""
 
 
 class FileDigest(Struct, frozen=True, kw_only=True):

@@ -22,7 +22,7 @@ from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import (
     DOCKER_HUB,
     BadName,

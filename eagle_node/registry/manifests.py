@@ -13,22 +13,10 @@ from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
-
-
-class ManifestQuery(ImageReference, frozen=True):
-    """A client's request for a manifest."""
-
-    method: str
-    """GET or HEAD."""
-    accept: tuple[str, ...] = ()
-    """Values of ``Accept``, in their order; they choose between the forms of a tag's manifest."""
-    credentials: Credentials = NODE_CREDENTIALS
-    no_cache: bool = False
-    """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
 
 
 MAX_BYTES = 256 << 20

@@ -27,7 +27,7 @@ from eagle_node.common.errors import (
     Unavailable,
     Unverifiable,
 )
-from eagle_node.common.text import is_secret_parameter
+from eagle_node.common.text import is_secret_parameter, is_signed
 from eagle_node.common.values import (
     Digest,
     Origin,
@@ -122,19 +122,6 @@ class BlobRef:
     @property
     def attributes(self) -> Mapping[str, str]:
         return {**self.repository.attributes, "oci.digest": self.digest}
-
-    def origin(self, registry: str) -> Origin:
-        """Its origin when it is fetched from ``registry``, which is an alias of its own.
-
-        For a registry blob it is the registry, whatever the repository. A web server may have files
-        of many owners, so there it is the single file. The query is ignored if the path contains
-        the digest.
-        """
-        if not self.url_path:
-            return Origin(registry)
-        path = self.url_path.partition("?")[0]
-        name = file_name(registry, path if digest_hex(self.digest) in path else self.url_path)
-        return Origin(f"url:{_sha256(name)}")
 
     def __str__(self) -> str:
         return f"{self.repository}@{self.digest}"

@@ -218,7 +218,6 @@ class BlobPermission(Struct, frozen=True, kw_only=True):
     """Whether it is stale because of a rate limit. Other nodes should not retry then."""
 
 
-@from_anybody("body")
 class Manifest(BlobPermission, frozen=True, kw_only=True):
     """A manifest that the client may read. After a HEAD it has only metadata."""
 

@@ -225,7 +225,7 @@ class NodeIdentity:
         """
         return _issuer_of(certificate) in self._issuers
 
-    def accepts_peer(self, connection: ssl.SSLObject) -> bool:
+    def accepts_peer(self, connection: ssl.SSLObject | ssl.SSLSocket) -> bool:
         """`accepts` for the other end of a connection that `ssl_context` has made."""
         if connection.context in self._contexts.values():
             return True

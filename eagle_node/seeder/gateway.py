@@ -32,7 +32,8 @@ from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
 from eagle_node.registry.images import ManifestContent, manifest_content
-from eagle_node.registry.manifests import ManifestCache, ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply

@@ -24,7 +24,7 @@ from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.messages import (

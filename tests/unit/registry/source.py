@@ -18,7 +18,7 @@ from eagle_node.registry.credentials import (
     ClientCredentials,
     Credentials,
 )
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 

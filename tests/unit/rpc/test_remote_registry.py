@@ -30,7 +30,7 @@ from eagle_node.registry.credentials import (
     basic,
 )
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.client import SeederClient

@@ -35,11 +35,13 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.manifests import ManifestQuery, verify_manifest
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.messages import ResolveFileReply
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
+from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
 T = TypeVar("T", BlobPermission, Manifest)
@@ -60,7 +62,7 @@ class FileResolverApi(Protocol):
 
     def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
 
 
@@ -78,6 +80,7 @@ class RegistryViaSeeder(Struct, frozen=True):
     """
 
     registry_client: RegistryClient
+    upstreams: Upstreams
     seeder_client: SeederClient
     gateway: RegistryApi
     """This node's own, for the repositories that it owns."""
@@ -103,7 +106,7 @@ class RegistryViaSeeder(Struct, frozen=True):
                 return await self.gateway.check_blob(blob, sent)
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
-        direct = partial(self.registry_client.check_blob, blob, credentials)
+        direct = partial(self.upstreams.check_blob, blob, credentials)
         if blob.url_path or not self.seeder_client.trust.believes_nodes:
             return await direct()
         seeders = self._seeders(blob.repository)
@@ -237,17 +240,18 @@ class FilesViaSeeder(Struct, frozen=True):
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
+        call = ResolveCall(registry=file.registry, url_path=file.url_path)
         for seeder in await self._others(file, credentials):
             try:
-                async with aclosing(
-                    self.seeder_client.resolve(seeder, file, credentials)
-                ) as replies:
+                async with aclosing(self.seeder_client.stream(seeder, call, credentials)) as replies:
                     async for reply in replies:
-                        yield reply
-                        if isinstance(reply, FileDigest):
+                        if isinstance(reply, Resolved):
+                            yield FileDigest(digest=reply.digest, size=reply.size)
                             return
+                        if isinstance(reply, Heartbeat):
+                            yield reply
                 raise Unavailable(f"file {file}: the stream ended without a digest")
             except Denied:
                 raise
@@ -268,4 +272,4 @@ class FilesViaSeeder(Struct, frozen=True):
             is_secret = credentials != ANONYMOUS and not forwarding.is_encrypted
         seeders = () if is_secret else self.order(file.name)[:MAX_SEEDERS]
         before = takewhile(lambda seeder: not forwarding.is_own(seeder), seeders)
-        return [seeder for seeder in before if forwarding.may_see_url(seeder, file.url_path)]
+        return [seeder for seeder in before if forwarding.may_see_name(seeder, file)]

@@ -1,0 +1,113 @@
+"""Notices a disk that stalls or refuses writes. Such a disk is out of use until it works again.
+
+The event loop never touches the cache's disk. Threads do, and nobody waits for one that hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from eagle_node.common.errors import DiskFailure
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.threads import start_thread
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+STALL_S = 5.0
+"""One system call may take so long."""
+_POLL_S = 0.5
+_PROBE_BYTES = 1 << 20
+
+
+class Disk:
+    """The file system of ``path``; None for files in memory."""
+
+    def __init__(self, path: Path | None, *, stall_s: float = STALL_S) -> None:
+        self._path = path
+        self._name = "this host's memory" if path is None else f"the disk of {path}"
+        self._stall_s = stall_s
+        self._running: dict[object, float] = {}
+        """When each running operation began."""
+        self._write_error = ""
+
+    @property
+    def problem(self) -> str:
+        """Why the disk takes no new blobs; empty if it does."""
+        return self._stall() or self._write_error
+
+    def check(self) -> None:
+        """Raise `DiskFailure` while the disk stalls."""
+        if stall := self._stall():
+            raise DiskFailure(stall)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """The block, in a thread, is a system call or a few."""
+        key = object()
+        self._running[key] = monotonic()
+        try:
+            yield
+        finally:
+            del self._running[key]
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """As `reading`. An `OSError` becomes a `DiskFailure`, and takes the disk out of use."""
+        try:
+            with self.reading():
+                yield
+        except OSError as error:
+            text = f"cannot write to {self._name}: {error.strerror}"
+            if not self._write_error:
+                log.warning("%s; pulls pass through until it works again", text)
+            self._write_error = text
+            raise DiskFailure(text) from error
+
+    async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
+        """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall."""
+        self.check()
+        return await self.wait(start_thread(work, *arguments))
+
+    async def wait(self, running: asyncio.Future[T]) -> T:
+        """The result of ``running``. Raises `DiskFailure` at a stall."""
+        is_late = False
+        while not (await asyncio.wait([running], timeout=_POLL_S))[0]:
+            if is_late:  # only the second time: the whole process may have been paused
+                self.check()
+            is_late = bool(self._stall())
+        return running.result()
+
+    async def probe(self) -> None:
+        """Take the disk into use again if a write succeeds. Raises `DiskFailure`."""
+        if self._write_error:
+            await self.run(self._write_probe)
+            self._write_error = ""
+            log.info("%s can be written again", self._name)
+
+    async def usage(self) -> os.statvfs_result:
+        """Free space and inodes. Raises `DiskFailure`."""
+        return await self.run(self._usage)
+
+    def _usage(self) -> os.statvfs_result:
+        assert self._path is not None
+        with self.writing():
+            self._path.mkdir(parents=True, exist_ok=True)  # somebody may have deleted it
+            return os.statvfs(self._path)
+
+    def _write_probe(self) -> None:
+        self._usage()
+        with self.writing(), tempfile.TemporaryFile(dir=self._path) as file:
+            file.write(bytes(_PROBE_BYTES))
+
+    def _stall(self) -> str:
+        since = min(self._running.copy().values(), default=None)
+        if since is None or (waited_s := monotonic() - since) < self._stall_s:
+            return ""
+        return f"{self._name} has not answered for {waited_s:.0f} s"

@@ -1,0 +1,93 @@
+"""How a piece is checked: by its BLAKE3 hash. No other file knows the function.
+
+The **root** of a span (`Layout.is_span`) is the hash of its piece hashes. A seeder sends roots, and
+a peer the piece hashes. Only who knows a span's root gets its bytes from a peer.
+"""
+
+from __future__ import annotations
+
+from blake3 import blake3
+
+from eagle_node.common.layout import Layout
+from eagle_node.common.ranges import ByteRange, IntervalSet
+
+HASH_SIZE = 32
+
+
+def hash_pieces(data: memoryview, piece_size: int) -> bytes:
+    """The hashes of the pieces in ``data``, one after the other. It takes 0.5 CPU s/GB."""
+    starts = range(0, len(data), piece_size)
+    return b"".join([blake3(data[start : start + piece_size]).digest() for start in starts])
+
+
+def root_of(hashes: bytes) -> bytes:
+    """The root of the span whose pieces have these hashes."""
+    return blake3(hashes).digest()
+
+
+def count_equal(found: bytes, expected: bytes) -> int:
+    """How many pieces are right before the first wrong one."""
+    if expected.startswith(found):
+        return len(found) // HASH_SIZE
+    starts = range(0, len(found), HASH_SIZE)
+    is_wrong = (found[at : at + HASH_SIZE] != expected[at : at + HASH_SIZE] for at in starts)
+    return next(count for count, wrong in enumerate(is_wrong) if wrong)
+
+
+def slots_of(run: ByteRange, piece_size: int) -> slice:
+    """Where the hashes of ``run``, which is whole pieces, are among all hashes of a blob."""
+    return slice(run.start // piece_size * HASH_SIZE, -(-run.stop // piece_size) * HASH_SIZE)
+
+
+class PieceHashes:
+    """The known piece hashes of one blob. It grows with them, not with a size that was stated.
+
+    ``stored`` has the hashes from the blob's start on; zeros stand for an unknown one.
+    """
+
+    def __init__(self, layout: Layout, stored: bytes = b"", *, is_complete: bool = False) -> None:
+        self._piece_size = layout.piece_size
+        self._layout = layout
+        self._segments: dict[int, bytearray] = {}
+        self.known = IntervalSet()
+        """The bytes whose hashes are known."""
+        for run in [ByteRange(0, layout.size)] if is_complete else self._runs_in(stored):
+            self.set(run, stored[slots_of(run, self._piece_size)])
+
+    def get(self, run: ByteRange) -> bytes:
+        """The hashes of ``run``, which is whole pieces; zeros for the unknown ones."""
+        found = []
+        for part in self._layout.split(run):
+            hashes, slots = self._locate(part)
+            found.append(hashes[slots])
+        return b"".join(found)
+
+    def set(self, run: ByteRange, hashes: bytes) -> None:
+        """Record the hashes of ``run``, which is whole pieces."""
+        for part in self._layout.split(run):
+            own, slots = self._locate(part)
+            own[slots] = hashes[self.slots_within(part, run)]
+        if run.length:
+            self.known.add(run)
+
+    def slots_within(self, part: ByteRange, run: ByteRange) -> slice:
+        """Where the hashes of ``part`` are among those of ``run``."""
+        return slots_of(ByteRange(part.start - run.start, part.stop - run.start), self._piece_size)
+
+    def _locate(self, part: ByteRange) -> tuple[bytearray, slice]:
+        segment = self._layout.at(part.start)
+        if segment.index not in self._segments:
+            size = self.slots_within(segment.range, segment.range).stop
+            self._segments[segment.index] = bytearray(size)
+        return self._segments[segment.index], self.slots_within(part, segment.range)
+
+    def _runs_in(self, stored: bytes) -> list[ByteRange]:
+        runs = IntervalSet()
+        size = self._layout.size
+        for number, start in enumerate(range(0, size, self._piece_size)):
+            slot = stored[number * HASH_SIZE : (number + 1) * HASH_SIZE]
+            if len(slot) < HASH_SIZE:
+                break
+            if any(slot):
+                runs.add(ByteRange(start, min(start + self._piece_size, size)))
+        return list(runs)

@@ -1,0 +1,151 @@
+"""A connection that a thread uses, and that the event loop may close at any time."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Self, TypeVar
+
+T = TypeVar("T")
+_POLL_S = 0.5
+"""A thread notices `ThreadSocket.close` within this time."""
+_TLS_RECORD = 17 << 10
+"""OpenSSL may hold so many bytes of an incomplete record (RFC 8446 section 5.2)."""
+
+
+class ThreadSocket:
+    """Owns a non-blocking socket, with or without TLS; a context manager that closes it.
+
+    One thread or task uses it at a time, a thread within `in_use`. All methods raise `OSError`.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self._lock = threading.Lock()
+        self._is_in_use = False
+        self._is_closed = False
+        self._low_water = 1
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close it now, or as soon as its thread has noticed."""
+        with self._lock:
+            self._is_closed = True
+            if not self._is_in_use:
+                self.socket.close()
+
+    def abort(self) -> None:
+        """End the connection at once, and close it."""
+        with self._lock, suppress(OSError):
+            # `ssl.SSLSocket.shutdown` would switch TLS off while the thread still sends.
+            socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+        self.close()
+
+    def read_into(self, buffer: memoryview) -> int:
+        """Read what has arrived, which may be nothing. The end raises `ConnectionResetError`."""
+        try:
+            count = self.socket.recv_into(buffer)
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            return 0
+        if not count:
+            raise ConnectionResetError("it closed the connection")
+        return count
+
+    # For the event loop
+
+    async def start_tls(self, context: ssl.SSLContext, *, server: bool) -> None:
+        """Make the TLS handshake."""
+        secure = context.wrap_socket(self.socket, server, do_handshake_on_connect=False)
+        self.socket = secure
+        await self._when_ready(secure.do_handshake)
+
+    async def read(self, count: int) -> bytes:
+        """Read exactly ``count`` bytes."""
+        buffer = memoryview(bytearray(count))
+        filled = 0
+        self._set_low_water(1)
+        while filled < count:
+            if not (more := self.read_into(buffer[filled:])):
+                await self._ready(is_reading=True)
+            filled += more
+        return bytes(buffer)
+
+    async def _when_ready(self, attempt: Callable[[], T]) -> T:
+        while True:
+            try:
+                return attempt()
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                is_reading = isinstance(error, ssl.SSLWantReadError)
+            await self._ready(is_reading=is_reading)
+
+    async def _ready(self, *, is_reading: bool) -> None:
+        loop = asyncio.get_running_loop()
+        ready = asyncio.Event()
+        number = self.socket.fileno()
+        (loop.add_reader if is_reading else loop.add_writer)(number, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            (loop.remove_reader if is_reading else loop.remove_writer)(number)
+
+    # For threads
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """The socket stays open during the block, so no other file can get its descriptor."""
+        with self._lock:
+            self._check_open()
+            self._is_in_use = True
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._is_in_use = False
+                if self._is_closed:
+                    self.socket.close()
+
+    def wait_readable(self, count: int, timeout_s: float) -> bool:
+        """Block until about ``count`` bytes have arrived, or the end; False at the timeout.
+
+        The kernel wakes the thread once, not for each packet (``SO_RCVLOWAT``, socket(7)).
+        """
+        if isinstance(self.socket, ssl.SSLSocket):
+            if self.socket.pending():
+                return True
+            count -= _TLS_RECORD
+        self._set_low_water(max(1, count))
+        return self._poll(select.POLLIN, timeout_s)
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Block until the kernel has taken all of ``data``."""
+        left = memoryview(data)
+        while left:
+            try:
+                left = left[self.socket.send(left) :]
+            except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+                self._poll(select.POLLOUT, _POLL_S)
+
+    def _set_low_water(self, count: int) -> None:
+        if count != self._low_water:
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+            self._low_water = count
+
+    def _poll(self, events: int, timeout_s: float) -> bool:
+        self._check_open()
+        poll = select.poll()
+        poll.register(self.socket, events)
+        return bool(poll.poll(timeout_s * 1000))
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ConnectionAbortedError("the connection was closed")

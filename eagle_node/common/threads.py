@@ -1,0 +1,148 @@
+"""Threads for work that may block for ever, and a signal from threads to the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Self, TypeVar
+
+from eagle_node.common.tasks import retrieve_error
+
+T = TypeVar("T")
+_IDLE_S = 5.0
+"""A thread ends after this time without work."""
+
+
+class _Pool:
+    """Daemon threads, as many as there is work. So one that hangs holds up nothing."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
+
+    def submit(self, work: Callable[[], None]) -> None:
+        with self._lock:
+            if self._idle:
+                self._idle.pop().put(work)
+                return
+        inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        inbox.put(work)
+        threading.Thread(target=self._serve, args=(inbox,), name="blocking", daemon=True).start()
+
+    def _serve(self, inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
+        while True:
+            try:
+                inbox.get(timeout=_IDLE_S)()
+            except queue.Empty:
+                with self._lock:
+                    if inbox in self._idle:
+                        self._idle.remove(inbox)
+                        return
+            else:
+                with self._lock:
+                    self._idle.append(inbox)
+
+
+_pool = _Pool()
+
+
+def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T]:
+    """Run ``work`` in a thread of its own. Cancelling the future does not stop it.
+
+    The process can exit while it runs. The future may be left without a waiter.
+    """
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    future.add_done_callback(retrieve_error)
+
+    def run() -> None:
+        try:
+            settle(future, work(*arguments))
+        except Exception as error:  # noqa: BLE001 - the future's waiter gets it
+            settle(future, error)
+
+    _pool.submit(run)
+    return future
+
+
+def settle(future: asyncio.Future[T], outcome: T | Exception) -> None:
+    """Give ``future`` its result or error, from any thread. A cancelled one stays so."""
+
+    def deliver() -> None:
+        if future.done():
+            return
+        if isinstance(outcome, Exception):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)
+
+    call_in_loop(future.get_loop(), deliver)
+
+
+def call_in_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *args: Any) -> None:
+    """Have ``loop`` call ``work`` soon, from any thread. Nothing happens if it has ended."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(partial(work, *args))
+
+
+class Signal:
+    """Tells tasks that some state has changed. Any thread may `notify`; no change is missed."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiters: set[asyncio.Future[None]] = set()
+        self._is_waking = False
+        self.version = 0
+
+    def notify(self, *_: object) -> None:
+        """Wake all who wait. It takes any arguments, so that it serves as a callback."""
+        self.version += 1
+        if self._waiters and not self._is_waking:
+            self._is_waking = True
+            call_in_loop(self._loop, self._wake)
+
+    def changes(self, tick_s: float | None = None) -> AsyncIterator[None]:
+        """Yields at once, then after each change, and after ``tick_s`` seconds without one."""
+        return _Changes(self, tick_s)
+
+    async def wait(self, seen: int, timeout_s: float | None) -> None:
+        """Wait until `version` is not ``seen`` any more, or for the timeout."""
+        waiter = self._loop.create_future()
+        self._waiters.add(waiter)
+        timer = self._loop.call_later(timeout_s, _resolve, waiter) if timeout_s else None
+        try:
+            await (waiter if self.version == seen else asyncio.sleep(0))
+        finally:
+            self._waiters.discard(waiter)
+            if timer is not None:
+                timer.cancel()
+
+    def _wake(self) -> None:
+        self._is_waking = False
+        for waiter in self._waiters:
+            _resolve(waiter)
+
+
+def _resolve(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+class _Changes:
+    """No generator: a loop over it may end anywhere, with nothing left to close."""
+
+    def __init__(self, signal: Signal, tick_s: float | None) -> None:
+        self._signal = signal
+        self._tick_s = tick_s
+        self._seen: int | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> None:
+        if self._seen is not None:
+            await self._signal.wait(self._seen, self._tick_s)
+        self._seen = self._signal.version

@@ -1,0 +1,250 @@
+"""Runs the downloads of this node: from other nodes, else from the origin; then the commit.
+
+**Every download ends.** Its sources run in one task. Another task, which calls none of them,
+watches the deadline and the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Self
+
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.cache import BlobCache
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    DiskFailure,
+    EagleError,
+    NoProgress,
+    Unavailable,
+)
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error
+from eagle_node.common.text import format_size
+from eagle_node.common.threads import Signal
+from eagle_node.common.values import Digest, short_digest
+from eagle_node.download.download import BlobRequest, Download
+from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.from_peers import PeerSource
+from eagle_node.download.seeders import NotShared, Peers
+
+log = logging.getLogger(__name__)
+DEADLINE_S = 60.0
+"""The shortest deadline: seconds without progress after which a download fails."""
+LINGER_S = 20.0
+"""How long a download that has all that is wanted waits for another range."""
+_LINGER_AFTER_REPAIR_S = 1.0
+_AVOID_PEERS_S = 30.0
+"""After other nodes have failed, further ranges come from the origin for so long."""
+_WATCH_S = 0.5
+_CANCEL_S = 2.0
+"""The sources of an ended download get so long to stop."""
+
+
+class Downloads:
+    """The running downloads; an async context manager. Without ``peers`` all use their origin."""
+
+    def __init__(
+        self,
+        cache: BlobCache,
+        origin: OriginSource,
+        peers: Peers | None,
+        metrics: Metrics,
+        *,
+        deadline_s: float = DEADLINE_S,
+        linger_s: float = LINGER_S,
+    ) -> None:
+        self._cache = cache
+        self._origin = origin
+        self._peers = peers
+        self._metrics = metrics
+        self._deadline_s = deadline_s
+        self._linger_s = linger_s
+        self._running: dict[Digest, list[Download]] = {}
+        """A blob has several only if it is wanted from several origins."""
+        self._tasks = TaskSet()
+        self.on_start: list[Callable[[Download], None]] = []
+        """Called with each download at its start."""
+        self.fell_back = Signal()
+        """Follows each download that leaves its swarm for the origin."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel()
+
+    def __contains__(self, digest: Digest) -> bool:
+        return digest in self._running
+
+    def running(self) -> list[Download]:
+        """All downloads, the oldest first."""
+        return [each for downloads in self._running.values() for each in downloads]
+
+    def opening(self, request: BlobRequest) -> Download | None:
+        """The download from the request's origin that has no file yet."""
+        found = (each for each in self._running.get(request.blob.digest, ()) if not each.has_begun)
+        return next((each for each in found if each.first.origins[0] in request.origins), None)
+
+    def of(self, file: BlobFile) -> Download | None:
+        """The download that fills ``file``."""
+        found = self._running.get(file.digest, ())
+        return next((each for each in found if each.has_begun and each.file is file), None)
+
+    def start(
+        self, request: BlobRequest, *, file: BlobFile | None = None, size: int | None = None
+    ) -> Download:
+        """Start to fill an open ``file``, or a new one. Its ``size`` may be known already."""
+        download = Download(request, self._cache)
+        if file is not None:
+            download.use(file)
+        self._running.setdefault(download.digest, []).append(download)
+        name = f"download-{short_digest(download.digest)}"
+        filling = asyncio.create_task(self._fill(download, size), name=name)
+        filling.add_done_callback(retrieve_error)
+        self._tasks.spawn(self._supervise(download, filling), name=f"watch-{name}")
+        for listener in self.on_start:
+            listener(download)
+        return download
+
+    # The sources
+
+    async def _fill(self, download: Download, size: int | None) -> None:
+        """Fetch what is wanted, until the blob is verified or nobody wants more."""
+        started_at = monotonic()
+        if size is not None:
+            await download.begin(size)
+        is_repair = download.has_begun and download.file.is_verified
+        sources = _Sources(download, self._origin, self._peers, self._metrics, self.fell_back)
+        while True:
+            await sources.fetch()
+            file = download.file
+            if file.wants_all or not file.missing(file.range):
+                await file.run(file.verify)
+            if file.is_verified:
+                await self._cache.commit(file)
+            if file.is_verified and not is_repair:
+                seconds = monotonic() - started_at
+                self._metrics.blob_seconds.observe(seconds)
+                log.debug("%s: %s from %s in %.1f s", file.digest, format_size(file.size), file.source, seconds)
+                if not file.is_windowed and not file.wanted():
+                    return
+                is_repair = True
+            is_brief = is_repair and not file.is_windowed
+            if not await _more_is_wanted(file, _LINGER_AFTER_REPAIR_S if is_brief else self._linger_s):
+                return
+
+    # The deadline
+
+    async def _supervise(self, download: Download, filling: asyncio.Task[None]) -> None:
+        error: EagleError | None = Unavailable(f"the download of {download.digest} was cancelled")
+        try:
+            await self._watch(download, filling)
+            error = None
+        except EagleError as failure:
+            error = failure
+            self._note_failure(download, failure)
+        finally:
+            filling.cancel()
+            self._running[download.digest].remove(download)
+            if not self._running[download.digest]:
+                del self._running[download.digest]
+            download.end(error)
+            if not filling.done():
+                await asyncio.wait([filling], timeout=_CANCEL_S)
+
+    async def _watch(self, download: Download, filling: asyncio.Task[None]) -> None:
+        """Wait for ``filling``. Only time in which this process runs counts."""
+        progress = download.progress
+        quiet_s = 0.0
+        while not (await asyncio.wait([filling], timeout=_WATCH_S))[0]:
+            is_waited_for = not download.has_begun or download.file.is_waited_for
+            quiet_s = quiet_s + _WATCH_S if is_waited_for and download.progress == progress else 0.0
+            progress = download.progress
+            if quiet_s >= self._deadline_s:
+                raise NoProgress(f"{download.digest} has made no progress for {quiet_s:.0f} s")
+            if download.has_begun and quiet_s > _WATCH_S:
+                download.file.check_disk()
+        if filling.cancelled():
+            raise Unavailable(f"the download of {download.digest} was cancelled")
+        filling.result()
+
+    def _note_failure(self, download: Download, error: EagleError) -> None:
+        self._metrics.blob_failures.labels(type(error).__name__).inc()
+        level = logging.INFO if isinstance(error, Denied | DiskFailure) else logging.WARNING
+        log.log(level, "fetching %s failed: %s", download.digest, error)
+        if download.has_begun and isinstance(error, DigestMismatch | DiskFailure | NoProgress):
+            self._cache.discard(download.file, error)
+            if isinstance(error, DigestMismatch):
+                self._metrics.digest_mismatches.labels(download.file.source).inc()
+
+
+class _Sources:
+    """The sources of one download, in their order."""
+
+    def __init__(
+        self,
+        download: Download,
+        origin: OriginSource,
+        peers: Peers | None,
+        metrics: Metrics,
+        fell_back: Signal,
+    ) -> None:
+        self._download = download
+        self._origin = origin
+        self._peers = peers if download.first.may_use_peers else None
+        self._metrics = metrics
+        self._fell_back = fell_back
+        self._from_peers: PeerSource | None = None
+        self._avoid_peers_until = 0.0
+
+    async def fetch(self) -> None:
+        """Fetch until nothing that is wanted is missing. Raises the origin's error."""
+        download = self._download
+        while True:
+            try:
+                if not await self._fetch_from_peers():
+                    download.note_progress()
+                    await self._origin.fetch(download)
+                return
+            except Denied as error:
+                if not (download.has_begun and download.use_latest_credentials()):
+                    raise
+                log.info("%s continues with another client's credentials: %s", download.digest, error)
+                self._from_peers = None
+
+    async def _fetch_from_peers(self) -> bool:
+        """False if the origin has to send the rest."""
+        download = self._download
+        if self._peers is None or monotonic() < self._avoid_peers_until:
+            return False
+        self._from_peers = self._from_peers or PeerSource(self._peers, download)
+        try:
+            await self._from_peers.fetch()
+            return True
+        except DiskFailure:
+            raise
+        except NotShared as reason:
+            log.debug("%s comes from its origin: %s", download.digest, reason)
+        except Unavailable as error:
+            log.warning("%s: %s; falling back to the registry", download.digest, error)
+            self._metrics.fallbacks.labels("registry").inc()
+            self._fell_back.notify()
+        self._from_peers = None
+        self._avoid_peers_until = monotonic() + _AVOID_PEERS_S
+        return False
+
+
+async def _more_is_wanted(file: BlobFile, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            async for _ in file.changed.changes():
+                if file.error is not None:
+                    raise file.error
+                if file.wanted():
+                    break
+    return bool(file.wanted())

@@ -1,0 +1,161 @@
+"""Sends a blob to a client. A thread reads, verifies and writes; the task starts downloads.
+
+Runtimes do not fall back after a 200. So the response goes on if a piece is damaged, if the disk
+fails, or if untrusted nodes have sent wrong bytes.
+
+They also give up on a response that is silent for long (containerd's
+``image_pull_progress_timeout``). So a client that waits for the digest of untrusted bytes gets a
+byte now and then, which comes from the origin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Self
+
+from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
+from eagle_node.common.metrics import Source
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.threads import start_thread
+from eagle_node.download.download import BlobRequest
+from eagle_node.download.manager import DownloadManager, OpenBlob
+from eagle_node.registry.responses import RequestedRange
+
+log = logging.getLogger(__name__)
+KEEPALIVE_S = 20.0
+_KEEPALIVE_BYTES = 4096
+"""They last for 22 hours."""
+_MAX_FRUITLESS = 8
+"""Downloads that may end in a row without a byte for the client."""
+Write = Callable[[memoryview, Source], None]
+"""Sends bytes that came from this source to the client. It blocks, and may raise `OSError`."""
+
+
+class BlobReader:
+    """One client's blob; a context manager."""
+
+    def __init__(self, manager: DownloadManager, blob: OpenBlob, keepalive_s: float) -> None:
+        self._manager = manager
+        self._blob = blob
+        self.size = blob.file.size
+        self.digest = blob.file.digest
+        self._keepalive_s = keepalive_s
+        self._is_hit = blob.file.is_verified and not blob.file.is_windowed
+        self._first_bytes = b""
+        self._writing = threading.Lock()
+        """A thread holds it while it writes. So one that hangs at the disk can be replaced."""
+
+    @classmethod
+    async def open(
+        cls, manager: DownloadManager, request: BlobRequest, *, keepalive_s: float = KEEPALIVE_S
+    ) -> Self:
+        """Raises `Denied` or `Unavailable`; `Unverifiable` if the origin must answer itself.
+
+        A small blob is verified first, so that a failure can still be an error status.
+        """
+        with ExitStack() as on_failure:
+            blob = on_failure.enter_context(await manager.open(request))
+            reader = cls(manager, blob, keepalive_s)
+            if not request.is_whole and not blob.file.is_trusted:
+                raise Unverifiable(f"no digest proves a range of {request.blob} yet")
+            if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
+                await blob.wait_whole()
+            on_failure.pop_all()
+        return reader
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._blob.__exit__(*error)
+
+    @contextmanager
+    def prefetching(self, ranges: Sequence[ByteRange]) -> Iterator[None]:
+        """Fetch all ``ranges`` at the same time during the block, before they are sent."""
+        file = self._blob.file
+        with ExitStack() as cursors:
+            if len(ranges) > 1 and not file.is_windowed:
+                for each in filter(file.missing, ranges):
+                    cursors.enter_context(file.cursor(Reading.FETCH, each))
+                    self._blob.download()
+            yield
+
+    async def send(self, wanted: ByteRange, write: Write) -> None:
+        """Send a range. Of the whole blob, the last byte is sent after the digest is verified.
+
+        If the file has to be replaced by a window in the middle, the rest is sent as a range.
+        Raises `EagleError`, or what ``write`` raises.
+        """
+        offset = wanted.start
+        while offset < wanted.stop:
+            file = self._blob.file
+            can_verify = offset < file.layout.piece_size or not file.is_windowed
+            is_whole = self._blob.request.is_whole and can_verify
+            cursor = file.cursor(Reading.CLIENT, ByteRange(offset, wanted.stop), is_whole=is_whole)
+            try:
+                with cursor:
+                    return await self._send_from(file, cursor, write)
+            except EagleError as error:
+                offset = await start_thread(self._final_offset, cursor)
+                await self._blob.reopen(error, has_served=offset > wanted.start)
+                self._is_hit = False
+
+    async def _send_from(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
+        fruitless = 0
+        while cursor.unread.length:
+            download = self._blob.download() if file.lacks(cursor) else None
+            before = cursor.offset
+            await file.run(self._copy, file, cursor, write)
+            if not cursor.unread.length:
+                return
+            if download is not None and download.finished.done():
+                download.finished.result()
+                fruitless = 0 if cursor.offset > before else fruitless + 1
+            elif not file.is_trusted and file.is_downloading:
+                await self._keep_alive(file, cursor, write)
+            if fruitless > _MAX_FRUITLESS:
+                raise Unavailable(f"the piece at {cursor.offset} of {file.digest} cannot be repaired")
+
+    def _copy(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
+        """Send what is here or arrives in time; blocks."""
+        buffer = memoryview(bytearray(file.buffer_size(cursor.unread)))
+        while data := file.read(cursor, buffer, self._keepalive_s):
+            self._write(file, cursor, write, data, "cache" if self._is_hit else file.source)
+
+    def _write(
+        self, file: BlobFile, cursor: Cursor, write: Write, data: memoryview, source: Source
+    ) -> None:
+        with self._writing:
+            if cursor.is_open:
+                write(data, source)
+                file.advance(cursor, len(data))
+
+    def _final_offset(self, cursor: Cursor) -> int:
+        """Where a closed cursor stays, once its last write has ended; blocks."""
+        with self._writing:
+            return cursor.offset
+
+    async def _keep_alive(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
+        stop = min(_KEEPALIVE_BYTES, self.size - 1)
+        if cursor.offset < stop:
+            self._first_bytes = self._first_bytes or await self._read_origin(stop)
+            if data := memoryview(self._first_bytes)[cursor.offset : cursor.offset + 1]:
+                await start_thread(self._write, file, cursor, write, data, "registry")
+
+    async def _read_origin(self, stop: int) -> bytes:
+        request = self._blob.request
+        source = self._manager.upstreams.source(request.blob, request.credentials)
+        data = b""
+        try:
+            async with source(RequestedRange(0, stop)) as stream:
+                async for chunk in stream.chunks():
+                    if len(data := data + chunk) >= stop:
+                        break
+        except EagleError as error:
+            log.debug("%s: no first bytes for a waiting client: %s", self.digest, error)
+        return data[:stop]

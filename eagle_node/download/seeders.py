@@ -1,0 +1,191 @@
+"""Chooses the node that is asked for a blob's roots, and its replacement when it fails.
+
+The order is: the seeders that rank before this node; nodes that have the whole blob; a seeder that
+is being elected. A seeder that lacks the blob refers to its holders at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+from typing import Protocol
+
+from msgspec import Struct
+
+from eagle_node.common.dial import is_peer
+from eagle_node.common.errors import EagleError, Unavailable, Unreachable
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import Address
+from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.values import Digest
+from eagle_node.download.download import Download
+from eagle_node.download.own_node import OwnNode
+from eagle_node.download.plan import PlanFollower
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import Header
+from eagle_node.peer.receiver import Receiver
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.credentials import CredentialForwarding, Credentials
+from eagle_node.registry.names import BlobRef
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import Holder, NodeInfo, PeerAddress
+
+log = logging.getLogger(__name__)
+ELECTION_S = 8.0
+"""How long a download waits for a new seeder. An election takes 3 s, and 6 s without a leader."""
+MAX_HOLDERS = 3
+"""Holders that are tried for one purpose."""
+_LOOKUP_S = 0.5
+"""Time for a tracker to name holders. A cold blob waits for it."""
+_RETRY_S = 1.0
+"""During an election the unreachable seeders are asked again at this interval."""
+_POLL_S = 0.1
+
+
+class NotShared(Unavailable):
+    """No other node can be asked for this blob. That is no failure."""
+
+
+class Torrents(Protocol):
+    """The BitTorrent transport."""
+
+    async def download(
+        self, download: Download, header: Header, credentials: Credentials, plan: PlanFollower
+    ) -> None:
+        """Fill an empty file with the blob that the node of ``header`` has whole.
+
+        Raises `Unavailable` if the rest has to come otherwise, and the errors of the file.
+        """
+
+
+class Peers(Struct, frozen=True, kw_only=True):
+    """What all downloads from other nodes work with."""
+
+    own_node: OwnNode
+    client: SeederClient
+    receiver: Receiver
+    tracker: TrackerClient
+    forwarding: CredentialForwarding
+    authorizations: AuthorizationCache
+    metrics: Metrics
+    window: int
+    """``--parallel-segments``."""
+    torrents: Torrents | None = None
+
+    def owners(self, blob: BlobRef) -> list[Address]:
+        """All seeders that may fetch ``blob`` for this node, in the order to ask them."""
+        owners = self.own_node.owners(blob.owner_key or blob.digest)
+        return [each for each in owners if self.forwarding.may_see_name(each, blob)]
+
+    def dialable(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
+        """Those of ``peers`` that are other nodes, at addresses where a node can be."""
+        own = self.own_node
+        return [p for p in peers if p.node_id != own.node_id and is_peer(p.host, own.host)]
+
+
+async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
+    """The other nodes that have a blob or a part of it, the nearest first; none if that is unknown."""
+    try:
+        async with asyncio.timeout(_LOOKUP_S):
+            holders = await tracker.holders(digest, near)
+    except (Unavailable, TimeoutError) as error:
+        log.debug("%s: its holders are unknown: %s", digest, error)
+        return []
+    return [each for each in holders if each.peer.node_id != near.node_id]
+
+
+class RootSource(Struct, frozen=True):
+    """A node that is asked for roots."""
+
+    address: Address
+    is_holder: bool = False
+    """It is not asked as a seeder, so it fetches nothing."""
+
+    def __str__(self) -> str:
+        return f"{'node' if self.is_holder else 'seeder'} {self.address}"
+
+
+class Seeders:
+    """The order of the nodes that one download asks."""
+
+    def __init__(self, peers: Peers, blob: BlobRef, clock: Clock = monotonic) -> None:
+        self._peers = peers
+        self._blob = blob
+        self._clock = clock
+        self._failed: dict[RootSource, EagleError] = {}
+        """The latest last."""
+        self._holders: list[RootSource] | None = None
+        """None until a seeder has referred to them, or a tracker was asked."""
+        self._waiting_since: float | None = None
+
+    @property
+    def accepts_referral(self) -> bool:
+        """Whether no holder was tried yet."""
+        return self._holders is None
+
+    def has_role(self, source: RootSource) -> bool:
+        """Whether a node that is asked as a seeder still is one."""
+        return source.is_holder or source.address in self._peers.owners(self._blob)
+
+    def refer(self, holders: Sequence[PeerAddress]) -> None:
+        """Ask these nodes next."""
+        addresses = (each.address for each in self._peers.dialable(holders))
+        named = [each for each in addresses if self._peers.forwarding.may_see_name(each, self._blob)]
+        self._holders = [RootSource(each, is_holder=True) for each in named[:MAX_HOLDERS]]
+
+    def answered(self) -> None:
+        """A node has answered, so no election is waited for."""
+        self._waiting_since = None
+
+    def failed(self, source: RootSource, error: EagleError) -> None:
+        """Do not ask ``source`` again, unless it was unreachable and nobody else is left."""
+        self._failed.pop(source, None)
+        self._failed[source] = error
+
+    async def next(self, *, may_use_holders: bool) -> RootSource:
+        """The node to ask. Raises `Unavailable` if none is left, `NotShared` if there was none."""
+        retry_at = self._clock() + _RETRY_S
+        while True:
+            owners = self._peers.owners(self._blob)
+            before = list(takewhile(lambda each: not self._peers.own_node.is_self(each), owners))
+            seeders = [RootSource(each) for each in self._peers.client.live_first(before)]
+            holders = (self._holders or []) if may_use_holders else []
+            for source in (*holders, *seeders):
+                if source not in self._failed:
+                    return source
+            if may_use_holders and self._holders is None:
+                await self._look_up_holders()
+                continue
+            self._check_election(is_seeder=len(before) < len(owners))
+            if self._clock() >= retry_at and (source := self._to_retry(seeders)):
+                return source
+            await asyncio.sleep(_POLL_S)
+
+    async def _look_up_holders(self) -> None:
+        peers = self._peers
+        found = await find_holders(peers.tracker, self._blob.digest, peers.own_node.info())
+        asked = {each.address for each in self._failed}
+        whole = [each.peer for each in found if each.segments is None]
+        self.refer([each for each in whole if each.address not in asked])
+
+    def _check_election(self, *, is_seeder: bool) -> None:
+        """Raise unless a new seeder is worth waiting for."""
+        errors = [error for source, error in self._failed.items() if not source.is_holder]
+        if not errors:
+            raise NotShared("this node is its seeder" if is_seeder else "no seeder is known")
+        if is_seeder or self._peers.own_node.cluster is None or not isinstance(errors[-1], Unreachable):
+            raise Unavailable(str(errors[-1]))
+        if self._waiting_since is None:
+            self._waiting_since = self._clock()
+        if self._clock() - self._waiting_since >= ELECTION_S:
+            raise Unavailable(f"{errors[-1]}; no new seeder was elected")
+
+    def _to_retry(self, seeders: Sequence[RootSource]) -> RootSource | None:
+        """The seeder that has been unreachable longest. It may have restarted."""
+        unreachable = (each for each, error in self._failed.items() if isinstance(error, Unreachable))
+        source = next((each for each in unreachable if each in seeders), None)
+        if source is not None:
+            del self._failed[source]
+        return source

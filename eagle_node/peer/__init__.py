@@ -1,0 +1,11 @@
+"""The wire between nodes: calls to seeders, and transfers of bytes.
+
+``protocol``         the messages and frames; its docstring describes the wire
+``client``           makes calls
+``server``           answers calls
+``receiver``         fetches pieces from a peer, in a thread
+``sender``           sends pieces to peers, in threads
+``traffic``          counts the bytes of both
+``remote_registry``  asks registries and web servers through seeders
+``bandwidth_probe``  measures this node's link
+"""

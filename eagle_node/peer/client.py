@@ -1,0 +1,256 @@
+"""Makes calls to seeders and holders: connections, timeouts, errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from functools import partial
+from typing import Self, TypeVar
+
+import aiohttp
+import msgspec
+from aiohttp.connector import Connection
+from msgspec.structs import asdict, replace
+
+from eagle_node.common.errors import Malformed, Unavailable, Unreachable
+from eagle_node.common.net import Address, error_text, new_session, peer_address
+from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.tracing import (
+    REQUEST_ID_HEADER,
+    peer_attributes,
+    request_id,
+    span,
+    trace_headers,
+)
+from eagle_node.peer.protocol import (
+    MAX_PREFETCHED,
+    MAX_REPLY,
+    MAX_VERSION,
+    BlobName,
+    Call,
+    CheckCall,
+    Error,
+    Header,
+    Heartbeat,
+    ManifestCall,
+    ManifestReply,
+    Permission,
+    PrefetchBlob,
+    PrefetchCall,
+    Reply,
+    decode_reply,
+)
+from eagle_node.registry.credentials import Credentials, authorization_of
+from eagle_node.registry.images import BlobDescriptor
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.trust import Trust
+
+R = TypeVar("R", bound=Reply)
+AVOID_S = 5.0
+"""An unreachable seeder is tried last for this long."""
+SILENCE_S = 4.0
+"""Seconds without a reply after which a seeder counts as dead. It sends one each second."""
+CALL_TIMEOUT_S = 40.0
+"""The deadline of a call with one reply. It is longer than the registry timeout."""
+_CONNECT_S = 2.0
+
+
+class _Response(aiohttp.ClientResponse):
+    """A response that knows the IP address of its server."""
+
+    server: Address | None = None
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        if connection.transport is not None:
+            self.server = peer_address(connection.transport.get_extra_info("peername"))
+        return await super().start(connection)
+
+
+class SeederClient:
+    """Calls other nodes; an async context manager.
+
+    The caller passes only credentials that the node may see. A call raises the node's error,
+    `Unreachable` if the connection fails or is silent, or `Unavailable`. Replies and errors count
+    as far as ``trust`` says.
+    """
+
+    def __init__(
+        self,
+        node_id: str = "",
+        *,
+        identity: NodeIdentity | None = None,
+        trust: Trust = Trust.CONFIGURED,
+        silence_s: float = SILENCE_S,
+        clock: Clock = monotonic,
+    ) -> None:
+        self._node_id = node_id
+        self.trust = trust
+        self._tls = identity.ssl_context(server=False) if identity else None
+        self._silence_s = silence_s
+        self._clock = clock
+        self._failed_at: dict[Address, float] = {}
+
+    async def __aenter__(self) -> Self:
+        self._session = new_session(
+            aiohttp.TCPConnector(limit=0, ssl=self._tls or True),
+            timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_S),
+            auto_decompress=False,
+            response_class=_Response,
+        )
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._session.close()
+
+    def live_first(self, seeders: Sequence[Address]) -> list[Address]:
+        """``seeders`` in order, with recently unreachable ones moved to the end."""
+        oldest = self._clock() - AVOID_S
+        self._failed_at = {each: at for each, at in self._failed_at.items() if at > oldest}
+        return sorted(seeders, key=lambda each: each in self._failed_at)
+
+    async def prefetch(
+        self,
+        seeder: Address,
+        repository: Repository,
+        blobs: Sequence[BlobDescriptor],
+        credentials: Credentials,
+    ) -> None:
+        """Ask a seeder to prefetch blobs. It replies before it fetches them."""
+        named = tuple(PrefetchBlob(each.digest, each.size) for each in blobs[:MAX_PREFETCHED])
+        call = PrefetchCall(registry=repository.registry, repository=repository.name, blobs=named)
+        await self._last_reply(seeder, call, credentials)
+
+    async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
+        """Fetch a manifest through a seeder. The caller verifies it."""
+        call = ManifestCall(
+            registry=query.repository.registry,
+            repository=query.repository.name,
+            reference=query.reference,
+            is_head=query.method == "HEAD",
+            accept=tuple(query.accept),
+            no_cache=query.no_cache,
+        )
+        reply = await self._ask(seeder, call, query.credentials, ManifestReply)
+        found = Manifest(**asdict(reply), source="peers")
+        return replace(found, warnings=registry_warnings(found.warnings))
+
+    async def check_blob(
+        self, seeder: Address, blob: BlobRef, credentials: Credentials
+    ) -> BlobPermission:
+        """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
+        reply = await self._ask(seeder, CheckCall(blob=BlobName.of(blob)), credentials, Permission)
+        return BlobPermission(
+            size=reply.size, age_s=reply.age_s, stale=reply.stale, rate_limited=reply.rate_limited
+        )
+
+    async def stream(
+        self, node: Address, call: Call, credentials: Credentials
+    ) -> AsyncGenerator[Reply, None]:
+        """Make a call, and yield its replies. Closing the generator ends the call.
+
+        A `Header` has the address at which the node has answered.
+        """
+        authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
+        call = replace(call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization)
+        with self._translated(node):
+            async with asyncio.timeout(self._silence_s):
+                response = await self._post(node, call)
+        async with response:
+            if response.status != 200:
+                raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
+            self._failed_at.pop(node, None)
+            unread = bytearray()
+            while line := await self._read_line(node, response, unread):
+                match self._decode(node, line):
+                    case Header() as header if (server := response.server) is not None:
+                        dialled = replace(header.node, host=server.host, port=server.port)
+                        yield replace(header, node=dialled)
+                    case Reply() as reply:
+                        yield reply
+
+    async def _ask(self, node: Address, call: Call, credentials: Credentials, kind: type[R]) -> R:
+        reply = await self._last_reply(node, call, credentials)
+        if not isinstance(reply, kind):
+            raise Unavailable(f"seeder {node} sent no {kind.__name__}")
+        return reply
+
+    async def _last_reply(
+        self, node: Address, call: Call, credentials: Credentials
+    ) -> Reply | None:
+        last = None
+        name = f"seeder {call.PATH.rpartition('/')[2]}"
+        try:
+            with span(name, "client", peer_attributes(node)):
+                async with (
+                    asyncio.timeout(CALL_TIMEOUT_S),
+                    aclosing(self.stream(node, call, credentials)) as replies,
+                ):
+                    async for reply in replies:
+                        last = last if isinstance(reply, Heartbeat) else reply
+        except TimeoutError:
+            raise Unavailable(f"seeder {node} has no answer after {CALL_TIMEOUT_S:g} s") from None
+        return last
+
+    async def _post(self, node: Address, call: Call) -> _Response:
+        """Every call may be repeated, so one on a connection that has just ended is."""
+        try:
+            body = msgspec.json.encode(call)
+        except UnicodeError as error:
+            raise Unavailable(f"a request that is not Unicode cannot go to {node}") from error
+        url = f"{'https' if self._tls else 'http'}://{node}{call.PATH}"
+        headers = {"Content-Type": "application/json", **trace_headers()}
+        if identifier := request_id.get():
+            headers[REQUEST_ID_HEADER] = identifier
+        post = partial(self._session.post, url, data=body, headers=headers, allow_redirects=False)
+        try:
+            response = await post()
+        except aiohttp.ClientConnectorError:
+            raise
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+            response = await post()
+        assert isinstance(response, _Response)
+        return response
+
+    async def _read_line(self, node: Address, response: _Response, unread: bytearray) -> bytes:
+        """The next line, with its end; empty after the last one."""
+        searched = 0
+        while (end := unread.find(b"\n", searched)) < 0:
+            searched = len(unread)
+            if searched > MAX_REPLY:
+                raise Unavailable(f"seeder {node} sent a reply of more than {MAX_REPLY} bytes")
+            with self._translated(node):
+                async with asyncio.timeout(self._silence_s):
+                    more = await response.content.readany()
+            if not more:
+                return b""
+            unread += more
+        line = bytes(unread[: end + 1])
+        del unread[: end + 1]
+        return line
+
+    def _decode(self, node: Address, line: bytes) -> Reply | None:
+        try:
+            reply = decode_reply(line)
+        except Malformed as error:
+            raise Unavailable(f"seeder {node} sent a broken reply: {error}") from error
+        if isinstance(reply, Error):
+            raise self.trust.accept_error(reply.exception())
+        return self.trust.accept(reply)
+
+    @contextmanager
+    def _translated(self, node: Address) -> Iterator[None]:
+        try:
+            yield
+        except (aiohttp.ClientError, OSError) as error:  # a `TimeoutError` is an `OSError`
+            self._failed_at[node] = self._clock()
+            raise Unreachable(f"seeder {node} does not answer: {_reason(error)}") from error
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, aiohttp.ClientPayloadError | aiohttp.ServerDisconnectedError):
+        return "the connection was closed"
+    return error_text(error)

@@ -1,0 +1,408 @@
+"""The wire between nodes. All of it uses the peer port, with mutual TLS if there is a cluster key.
+
+The first byte of a connection chooses the protocol (`common.listener`). Gossip, raft and the
+tracker have their own messages. This file has the two protocols of the data path.
+
+**Calls** ask a seeder: ``POST /v1/seeder/NAME`` with a `Call` as JSON. The response has status 200
+and one `Reply` per line. A second without a reply is filled with a `Heartbeat`. An `Error` is the
+last line. Unknown fields and unknown replies are skipped.
+
+    FetchCall     Header, then Roots until all are sent; or a Referral
+    PrefetchCall  nothing, so that it does not reveal what is cached
+    ManifestCall  ManifestReply
+    CheckCall     Permission
+    ResolveCall   Resolved
+
+Every node answers a `FetchCall` for the blobs that it has whole.
+
+**Transfers** carry the bytes, from any node to any other. They need no permission: as with an
+info-hash, who knows the root of a span gets it (`cache.hashes`). After the preface the receiver
+sends `TransferRequest`s, several at a time. The sender answers each in order with frames: a `Frame`
+byte, a length of 32 bits, and so many bytes.
+
+    WAITING*  HASHES  (WAITING | DATA)*     the reply ends with the last wanted byte
+    ...       MISSING                       or here
+
+Not goals: compression, and choking. The tracker's plan decides who sends to whom.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import struct
+from typing import Annotated, ClassVar, Self
+
+import msgspec
+from msgspec import Meta, Struct
+
+from eagle_node.common import json
+from eagle_node.common.errors import (
+    BadDigest,
+    Denied,
+    DigestMismatch,
+    EagleError,
+    Malformed,
+    NoResponse,
+    Unavailable,
+    Unverifiable,
+)
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import Digest, digest_hex
+from eagle_node.registry.names import BlobRef
+from eagle_node.registry.responses import MAX_MANIFEST
+from eagle_node.security.trust import from_anybody
+from eagle_node.tracker.messages import (
+    MAX_PEERS,
+    CheckedDigest,
+    NodeInfo,
+    OptionalPort,
+    PeerAddress,
+    Size,
+    Text,
+)
+
+MIN_VERSION = 1
+MAX_VERSION = 1
+"""The versions that this node speaks. `common.layout` and `cache.hashes` are part of a version."""
+HEARTBEAT_S = 1.0
+MAX_CALL = 256 << 10
+"""Bytes of a call."""
+MAX_REPLY = 2 * MAX_MANIFEST
+"""Bytes of a reply's line."""
+MAX_ROOTS = 256
+"""Roots in one reply."""
+MAX_PREFETCHED = 256
+"""Blobs in one `PrefetchCall`."""
+EXPIRED_S = 1e9
+"""The age of a permission that grants nothing."""
+_MAX_ERROR_TEXT = 1000
+_MAX_CHALLENGE = 4000
+
+Age = Annotated[float, Meta(ge=0, le=EXPIRED_S)]
+Peers = Annotated[tuple[PeerAddress, ...], Meta(max_length=MAX_PEERS)]
+RegistryName = Annotated[str, Meta(max_length=300)]
+UrlPath = Annotated[str, Meta(max_length=4 << 10)]
+
+
+class BlobName(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A `BlobRef` on the wire."""
+
+    registry: RegistryName
+    repository: Text = ""
+    url_path: UrlPath = ""
+    """Instead of the repository."""
+    digest: CheckedDigest
+
+    @classmethod
+    def of(cls, blob: BlobRef) -> Self:
+        """The name of ``blob``."""
+        if blob.url_path:
+            return cls(registry=blob.registry, url_path=blob.url_path, digest=blob.digest)
+        return cls(registry=blob.registry, repository=blob.repository.name, digest=blob.digest)
+
+
+class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What all calls have."""
+
+    PATH: ClassVar[str]
+    version: int = 0
+    node_id: Text = ""
+    """The caller, for the logs."""
+    authorization: Annotated[bytes, Meta(max_length=16 << 10)] = b""
+    """The client's ``Authorization`` header. Without it the client is anonymous."""
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}>"  # the fields may hold secrets
+
+
+class FetchCall(Call, frozen=True, kw_only=True):
+    """Asks for the roots of a blob's spans. The seeder fetches what it lacks of them."""
+
+    PATH = "/v1/seeder/fetch"
+    blob: BlobName
+    node: NodeInfo
+    """The caller."""
+    start: Size = 0
+    stop: Size | None = None
+    """None: the caller wants all from ``start`` on, and follows a plan. Else it wants a range."""
+    wants_all_roots: bool = False
+    """With a range: also send the root of each segment that is there."""
+    accepts_referral: bool = False
+    accepts_untrusted: bool = False
+    """The caller serves no byte before the digest. So unverified bytes of anybody may have roots."""
+    only_cached: bool = False
+    """The node is asked as a holder: it answers only if it has the whole blob."""
+
+
+class PrefetchBlob(Struct, frozen=True):
+    """A blob as its manifest describes it."""
+
+    digest: CheckedDigest
+    size: Size
+
+
+class PrefetchCall(Call, frozen=True, kw_only=True):
+    """A client has got a manifest, and may ask for these blobs soon, in this order."""
+
+    PATH = "/v1/seeder/prefetch"
+    registry: RegistryName
+    repository: Text
+    blobs: Annotated[tuple[PrefetchBlob, ...], Meta(max_length=MAX_PREFETCHED)]
+
+
+class ManifestCall(Call, frozen=True, kw_only=True):
+    """Asks for a manifest, which the seeder fetches once for all nodes."""
+
+    PATH = "/v1/seeder/manifest"
+    registry: RegistryName
+    repository: Text
+    reference: Text
+    is_head: bool = False
+    accept: Annotated[tuple[Annotated[str, Meta(max_length=8 << 10)], ...], Meta(max_length=64)] = ()
+    no_cache: bool = False
+
+
+class CheckCall(Call, frozen=True, kw_only=True):
+    """Asks whether the origin lets the client read a blob."""
+
+    PATH = "/v1/seeder/check"
+    blob: BlobName
+
+
+class ResolveCall(Call, frozen=True, kw_only=True):
+    """Asks for the digest of a file. The seeder may have to download it first."""
+
+    PATH = "/v1/seeder/resolve"
+    registry: RegistryName
+    url_path: UrlPath
+
+
+class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """A line of a response. Its field ``type`` has the name of its class."""
+
+
+@from_anybody("received", "is_queued")
+class Heartbeat(Reply, frozen=True, kw_only=True):
+    """The seeder is alive."""
+
+    received: Annotated[int, Meta(ge=0)] = 0
+    """It grows while bytes arrive at the seeder."""
+    is_queued: bool = False
+    """The blob waits behind other downloads, which make progress."""
+
+
+@from_anybody("size", "node", "grpc_port", "peers")
+class Header(Reply, frozen=True, kw_only=True):
+    """The client may read the blob."""
+
+    size: Size
+    node: PeerAddress
+    """The node that answers. It has the bytes of each root that it sends."""
+    age_s: Age = EXPIRED_S
+    """The age of the client's permission."""
+    grpc_port: OptionalPort = 0
+    """Where it answers ``GetMetaInfo``; 0 unless it runs BitTorrent."""
+    peers: Peers = ()
+    """For a range: nodes that have asked for it before, and should be asked first."""
+
+
+@from_anybody("start", "stop", "hash")
+class Root(Struct, frozen=True, array_like=True):
+    """The root of the span ``[start, stop)``."""
+
+    start: Size
+    stop: Size
+    hash: Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+    @property
+    def span(self) -> ByteRange:
+        """Its bytes."""
+        return ByteRange(self.start, self.stop)
+
+
+@from_anybody("roots")
+class Roots(Reply, frozen=True, kw_only=True):
+    """More spans can be transferred."""
+
+    roots: Annotated[tuple[Root, ...], Meta(max_length=MAX_ROOTS)]
+
+
+@from_anybody("holders")
+class Referral(Reply, frozen=True, kw_only=True):
+    """The seeder lacks the blob, and these nodes have it whole."""
+
+    holders: Peers
+
+
+class Permission(Reply, frozen=True, kw_only=True):
+    """A `BlobPermission` on the wire."""
+
+    size: Annotated[int, Meta(ge=0)] | None = None
+    age_s: Age = 0.0
+    stale: bool = False
+    rate_limited: bool = False
+
+
+@from_anybody("body")
+class ManifestReply(Permission, frozen=True, kw_only=True):
+    """A `Manifest` on the wire."""
+
+    digest: CheckedDigest | None = None
+    media_type: Text = ""
+    body: Annotated[bytes, Meta(max_length=MAX_MANIFEST)] = b""
+    warnings: Annotated[tuple[Annotated[str, Meta(max_length=258)], ...], Meta(max_length=4)] = ()
+
+
+class Resolved(Reply, frozen=True, kw_only=True):
+    """The digest of a file."""
+
+    digest: CheckedDigest
+    size: Size
+
+
+_ERRORS: dict[str, type[EagleError]] = {
+    "bad-digest": BadDigest,
+    "silent": NoResponse,
+    "unverifiable": Unverifiable,
+    "wrong-content": DigestMismatch,
+}
+"""The errors that a caller tells from `Unavailable`, beside `Denied`."""
+
+
+class Error(Reply, frozen=True, kw_only=True):
+    """Why a call has failed."""
+
+    text: Annotated[str, Meta(max_length=_MAX_ERROR_TEXT)]
+    kind: Text = ""
+    status: Annotated[int, Meta(ge=400, le=599)] | None = None
+    """With the next three: the origin's refusal, as in `Denied`."""
+    code: Text = ""
+    challenge: Annotated[str, Meta(max_length=_MAX_CHALLENGE)] | None = None
+    retry_after: Text | None = None
+
+    @classmethod
+    def of(cls, error: EagleError) -> Self:
+        """The document for ``error``. A field that is too long is left out."""
+        text = _unicode(str(error))[:_MAX_ERROR_TEXT]
+        if (status := getattr(error, "status", None)) is None:
+            kind = next((name for name, each in _ERRORS.items() if isinstance(error, each)), "")
+            return cls(text=text, kind=kind)
+
+        def field(name: str, max_length: int) -> str | None:
+            value = _unicode(getattr(error, name, None) or "")
+            return value if 0 < len(value) <= max_length else None
+
+        return cls(
+            text=text,
+            status=status,
+            code=field("code", 255) or "",
+            challenge=field("challenge", _MAX_CHALLENGE),
+            retry_after=field("retry_after", 255),
+        )
+
+    def exception(self) -> EagleError:
+        """The error to raise at the caller."""
+        if self.status is None:
+            return _ERRORS.get(self.kind, Unavailable)(self.text)
+        return Denied(
+            self.text,
+            status=self.status,
+            code=self.code,
+            challenge=self.challenge,
+            retry_after=self.retry_after,
+        )
+
+
+class _Kind(Struct):
+    type: str
+
+
+_REPLIES: dict[str, type[Reply]] = {
+    each.__name__: each
+    for each in (Heartbeat, Header, Roots, Referral, Permission, ManifestReply, Resolved, Error)
+}
+
+
+def encode_reply(reply: Reply) -> bytes:
+    """A line of a response."""
+    return msgspec.json.encode(reply) + b"\n"
+
+
+def decode_reply(line: bytes) -> Reply | None:
+    """The reply in ``line``; None for one that only newer nodes know. Raises `Malformed`."""
+    try:
+        kind = _REPLIES.get(json.decode(line, _Kind).type)
+        return None if kind is None else json.decode(line, kind)
+    except ValueError as error:
+        raise Malformed(str(error)) from error
+
+
+def check_version(version: int) -> None:
+    """Raise `Unavailable` unless this node speaks ``version``."""
+    if not MIN_VERSION <= version <= MAX_VERSION:
+        raise Unavailable(
+            f"the caller speaks version {version}, and this node {MIN_VERSION} to {MAX_VERSION}: "
+            "upgrade the older one"
+        )
+
+
+def age_on_wire(age_s: float) -> float:
+    """A permission's age, rounded up so that passing it on never extends its lifetime."""
+    return math.ceil(max(0.0, min(age_s, EXPIRED_S)) * 1000) / 1000
+
+
+def _unicode(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+class Frame(enum.IntEnum):
+    """The kinds of frames in a transfer."""
+
+    HASHES = ord("H")
+    """The piece hashes of the span. It is left out if the receiver has them."""
+    DATA = ord("D")
+    """The next wanted pieces, whole."""
+    WAITING = ord("W")
+    """Empty. The next piece is on its way to the sender."""
+    MISSING = ord("M")
+    """The sender does not send the rest; a short text says why."""
+
+
+FRAME_HEAD = struct.Struct("!BI")
+"""Kind and length."""
+WAITING_S = 0.5
+"""A sender that waits says so at this interval."""
+
+
+class TransferRequest(Struct, frozen=True, kw_only=True):
+    """Asks for the ``wanted`` pieces of a span."""
+
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!B?32sQQQ32sQQ")
+    digest: Digest
+    size: int
+    """Bytes of the blob. They decide its layout."""
+    root: Root
+    wanted: ByteRange
+    has_hashes: bool = False
+    version: int = MAX_VERSION
+
+    def encode(self) -> bytes:
+        """Its bytes, always ``LAYOUT.size`` of them."""
+        blob = bytes.fromhex(digest_hex(self.digest)), self.size
+        span = self.root.start, self.root.stop, self.root.hash
+        wanted = self.wanted.start, self.wanted.stop
+        return self.LAYOUT.pack(self.version, self.has_hashes, *blob, *span, *wanted)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
+        version, has_hashes, digest, size, *span, start, stop = cls.LAYOUT.unpack(data)
+        return cls(
+            digest=Digest(f"sha256:{digest.hex()}"),
+            size=size,
+            root=Root(*span),
+            wanted=ByteRange(start, stop),
+            has_hashes=has_hashes,
+            version=version,
+        )

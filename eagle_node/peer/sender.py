@@ -1,0 +1,215 @@
+"""Sends pieces to peers, also while they arrive here. Each piece is verified before it leaves.
+
+An idle connection waits in the event loop. It gets a thread for as long as it has requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import socket
+import ssl
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.hashes import root_of
+from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.http_server import listener_limits
+from eagle_node.common.net import Address, peer_address
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.thread_socket import ThreadSocket
+from eagle_node.common.threads import start_thread
+from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, check_version
+from eagle_node.peer.traffic import PeerTraffic
+from eagle_node.security.certificates import NodeIdentity
+
+log = logging.getLogger(__name__)
+MAX_THREADS = 256
+"""Connections that are served at a time. Others wait."""
+MAX_THREADS_OF_HOST = 96
+"""The same for one host. Its further connections are closed."""
+_NEXT_REQUEST_S = 0.3
+"""A thread waits so long for the next request."""
+_UNREAD_S = 600.0
+"""A connection ends if its peer reads nothing for so long."""
+_MAX_TEXT = 200
+
+
+class Sender:
+    """Serves the transfer connections of the peer port from ``cache``."""
+
+    def __init__(
+        self, cache: BlobCache, traffic: PeerTraffic, identity: NodeIdentity | None = None
+    ) -> None:
+        self._cache = cache
+        self._traffic = traffic
+        self._identity = identity
+        self._connections = listener_limits()
+        self._threads = asyncio.Semaphore(MAX_THREADS)
+        self._threads_of: Counter[str] = Counter()
+
+    async def serve(self, accepted: socket.socket) -> None:
+        """Answer a connection after its preface until it ends, and close it. Raises `OSError`."""
+        task = asyncio.current_task()
+        peer = peer_address(accepted.getpeername())
+        assert task is not None
+        assert peer is not None
+        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * _UNREAD_S))
+        connection = ThreadSocket(accepted)
+        upload = _Upload(connection, peer, self._traffic, self._identity)
+        self._connections.opened(task, peer.host, task.cancel)
+        try:
+            if self._identity is not None:
+                await connection.start_tls(self._identity.current_context(server=True), server=True)
+            while True:
+                data = await connection.read(TransferRequest.LAYOUT.size)
+                request: TransferRequest | None = TransferRequest.decode(data)
+                self._connections.mark_active(task)
+                while request is not None:
+                    request = await self._answer(upload, request)
+                self._connections.mark_idle(task, task.cancel)
+        finally:
+            self._connections.closed(task)
+            connection.abort()
+
+    async def _answer(self, upload: _Upload, request: TransferRequest) -> TransferRequest | None:
+        """Answer requests for one blob. Returns the first one for another."""
+        async with self._thread_for(upload.peer.host):
+            files = await self._cache.open_for_upload(request.digest, request.size)
+            try:
+                return await start_thread(upload.run, request, files)
+            finally:
+                for file in files:
+                    self._cache.release(file, is_upload=True)
+
+    @asynccontextmanager
+    async def _thread_for(self, host: str) -> AsyncIterator[None]:
+        if self._threads_of[host] >= MAX_THREADS_OF_HOST:
+            raise ConnectionRefusedError(f"{host} has too many transfers")
+        self._threads_of[host] += 1
+        try:
+            async with self._threads:
+                yield
+        finally:
+            self._threads_of[host] -= 1
+            if not self._threads_of[host]:
+                del self._threads_of[host]
+
+
+class _Upload:
+    """One connection's side of the protocol. Its methods block, and raise `OSError`."""
+
+    def __init__(
+        self,
+        connection: ThreadSocket,
+        peer: Address,
+        traffic: PeerTraffic,
+        identity: NodeIdentity | None,
+    ) -> None:
+        self._connection = connection
+        self.peer = peer
+        self._traffic = traffic
+        self._identity = identity
+
+    def run(self, first: TransferRequest, files: Sequence[BlobFile]) -> TransferRequest | None:
+        """Answer requests while they follow each other. Returns one that ``files`` cannot serve."""
+        request: TransferRequest | None = first
+        buffer = memoryview(b"")
+        with self._connection.in_use():
+            while request and (request.digest, request.size) == (first.digest, first.size):
+                self._check_key()
+                try:
+                    file = self._find(request, files)
+                    if len(buffer) < (size := FRAME_HEAD.size + file.buffer_size(request.wanted)):
+                        buffer = memoryview(bytearray(size))
+                    self._send(file, request, buffer)
+                except EagleError as error:
+                    log.debug("%s: not sent to %s: %s", request.digest, self.peer.host, error)
+                    self._send_frame(Frame.MISSING, str(error).encode(errors="replace")[:_MAX_TEXT])
+                    return None
+                request = self._next_request()
+        return request
+
+    def _check_key(self) -> None:
+        """A connection may outlive the key with which it was made."""
+        secure = self._connection.socket
+        if self._identity is not None:
+            assert isinstance(secure, ssl.SSLSocket)
+            if not self._identity.accepts_peer(secure):
+                raise ConnectionRefusedError("its cluster key is not accepted any more")
+
+    def _find(self, request: TransferRequest, files: Sequence[BlobFile]) -> BlobFile:
+        """The file whose span has the request's root. It may still be on its way."""
+        check_version(request.version)
+        span = request.root.span
+        files = [file for file in files if _is_valid(request, file)]
+        while True:
+            unknown = (file for file in files if file.hashes(span) is None)
+            coming = next((file for file in unknown if file.is_coming(span)), None)
+            for file in files:
+                if _has_root(file, request):
+                    return file
+            if coming is None:
+                raise Unavailable("it does not have these pieces")
+            if coming.wait_hashes(span, WAITING_S) is None:
+                self._send_frame(Frame.WAITING)
+
+    def _send(self, file: BlobFile, request: TransferRequest, buffer: memoryview) -> None:
+        if not request.has_hashes:
+            hashes = file.hashes(request.root.span)
+            if hashes is None or root_of(hashes) != request.root.hash:
+                raise Unavailable("its pieces were replaced")
+            self._send_frame(Frame.HASHES, hashes)
+        with file.cursor(Reading.UPLOAD, request.wanted) as cursor:
+            while cursor.unread.length:
+                if data := file.read(cursor, buffer[FRAME_HEAD.size :], WAITING_S):
+                    if not file.is_verified and not _has_root(file, request):
+                        raise Unavailable("its pieces were replaced")
+                    FRAME_HEAD.pack_into(buffer, 0, Frame.DATA, len(data))
+                    self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
+                    self._traffic.count_sent(file.digest, self.peer, len(data))
+                    file.advance(cursor, len(data))
+                elif file.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
+                    self._send_frame(Frame.WAITING)
+                else:
+                    raise Unavailable(f"it lacks the piece at {cursor.offset}")
+
+    def _send_frame(self, kind: Frame, payload: bytes = b"") -> None:
+        self._connection.write(FRAME_HEAD.pack(kind, len(payload)) + payload)
+
+    def _write_limited(self, data: memoryview) -> None:
+        limit = self._traffic.upload
+        while data:
+            step = data[: limit.step(len(data))]
+            limit.take_blocking(len(step))
+            self._connection.write(step)
+            data = data[len(step) :]
+
+    def _next_request(self) -> TransferRequest | None:
+        """None if no request has begun to arrive soon."""
+        buffer = memoryview(bytearray(TransferRequest.LAYOUT.size))
+        filled = 0
+        while filled < len(buffer):
+            if count := self._connection.read_into(buffer[filled:]):
+                filled += count
+            elif not self._connection.wait_readable(1, 10.0 if filled else _NEXT_REQUEST_S):
+                if filled:
+                    raise TimeoutError("its request is incomplete")
+                return None
+        return TransferRequest.decode(bytes(buffer))
+
+
+def _is_valid(request: TransferRequest, file: BlobFile) -> bool:
+    span, wanted = request.root.span, request.wanted
+    is_within = span.start <= wanted.start and wanted.stop <= span.stop
+    return is_within and file.layout.is_span(span) and file.layout.is_span(wanted)
+
+
+def _has_root(file: BlobFile, request: TransferRequest) -> bool:
+    root = file.root(request.root.span)
+    return file.error is None and root is not None and hmac.compare_digest(root, request.root.hash)

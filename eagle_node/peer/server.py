@@ -1,0 +1,182 @@
+"""Answers calls: who may ask about what, heartbeats, errors and spans."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, TypeVar
+
+from aiohttp import web
+from msgspec import Struct
+
+from eagle_node.common import json
+from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.net import is_host_local, is_of_this_host, parse_url, peer_address
+from eagle_node.common.tasks import background, monotonic
+from eagle_node.common.tracing import (
+    REQUEST_ID_HEADER,
+    TRACE_HEADERS,
+    note,
+    request_id,
+    serving,
+    valid_request_id,
+)
+from eagle_node.config.values import RegistryConfig
+from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
+    MAX_CALL,
+    BlobName,
+    Call,
+    Error,
+    Heartbeat,
+    Reply,
+    check_version,
+    encode_reply,
+)
+from eagle_node.registry.credentials import ANONYMOUS, Credentials, forwarded_credentials
+from eagle_node.registry.files import FileRef
+from eagle_node.registry.names import (
+    BadName,
+    BlobRef,
+    Repository,
+    parse_registry,
+    parse_repository_name,
+)
+from eagle_node.security.trust import Trust
+
+if TYPE_CHECKING:
+    from eagle_node.common.otel import Tracer
+
+C = TypeVar("C", bound=Call)
+Replies = AsyncGenerator[Reply, None]
+"""The replies to one call. An `EagleError` is raised again at the caller."""
+
+
+class Caller(Struct, frozen=True):
+    """A calling node, and its client's credentials. Its methods parse what it names.
+
+    They raise `BadName`, or `Unavailable` if the caller must ask the registry itself.
+    """
+
+    host: str
+    """Its IP address."""
+    credentials: Credentials = ANONYMOUS
+    trust: Trust = Trust.CONFIGURED
+    registries: Sequence[RegistryConfig] = ()
+    """Those of this node."""
+
+    def registry(self, name: str) -> str:
+        """A registry that this node may ask for the caller."""
+        if is_host_local(name) and not is_of_this_host(self.host):
+            raise Unavailable(f"{name} is another registry on each host: ask it directly")
+        registry = parse_registry(name)
+        if not self.trust.knows_callers and self._has_client_certificate(registry):
+            why = "without a cluster key, a seeder uses its client certificate for nobody else"
+            raise Unavailable(f"{registry}: {why}")
+        return registry
+
+    def repository(self, registry: str, name: str) -> Repository:
+        """A repository of such a registry."""
+        return Repository(self.registry(registry), parse_repository_name(name))
+
+    def file(self, registry: str, url_path: str) -> FileRef:
+        """A file of such a server."""
+        if not url_path.startswith("/") or not url_path.isprintable():
+            raise BadName(f"{url_path[:200]!r} is not a path")
+        return FileRef(self.registry(registry), url_path)
+
+    def blob(self, name: BlobName) -> BlobRef:
+        """A blob of such a registry or server."""
+        if name.url_path:
+            return self.file(name.registry, name.url_path).blob(name.digest)
+        return BlobRef(self.repository(name.registry, name.repository), name.digest)
+
+    def _has_client_certificate(self, registry: str) -> bool:
+        host = parse_url(f"//{registry}").host
+        return any(
+            host in (parse_url(each.url).host, parse_url(f"//{each.name}").host)
+            for each in self.registries
+            if each.client_cert_file is not None
+        )
+
+
+class CallServer(Struct, frozen=True):
+    """Adds calls to ``app``, which checks the cluster key."""
+
+    app: web.Application
+    trust: Trust = Trust.CONFIGURED
+    registries: Sequence[RegistryConfig] = ()
+    tracer: Tracer | None = None
+
+    def add(self, kind: type[C], answer: Callable[[C, Caller], Replies]) -> None:
+        """Answer calls of this kind. ``answer`` is closed when the caller has gone."""
+
+        async def handle(request: web.Request) -> web.StreamResponse:
+            request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
+            response = _Response(request)
+            with suppress(ConnectionError):
+                answering = self._answer(request, response, kind, answer)
+                async with background(answering, name="call") as task:
+                    await response.send_heartbeats(until=task)
+                    task.result()
+            return response.stream
+
+        self.app.router.add_post(kind.PATH, handle)
+
+    async def _answer(
+        self,
+        request: web.Request,
+        response: _Response,
+        kind: type[C],
+        answer: Callable[[C, Caller], Replies],
+    ) -> None:
+        name = f"seeder {kind.PATH.rpartition('/')[2]}"
+        headers = {key: request.headers[key] for key in TRACE_HEADERS if key in request.headers}
+        try:
+            with serving(self.tracer, name, headers, {"http.route": kind.PATH}):
+                call = await _read_call(request, kind)
+                note({"eagle.request_id": request_id.get(), "eagle.node": call.node_id})
+                async with aclosing(answer(call, self._caller(request, call))) as replies:
+                    async for reply in replies:
+                        await response.write(reply)
+        except EagleError as error:
+            await response.write(Error.of(error))
+
+    def _caller(self, request: web.Request, call: Call) -> Caller:
+        if (address := peer_address(request.get_extra_info("peername"))) is None:
+            raise Unavailable("the caller has gone")
+        credentials = forwarded_credentials(call.authorization.decode("utf-8", "surrogateescape"))
+        return Caller(address.host, credentials, self.trust, self.registries)
+
+
+async def _read_call(request: web.Request, kind: type[C]) -> C:
+    if (request.content_length or MAX_CALL + 1) > MAX_CALL:
+        raise Unavailable(f"a call needs a Content-Length of at most {MAX_CALL} bytes")
+    body = await request.read()
+    try:
+        check_version(json.decode(body, Call).version)
+        return json.decode(body, kind)
+    except ValueError as error:
+        raise Unavailable(f"the call is malformed: {error}") from error
+
+
+class _Response:
+    """The lines of one response. Its methods raise `ConnectionError` if the caller has gone."""
+
+    def __init__(self, request: web.Request) -> None:
+        self._request = request
+        self.stream = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        self._written_at = monotonic()
+
+    async def write(self, reply: Reply) -> None:
+        self._written_at = monotonic()
+        await self.stream.prepare(self._request)
+        await self.stream.write(encode_reply(reply))
+
+    async def send_heartbeats(self, until: asyncio.Task[None]) -> None:
+        while not until.done():
+            if (pause_s := self._written_at + HEARTBEAT_S - monotonic()) > 0:
+                await asyncio.wait([until], timeout=pause_s)
+            else:
+                await self.write(Heartbeat())

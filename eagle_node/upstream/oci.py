@@ -1,0 +1,61 @@
+"""Blobs of registries (OCI distribution-spec, "Pulling blobs")."""
+
+from __future__ import annotations
+
+import re
+from contextlib import AbstractAsyncContextManager
+
+from msgspec import Struct
+
+from eagle_node.common.values import Digest, Origin
+from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.files import FileRef, FileState
+from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.responses import BlobPermission, RequestedRange
+from eagle_node.upstream.interface import ByteStream, Name
+
+_BLOB_PATH = re.compile(r"/v2/([a-z0-9._/-]+)/blobs/(sha256:[0-9a-f]{64})")
+
+
+class OciUpstream(Struct, frozen=True):
+    """The `Upstream` of blobs that are named by repository and digest, or by such a URL."""
+
+    client: RegistryClient
+
+    def serves(self, name: Name) -> bool:
+        """Whether ``name`` is in a repository."""
+        if isinstance(name, BlobRef):
+            return not name.url_path
+        return _BLOB_PATH.fullmatch(name.url_path) is not None
+
+    async def resolve(self, file: FileRef, credentials: Credentials) -> FileState:
+        """The digest in the URL, which never changes."""
+        blob = _blob_of(file)
+        permission = await self.check(blob, credentials)
+        return FileState(size=permission.size, validator=blob.digest, digest=blob.digest)
+
+    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """Ask with a HEAD."""
+        return await self.client.check_blob(blob, credentials)
+
+    def open(
+        self, name: Name, credentials: Credentials, wanted: RequestedRange
+    ) -> AbstractAsyncContextManager[ByteStream]:
+        """Ask with a GET, and follow the registry to its storage."""
+        blob = _blob_of(name)
+        return self.client.open_blob(
+            blob, start=wanted.start, stop=wanted.stop, credentials=credentials
+        )
+
+    def origin(self, blob: BlobRef, server: str) -> Origin:
+        """The registry, whatever the repository: it has verified the digest of each push."""
+        return Origin(server)
+
+
+def _blob_of(name: Name) -> BlobRef:
+    if isinstance(name, BlobRef):
+        return name
+    found = _BLOB_PATH.fullmatch(name.url_path)
+    assert found is not None
+    return BlobRef(Repository(name.registry, found[1], name.named_by), Digest(found[2]))
