@@ -510,6 +510,7 @@ EVENT_KINDS = (
     "blob-added",
     "blob-evicted",
     "blob-changed",
+    "blob-damaged",
     "member-joined",
     "member-suspect",
     "member-changed",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from operator import sub
 
 from msgspec import Struct, field
@@ -17,17 +17,15 @@ from eagle_node.app.images import traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import BoundedDict, Digest, InfoHash
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.download import Download
+from eagle_node.peer.traffic import PeerBytes
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
-from eagle_node.torrent.peers import PeerConnection
 
 _TICK_S = 1.0
 """Sampling interval."""
 _MAX_SAMPLES = 300
-_MAX_TORRENTS = 512
-"""Torrents whose connections are listed."""
 _WEIGHT = 0.3
 """Of the newest sample in a download's rate."""
 _SMOOTH_S = 3.0
@@ -39,7 +37,6 @@ _FAILURE_TTL_S = 600.0
 _REFERRERS = ":sha256-"
 """Marks signature tags, which often do not exist (OCI distribution-spec, referrers tag schema)."""
 _MAX_FAILED_PULLS = 5
-Connections = Mapping[InfoHash, list[PeerConnection]]
 
 
 class _Average(Struct):
@@ -59,8 +56,7 @@ class _Average(Struct):
 class PeerRates:
     """Smoothed rates per blob and host, in one direction.
 
-    Connections idle between requests and close after each segment, so half of the raw samples show
-    no source.
+    Connections idle between segments, so some raw samples show no source.
     """
 
     def __init__(self) -> None:
@@ -77,6 +73,10 @@ class PeerRates:
             self._blobs[digest] = hosts
         rows = [(host, max(1, round(average.rate))) for host, average in hosts.items()]
         return sorted(rows, key=lambda row: (-row[1], row[0]))
+
+    def digests(self) -> set[Digest]:
+        """The blobs with recent traffic."""
+        return set(self._blobs)
 
     def forget_old(self, now: float) -> None:
         """Drop blobs without recent traffic."""
@@ -98,9 +98,11 @@ class TransferRates:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._http_peers: dict[Digest, list[PeerConnection]] = {}
-        self._progress: dict[Digest, _Progress] = {}
-        self._sources, self._receivers = PeerRates(), PeerRates()
+        self._moved = PeerBytes(Counter(), Counter())
+        """In the latest second."""
+        self._progress: dict[Download, _Progress] = {}
+        self._sources = PeerRates()
+        self._receivers = PeerRates()
         self._ports: dict[str, int] = {}
         """The latest remote port of each host."""
         self._history: deque[tuple[int, ...]] = deque(maxlen=_MAX_SAMPLES)
@@ -113,12 +115,12 @@ class TransferRates:
             await asyncio.sleep(_TICK_S)
             before, totals = totals, self._totals()
             self._history.append(tuple(map(sub, totals, before)))
-            self._http_peers = self._parts.segments.traffic.sample(_TICK_S)
+            self._moved = self._sample()
             self._sources.forget_old(monotonic())
             self._receivers.forget_old(monotonic())
-            for digest, download in self._parts.downloads.running().items():
-                if download.has_begun and (progress := self._progress.get(digest)):
-                    received = _received_bytes(download)
+            for download in self._parts.downloads.running():
+                if download.has_begun and (progress := self._progress.get(download)):
+                    received = download.file.received
                     step = max(0, received - progress.received) / _TICK_S
                     progress.rate += (step - progress.rate) * (_WEIGHT if progress.rate else 1)
                     progress.received = received
@@ -138,15 +140,23 @@ class TransferRates:
 
     def rows(self) -> tuple[TransferStatus, ...]:
         """Downloads, oldest first, then uploads of complete blobs."""
-        connections = self._parts.session.connections.latest(_MAX_TORRENTS)
-        running, seeding = self._parts.downloads.running(), self._parts.downloads.seeding
-        rows = [self._download_row(each, connections) for each in running.values()]
-        for digest, torrents in {**seeding.seeded(), **seeding.external()}.items():
-            if digest not in running:
-                peers = _peers_of(connections, (torrent.info_hash for torrent in torrents))
-                if receivers := self._peer_rates(self._receivers, digest, peers):
-                    rows.append(self._upload_row(digest, torrents[-1].segment.stop, receivers))
+        cache = self._parts.cache
+        running = self._parts.downloads.running()
+        rows = [self._download_row(each) for each in running]
+        sending = {digest for digest, _ in self._moved.sent} | self._receivers.digests()
+        for digest in sorted(sending - {each.digest for each in running}):
+            receivers = self._peer_rates(self._receivers, digest, self._moved.sent)
+            if receivers and digest in cache:
+                rows.append(self._upload_row(digest, cache.size(digest), receivers))
         return tuple(rows)
+
+    def _sample(self) -> PeerBytes:
+        moved = self._parts.traffic.take_recent()
+        if self._parts.bittorrent is not None:
+            rates = self._parts.bittorrent.rates()
+            moved.received.update(rates.received)
+            moved.sent.update(rates.sent)
+        return moved
 
     def _totals(self) -> tuple[int, ...]:
         now = traffic_status(self._parts.metrics)
@@ -170,19 +180,19 @@ class TransferRates:
             eta_s=None,
         )
 
-    def _download_row(self, download: Download, connections: Connections) -> TransferStatus:
-        digest, progress = download.digest, self._progress.get(download.digest) or _Progress()
-        fetching = _peers_of(connections, download.downloading)
-        seeded = _peers_of(connections, (torrent.info_hash for torrent in download.seeded.values()))
-        sources = self._peer_rates(self._sources, digest, fetching)
-        receivers = self._peer_rates(self._receivers, digest, seeded + fetching)
-        size, have, state, source, rate = None, 0, "waiting", "", int(progress.rate)
-        if download.has_begun:
-            blob = download.partial_blob
-            size, have, source = blob.layout.size, _received_bytes(download), blob.source
-            state = "verifying" if blob.complete else "fetching"
+    def _download_row(self, download: Download) -> TransferStatus:
+        digest = download.digest
+        progress = self._progress.get(download) or _Progress()
+        sources = self._peer_rates(self._sources, digest, self._moved.received)
+        receivers = self._peer_rates(self._receivers, digest, self._moved.sent)
+        rate = int(progress.rate)
+        file = download.file if download.has_begun else None
+        size = file.size if file else None
+        have = file.seen().total if file else 0
+        source = file.source if file else ""
+        state = "waiting" if file is None else "verifying" if have == size else "fetching"
         if source == "peers" and rate:
-            # libtorrent averages over more time than a segment takes: only its ratios are right.
+            # The averages have other time constants than the rate: only their ratios count.
             total = sum(each.rate for each in sources)
             sources = tuple(replace(s, rate=max(1, rate * s.rate // total)) for s in sources)
         return TransferStatus(
@@ -201,13 +211,14 @@ class TransferRates:
         )
 
     def _peer_rates(
-        self, direction: PeerRates, digest: Digest, peers: list[PeerConnection]
+        self, direction: PeerRates, digest: Digest, moved: Counter[tuple[Digest, Address]]
     ) -> tuple[PeerRate, ...]:
-        """One row per host with recent traffic over BitTorrent or HTTP, the fastest first."""
+        """One row per host with recent traffic, the fastest first."""
         rates = Counter[str]()
-        for peer in peers + self._http_peers.get(digest, []):
-            rates[peer.host] += peer.received_rate if direction is self._sources else peer.sent_rate
-            self._ports[peer.host] = peer.port
+        for (blob, peer), count in moved.items():
+            if blob == digest:
+                rates[peer.host] += int(count / _TICK_S)
+                self._ports[peer.host] = peer.port
         return tuple(
             PeerRate(address=str(Address(host, self._ports[host])), node=self._at(host), rate=rate)
             for host, rate in direction.smooth(digest, rates, monotonic())
@@ -220,9 +231,8 @@ class TransferRates:
         return found[0] if len(found) == 1 else ""
 
     def _started(self, download: Download) -> None:
-        self._progress[download.digest] = progress = _Progress()
-        if download.blob is not None:
-            self._parts.images.record_blob(download.blob)
+        self._progress[download] = progress = _Progress()
+        self._parts.images.record_blob(download.first.blob)
         name = self._parts.images.name(download.digest)
         self._publish("download-started", download, f"fetching {download.digest} of {name or '-'}")
         download.finished.add_done_callback(lambda _: self._finished(download, progress))
@@ -232,29 +242,17 @@ class TransferRates:
         error = "cancelled" if ended.cancelled() else ended.exception()
         if error is not None:
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
-        elif download.is_verified:
+        elif download.file.is_verified:
             seconds = monotonic() - progress.started_at
             self._publish("download-finished", download, f"fetched {digest} in {seconds:.1f} s")
         else:
             self._publish("download-failed", download, f"{digest} is no longer needed")
-        self._progress.pop(digest, None)
+        self._progress.pop(download, None)
 
     def _publish(self, kind: str, download: Download, text: str, *, keep: bool = True) -> None:
-        events, session = self._parts.events, self._parts.session
-        connections = session.connections.latest(_MAX_TORRENTS) if events.watched else {}
-        row = self._download_row(download, connections)
-        events.publish(Event(kind=kind, subject=row.digest, text=text, transfer=row), keep=keep)
-
-
-def _received_bytes(download: Download) -> int:
-    """Bytes received, including those of incomplete segments."""
-    blob = download.partial_blob
-    pieces = sum(each.verified for each in download.partial_segments.values())
-    return min(blob.layout.size, blob.have_bytes + blob.unfinished + pieces)
-
-
-def _peers_of(connections: Connections, info_hashes: Iterable[InfoHash]) -> list[PeerConnection]:
-    return [peer for each in info_hashes for peer in connections.get(each, ())]
+        row = self._download_row(download)
+        event = Event(kind=kind, subject=row.digest, text=text, transfer=row)
+        self._parts.events.publish(event, keep=keep)
 
 
 class JobEvents:

@@ -35,10 +35,13 @@ from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
-from eagle_node.download.bandwidth_probe import BandwidthProbe
-from eagle_node.download.manager import DownloadManager
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.download.segment_server import SegmentServer
+from eagle_node.download.seeders import find_holders
+from eagle_node.peer.bandwidth_probe import serve_probes
+from eagle_node.peer.protocol import FetchCall, SeedCall
+from eagle_node.peer.remote_registry import FilesViaSeeder
+from eagle_node.peer.sender import Sender
+from eagle_node.peer.server import CallServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
@@ -46,15 +49,13 @@ from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.server import Proxy
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.endpoints import registries_by_origin
-from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache
-from eagle_node.registry.names import Repository
-from eagle_node.rpc.remote_registry import FilesViaSeeder
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity
-from eagle_node.seeder.service import SeederService
+from eagle_node.seeder.service import RootService, SeederService
 from eagle_node.tracker.server import TrackerServer
 
 log = logging.getLogger(__name__)
@@ -75,7 +76,7 @@ async def run_node(
     ports_file = config.data_dir / "ports.json"
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_data_dir(config.data_dir))
-        _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open segment
+        _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         ports_file.unlink(missing_ok=True)
         failed_tasks.set({})
@@ -105,8 +106,8 @@ async def build(parts: Parts, reloader: Reloader) -> None:
     config, own = parts.config, parts.own
     if config.measure_bandwidth:
         measure_bandwidth(parts)
-    await serve_nodes(parts)
-    seeder = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
+    prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
+    await serve_nodes(parts, prefetcher)
     if own.cluster is not None:  # only now can this node answer in the roles that it may get
         await parts.open(own.cluster)
         own.cluster.on_change.append(lambda _: _roles_changed(parts))
@@ -114,8 +115,10 @@ async def build(parts: Parts, reloader: Reloader) -> None:
         parts.work["cluster"] = own.cluster.run
     preheater, reports = await start_preheating(parts), PullReports(parts.events)
     if parts.runs(Role.PROXY):
-        await start_proxy(parts, seeder, reports)
-    await start_api(parts, NodeControl(parts, preheater, reports, reloader))
+        await start_proxy(parts, prefetcher, reports)
+    control = NodeControl(parts, preheater, reports, reloader)
+    parts.work["announcer"] = partial(parts.announcer.run, control.summary)
+    await start_api(parts, control)
     if config.webhook_listen is not None:
         await start_webhooks(parts, config.webhook_listen, preheater)
     if not config.advertise:
@@ -125,22 +128,17 @@ async def build(parts: Parts, reloader: Reloader) -> None:
 
 def measure_bandwidth(parts: Parts) -> None:
     """Measure this node's link against others, for the trackers and for the choice of seeders."""
-    probe = BandwidthProbe(
-        own_node=parts.own,
-        segments=parts.segments,
-        is_idle=lambda: not parts.downloads.running(),
-        metrics=parts.metrics,
-    )
-    parts.origins.scheduler.link_rate = lambda: probe.rate
+    probe = parts.probe
     if parts.own.cluster is not None:
         probe.on_rate.append(parts.own.cluster.note_link_rate)
-    parts.announcer.measured = lambda: probe.results
-    parts.announcer.on_probe_targets.append(probe.measure)
+    parts.announcer.on_probe_targets.append(
+        lambda peers: probe.measure([each for each in peers if each.host != parts.own.host])
+    )
     parts.work["links"] = probe.run
 
 
-async def serve_nodes(parts: Parts) -> None:
-    """Serve the peer port: segments, the tracker, and with a key joins, rotations and the API."""
+async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
+    """Serve the peer port: the data path, the tracker; with a key joins, rotations and the API."""
     config, listener, identity = parts.config, parts.peer_listener, parts.identity
     on_loopback = is_loopback(listener.address.host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
@@ -149,8 +147,9 @@ async def serve_nodes(parts: Parts) -> None:
         database, address = config.data_dir / "tracker.sqlite", parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
-    upload, traffic = parts.limiter.upload, parts.segments.traffic
-    SegmentServer(parts.downloads, upload=upload, traffic=traffic).add_to(app)
+    _add_calls(parts, CallServer(app, parts.trust, config.registry, parts.tracer), prefetcher)
+    serve_probes(app, parts.traffic.upload)
+    listener.add_handler(Preface.TRANSFER, Sender(parts.cache, parts.traffic, identity).serve)
     if identity is None or parts.key_file is None:
         await serve_peer_port(parts, app)
         return
@@ -162,6 +161,23 @@ async def serve_nodes(parts: Parts) -> None:
     listener.add_handler(Preface.JOIN, keys.answer_join, counts_as_idle=True)
     server = await serve_peer_port(parts, app, tls)
     identity.on_change.append(server.end_keep_alive)
+
+
+def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) -> None:
+    roots = RootService(
+        parts.manager,
+        parts.own,
+        scheduler=parts.scheduler,
+        tracker=parts.tracker,
+        announcer=parts.announcer,
+        prefetcher=prefetcher,
+    )
+    server.add(FetchCall, roots.fetch)
+    if parts.bittorrent is not None:
+        server.add(SeedCall, parts.bittorrent.answer_seed)
+    if prefetcher is not None:
+        remember_size = parts.registry.remember_size if parts.trust.believes_nodes else None
+        SeederService(parts.gateway, parts.file_resolver, prefetcher, remember_size).add_to(server)
 
 
 def _key_middleware(identity: NodeIdentity) -> Middleware:
@@ -179,31 +195,30 @@ def _key_middleware(identity: NodeIdentity) -> Middleware:
     return guard
 
 
-async def start_seeder(parts: Parts) -> SeederService:
-    """Start the gRPC services."""
-    from eagle_node.rpc.server import CallerPolicy, add_services
+async def start_seeder(parts: Parts) -> Prefetcher:
+    """Start what only a seeder has: its prefetcher, and with BitTorrent its gRPC service."""
+    config = parts.config
 
-    manager = DownloadManager(parts.downloads, parts.authorizations, parts.origins)
-    prefetcher = Prefetcher(manager, parts.origins.scheduler, limit=parts.config.prefetch)
+    async def has_holder(digest: Digest) -> bool:
+        holders = await find_holders(parts.tracker, digest, parts.own.info())
+        return any(each.segments is None for each in holders)
+
+    prefetcher = Prefetcher(
+        parts.manager, parts.scheduler, parts.metrics, has_holder=has_holder, limit=config.prefetch
+    )
     parts.stack.push_async_callback(prefetcher.aclose)
-    names = registries_by_origin(parts.config.registry)
-    service = SeederService(
-        manager=manager,
-        prefetcher=prefetcher,
-        scheduler=parts.origins.scheduler,
-        own_node=parts.own,
-        upload=parts.limiter.upload,
-        remember_size=parts.registry.remember_size if parts.trust.believes_nodes else None,
-        registry_at=lambda url: names.get(url, url.authority),
-        report=parts.announcer.report_soon,
-    )
-    policy = CallerPolicy(parts.identity, parts.trust, parts.config.registry)
-    add_services(
-        parts.grpc_server, service, parts.gateway, parts.file_resolver, parts.tracer, policy
-    )
-    await parts.grpc_server.start()
-    parts.stack.push_async_callback(parts.grpc_server.stop, 1.0)
-    return service
+    if parts.bittorrent is not None:
+        from eagle_node.bittorrent.service import MetaInfoServer
+
+        server = MetaInfoServer(
+            config.listen_address(config.seeder_port),
+            partial(parts.bittorrent.answer_metainfo, parts.manager),
+            identity=parts.identity,
+            trust=parts.trust,
+            registries=config.registry,
+        )
+        parts.ports["grpc"] = (await parts.open(server)).port
+    return prefetcher
 
 
 async def start_preheating(parts: Parts) -> PreheatService:
@@ -232,12 +247,12 @@ async def start_preheating(parts: Parts) -> PreheatService:
     )
 
 
-async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullReports) -> None:
+async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: PullReports) -> None:
     """Answer container runtimes."""
     prefetch = PrefetchNotifier(
         order=parts.own.owners,
-        notify=partial(_prefetch, parts, seeder),
-        has_blob=parts.downloads.has,
+        notify=partial(_prefetch, parts, prefetcher),
+        has_blob=parts.manager.has,
         authorizations=parts.authorizations,
     )
     parts.stack.push_async_callback(prefetch.aclose)
@@ -270,7 +285,7 @@ async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullR
 
 async def _prefetch(
     parts: Parts,
-    own: SeederService | None,
+    own: Prefetcher | None,
     seeder: Address,
     repository: Repository,
     blobs: Sequence[BlobDescriptor],
@@ -279,7 +294,8 @@ async def _prefetch(
     """Ask a seeder, which may be this node, to prefetch blobs."""
     if own is not None and parts.own.is_self(seeder):
         effective = await parts.registry.effective_credentials(repository.registry, credentials)
-        own.prefetch(repository, blobs, effective)
+        for blob in blobs:
+            own.note(BlobRef(repository, blob.digest), blob.size, effective)
     elif parts.own.shares(repository.registry):
         forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
         forwarded = parts.forwarding.for_node(forwardable, seeder)
@@ -289,9 +305,8 @@ async def _prefetch(
 async def move(parts: Parts, host: str) -> None:
     """Change the advertised address to ``host``. Running downloads continue."""
     parts.own.move(host)
-    parts.session.move(host, listen_host=parts.torrent_host())
-    await parts.local_tracker.move(parts.session.host)
-    parts.session.replace_tracker(parts.local_tracker.url)
+    if parts.bittorrent is not None:
+        await parts.bittorrent.move()
     await asyncio.to_thread(end_lost_connections)
     if parts.own.cluster is not None:
         parts.own.cluster.move(host)

@@ -24,8 +24,8 @@ from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cluster.lease_store import ROLE_COUNTS
 from eagle_node.common.errors import (
     Finding,
@@ -101,17 +101,20 @@ class NodeControl:
             problems=self._problems.now,
             departed=own.cluster.departed if own.cluster else tuple,
         )
-        if parts.identity is not None:
-            parts.announcer.summary = self._summaries.text
         count = parts.tracker.count_holders
         self._images = CachedImages(parts.images, cache, count, config.default_registry)
-        self._committed = set(cache.blobs())
         cache.on_commit.append(self._blob_committed)
         cache.on_drop.append(self._blob_dropped)
+        cache.on_damage.append(self._blob_damaged)
+
+    def summary(self) -> str:
+        """What this node's announcements say about it; nothing without a cluster key."""
+        return self._summaries.text() if self._parts.identity else ""
 
     async def status(self) -> schema.Status:
         parts, cache = self._parts, self._cache
-        await parts.session.refresh_traffic()
+        if parts.bittorrent is not None:
+            await parts.bittorrent.session.refresh_traffic()
         node = schema.NodeStatus(
             id=parts.own.node_id,
             address=parts.own.host,
@@ -153,7 +156,8 @@ class NodeControl:
         cached, text, order = self._cache.blobs(), query.q.lower(), query.sort.removeprefix("-")
         external = [digest for digest in self._cache.external_blobs() if digest not in cached]
         rows = [self._blob(digest) for digest in (*external, *cached)]
-        rows += [self._blob(*each) for each in self._cache.partial_blobs().items()]
+        files = (each.file for each in self._parts.downloads.running() if each.has_begun)
+        rows += [self._blob(file.digest, file) for file in files if file.digest not in self._cache]
         rows = [row for row in rows if text in "\n".join((row.digest, *row.images)).lower()]
         if order != "recency":
             rows.sort(key=attrgetter(order, "digest"))
@@ -225,17 +229,20 @@ class NodeControl:
         store = self._parts.containerd_store
         if store is None or self._cache.has_own_copy(digest):
             if not await self._cache.verify(digest):
-                raise ApiError(f"{digest} was damaged on disk; it is dropped", status=409)
+                raise ApiError(
+                    f"{digest} is damaged on disk; that part is fetched again when needed",
+                    status=409,
+                )
         elif not await store.verify(digest):
             raise ApiError(f"{digest} is damaged in containerd's store; it is not used", status=409)
         return "the digest matches"
 
-    def _blob(self, digest: Digest, partial: PartialBlob | None = None) -> schema.BlobStatus:
-        size = partial.layout.size if partial else self._cache.size(digest)
+    def _blob(self, digest: Digest, partial: BlobFile | None = None) -> schema.BlobStatus:
+        size = partial.size if partial else self._cache.size(digest)
         return schema.BlobStatus(
             digest=digest,
             size=size,
-            have_bytes=partial.have_bytes if partial else size,
+            have_bytes=partial.have().total if partial else size,
             image=self._parts.images.name(digest),
             images=self._parts.images.names(digest),
             pinned=self._cache.is_pinned(digest),
@@ -244,17 +251,16 @@ class NodeControl:
         )
 
     def _blob_committed(self, digest: Digest) -> None:
-        self._committed.add(digest)
         self._publish("blob-added", digest, f"is cached, {format_size(self._cache.size(digest))}")
 
     def _blob_dropped(self, digest: Digest) -> None:
-        """The cache reports partial blobs too."""
-        if digest in self._committed:
-            self._committed.remove(digest)
-            if digest in self._cache:
-                self._publish("blob-changed", digest, "is only in containerd's store")
-            else:
-                self._publish("blob-evicted", digest, "was evicted")
+        if digest in self._cache:
+            self._publish("blob-changed", digest, "is only in containerd's store")
+        else:
+            self._publish("blob-evicted", digest, "was evicted")
+
+    def _blob_damaged(self, digest: Digest, text: str) -> None:
+        self._publish("blob-damaged", digest, f"is damaged: {text}")
 
     def _publish(self, kind: str, digest: Digest, what: str) -> None:
         row = self._blob(digest) if digest in self._cache else None
@@ -297,8 +303,8 @@ class NodeControl:
 def _settings(parts: Parts) -> dict[str, schema.Setting]:
     """Every setting as it is now, by its key."""
     values = {
-        "upload-limit": format_exact_size(parts.limiter.limits.upload),
-        "download-limit": format_exact_size(parts.limiter.limits.download),
+        "upload-limit": format_exact_size(parts.traffic.limits.upload),
+        "download-limit": format_exact_size(parts.traffic.limits.download),
         "cache-size": format_exact_size(parts.cache.limit),
         "log-level": logging.getLevelName(logging.root.level).lower(),
     }
@@ -323,8 +329,7 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
     try:
         match key:
             case "upload-limit" | "download-limit":
-                parts.limiter.change(**{key.removesuffix("-limit"): parse_size(value)})
-                parts.watch_traffic()
+                parts.traffic.change(**{key.removesuffix("-limit"): parse_size(value)})
             case "cache-size":
                 parts.cache.resize(parse_size(value))
             case "log-level":
@@ -356,7 +361,7 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
 class Problems(Struct, frozen=True, kw_only=True):
     """Finds the node's current problems.
 
-    An error makes pulls fail or hang: a full disk, a failed task, no cluster yet. Everything else
+    An error makes pulls fail or hang: a failed task, no cluster yet. Everything else
     is a warning, and the node stays ready.
     """
 
@@ -381,11 +386,12 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _check(self) -> Iterator[Finding]:
         for name, why in self.failed.items():
             yield error("node", f"a background task failed: {name}: {why}", "restart the node")
-        try:
-            self.cache.check_space()
-        except NoSpace as full:
-            remedy = f"make room on the disk of {self.data_dir}, or lower --cache-reserve"
-            yield error("disk", str(full), remedy)
+        if problem := self.cache.problem:
+            remedy = (
+                f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
+                "disk; pulls pass through meanwhile"
+            )
+            yield warning("disk", problem, remedy)
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)

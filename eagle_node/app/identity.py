@@ -27,6 +27,7 @@ PORT_NAMES = (
     "api",
     "peer",
     "torrent",
+    "grpc",
     "seeder",
     "tracker",
     "gossip",
@@ -35,7 +36,7 @@ PORT_NAMES = (
     "metrics",
 )
 """The keys of ``ports.json``."""
-ON_PEER_PORT = ("tracker", "gossip", "raft")
+ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")
 """These keys have the peer port if the node runs that service, else 0."""
 
 

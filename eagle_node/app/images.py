@@ -25,7 +25,6 @@ from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, parse_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
-from eagle_node.torrent.metainfo import INLINE_LIMIT
 
 MAX_BLOBS = 16384
 """Blobs and manifests whose names are kept; they take a few MiB."""
@@ -361,8 +360,9 @@ class CachedImages(Struct, frozen=True):
         return f"evicted, {freed}{stay}"
 
     async def _count(self, image: KnownImage) -> None:
-        """Refresh an expired node count. Trackers do not know blobs that seeders send inline."""
-        offered, now = [b.digest for b in image.blobs if b.size > INLINE_LIMIT], self.clock()
+        """Refresh an expired node count."""
+        offered = [blob.digest for blob in image.blobs]
+        now = self.clock()
         if offered and self._holders.get(image.name, (0, now))[1] <= now:
             count = await self.count_holders(offered)
             ttl_s = max(_MIN_COUNT_TTL_S, _COUNT_TTL_FACTOR * (self.clock() - now))

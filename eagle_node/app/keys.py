@@ -86,7 +86,7 @@ class KeyService:
         found: dict[str, KeyHolder] = {}
         try:
             for node in await self._tracker.nodes():
-                address = Address(node.host, node.http_port)
+                address = Address(node.host, node.port)
                 found[node.node_id] = KeyHolder(id=node.node_id, name=node.host, address=address)
         except Unavailable as error:
             if own.cluster is None:

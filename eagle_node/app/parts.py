@@ -7,7 +7,6 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import ClientSession, TCPConnector
@@ -23,39 +22,46 @@ from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.values import Digest
+from eagle_node.common.values import Digest, NodeId
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
-from eagle_node.download.context import DownloadContext
-from eagle_node.download.download import Downloads
+from eagle_node.download.downloads import Downloads
+from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.origin_source import OriginSource
-from eagle_node.download.own_node import OwnNode, is_local
-from eagle_node.download.segment_client import HttpTraffic, SegmentClient
+from eagle_node.download.origin_scheduler import OriginScheduler
+from eagle_node.download.own_node import OwnNode
+from eagle_node.download.seeders import Peers
+from eagle_node.peer.bandwidth_probe import BandwidthProbe
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.receiver import Receiver
+from eagle_node.peer.remote_registry import RegistryViaSeeder
+from eagle_node.peer.traffic import Limits, PeerTraffic
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
-from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.remote_registry import RegistryViaSeeder
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
-from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
-from eagle_node.torrent.peers import LocalTracker
-from eagle_node.torrent.session import TorrentSession, Traffic
 from eagle_node.tracker.client import TrackerClient
+from eagle_node.upstream.upstreams import Upstreams
 
 if TYPE_CHECKING:
+    from eagle_node.bittorrent.transport import BitTorrent
+    from eagle_node.cluster.cluster import Cluster
     from eagle_node.common.otel import Tracer
     from eagle_node.runtimes.containerd_store import ContainerdStore
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+_LONGEST_PAUSE_S = 10.0
+"""Between two attempts at an origin."""
+_TIMEOUTS = 20
+"""A download's deadline lasts for so many of ``--source-timeout``, and for all those attempts."""
 
 
 class Parts:
@@ -74,12 +80,10 @@ class Parts:
         self.listeners: dict[str, socket.socket] = {}
         """Bound sockets by the name of their port; connections queue until they are served."""
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
-        self.key_file: ClusterKeyFile | None = None
-        self.identity: NodeIdentity | None = None
-        """Certificates derived from the cluster key; None without a key."""
+        limits = Limits(upload=config.upload_limit, download=config.download_limit)
+        self.traffic = PeerTraffic(self.metrics, limits)
+        self.images = KnownImages()
         self.api_token: str | None = None
-        self.tracer: Tracer | None = None
-        self.containerd_store: ContainerdStore | None = None
 
     async def open(self, part: AbstractAsyncContextManager[T]) -> T:
         """Start a part; it is closed when the node stops."""
@@ -90,64 +94,155 @@ class Parts:
         return role in self.config.roles | self.config.elected
 
     async def open_all(self) -> None:
+        """Raises `StartError` or `UsageError`."""
         self.stack.enter_context(log_events(self.events))
-        self._open_node()
-        if self.config.otlp_endpoint:
-            await self._open_tracing()
-        await self._open_cache()
-        await self._open_registries()
-        await self._open_seeders()
-        await self._open_downloads()
-        if self.config.containerd_store is not None:
-            await self._open_containerd_store()
+        await self._build_node()
+        await self._build_origins()
+        await self._build_clients()
+        await self._build_downloads()
 
-    def _open_node(self) -> None:
-        """This node's id, keys and ports, and its cluster, which it has not joined yet."""
+    async def _build_node(self) -> None:
+        """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
         config = self.config
-        identifier, host = node_id(config.data_dir), advertised_host(config)
-        name, roles = f"{config.name} ({identifier[:8]})", ", ".join(sorted(config.roles))
+        identifier = node_id(config.data_dir)
+        host = advertised_host(config)
+        name = f"{config.name} ({identifier[:8]})"
+        roles = ", ".join(sorted(config.roles))
         log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
-        if config.cluster_key_file is not None:
-            self.key_file = ClusterKeyFile(config.cluster_key_file)
-            self.identity = NodeIdentity(self.key_file.keys)
-            self.key_file.on_change.append(self.identity.use)
-            self.work["cluster key file"] = self.key_file.watch
-        self._open_ports()
-        cluster = None
-        if config.in_cluster:
-            from eagle_node.cluster.cluster import Cluster
-
-            cluster = Cluster(
-                config,
-                node_id=identifier,
-                host=host,
-                identity=self.identity,
-                keys=self.key_file,
-                metrics=self.metrics,
-                listener=self.peer_listener,
-                seeder_port=self.ports["seeder"],
-            )
+        self.key_file = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
+        self.identity = self._open_identity(self.key_file) if self.key_file else None
+        """Certificates derived from the cluster key."""
+        self.peer_listener = self._open_ports()
+        cluster = self._new_cluster(identifier, host) if config.in_cluster else None
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
+        self.tracer = await self._open_tracer() if config.otlp_endpoint else None
+        saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics)
+        self.saved = await self.open(saved)
+        self.work["saved state"] = self.saved.run
+        self.cache = await self.open(BlobCache(config, config.data_dir / "cache", self.metrics))
+        has_store = config.containerd_store is not None
+        self.containerd_store = await self._open_containerd_store() if has_store else None
 
-    def _open_ports(self) -> None:
-        """All but that of BitTorrent."""
+    async def _build_origins(self) -> None:
+        """The clients that ask origins directly, and the stores of their answers."""
         config = self.config
-        self.peer_listener = PeerListener(config.listen_address(config.peer_port))
-        self.stack.enter_context(self.peer_listener)
-        self.ports["peer"] = self.peer_listener.address.port
-        if self.runs(Role.TRACKER):
-            self.ports["tracker"] = self.ports["peer"]
-        if config.in_cluster:
-            self.ports["gossip"] = self.ports["peer"]
-        if config.in_cluster and config.lease_store is None:
-            self.ports["raft"] = self.ports["peer"]
-        if self.runs(Role.SEEDER):
-            from eagle_node.rpc.server import open_server
+        self.targets = DialPolicy(self.ports.values)
+        self.registry = await self.open(
+            RegistryClient(config, self.metrics, self.traffic.download, self.targets)
+        )
+        self.upstreams = Upstreams(self.registry)
+        permissions = AuthorizationStore(config.data_dir, config.stale_if_error)
+        self._permissions = await self.open(permissions)
+        max_bytes = manifest_bytes(config.cache_size)
+        self.manifests = ManifestStore(config.data_dir / "manifests.sqlite", max_bytes=max_bytes)
+        self.manifests.on_size.append(self.cache.set_manifest_bytes)
+        self.files = FileStore(config.data_dir / "files.sqlite")
+        if self.runs(Role.PROXY) or self.runs(Role.SEEDER):
+            await self.open(self.manifests)
+            await self.open(self.files)
+        self.gateway = self._new_gateway()
+        """Sends registry requests for other nodes."""
 
-            address = config.listen_address(config.seeder_port)
-            tls = self.identity.grpc_server_credentials() if self.identity else None
-            self.grpc_server, self.ports["seeder"] = open_server(address, tls, flag="--seeder-port")
-            self.stack.push_async_callback(self.grpc_server.stop, 1.0)
+    async def _build_clients(self) -> None:
+        """The clients of seeders and trackers."""
+        config = self.config
+        self.seeder_client = await self.open(
+            SeederClient(self.own.node_id, identity=self.identity, trust=self.trust)
+        )
+        self.forwarding = CredentialForwarding(
+            own_login=self.registry.own_login,
+            is_encrypted=bool(self.identity),
+            is_own=self.own.is_self,
+            named=frozenset(config.seeder),
+        )
+        via_seeder = RegistryViaSeeder(
+            self.registry,
+            self.upstreams,
+            self.seeder_client,
+            self.gateway,
+            order=self.seeders_for,
+            forwarding=self.forwarding,
+            tags=config.tag_ttl > 0,
+            metrics=self.metrics,
+        )
+        self.authorizations = AuthorizationCache(
+            via_seeder, config, self._permissions, self.metrics
+        )
+        self.tracker = await self.open(
+            TrackerClient(self.own.trackers(), open_session=self._http, trust=self.trust)
+        )
+
+    async def _build_downloads(self) -> None:
+        """The parts that download and announce blobs."""
+        config = self.config
+        self.probe = BandwidthProbe(
+            await self.open(self._http()),
+            self.traffic,
+            is_encrypted=bool(self.identity),
+            is_idle=lambda: not self.downloads.running(),
+        )
+        self.scheduler = OriginScheduler(link_rate=lambda: self.probe.rate)
+        self.bittorrent = await self._open_bittorrent() if config.uses_bittorrent else None
+        attempts_s = (config.registry_retries + 1) * (config.registry_timeout + _LONGEST_PAUSE_S)
+        self.downloads: Downloads = await self.open(
+            Downloads(
+                self.cache,
+                await self._open_origin_source(),
+                await self._open_peers(),
+                self.metrics,
+                deadline_s=max(attempts_s, _TIMEOUTS * config.source_timeout),
+            )
+        )
+        self.manager = DownloadManager(
+            self.cache, self.downloads, self.authorizations, self.upstreams, self.trust
+        )
+        self.announcer = Announcer(
+            self.own.info,
+            self.tracker,
+            self.cache,
+            self.downloads,
+            interval_s=config.announce_interval,
+            measured=lambda: self.probe.results,
+        )
+        self.file_resolver = FileResolver(
+            self.upstreams,
+            self.cache,
+            self.authorizations,
+            self.files,
+            retries=config.registry_retries,
+        )
+
+    def _open_identity(self, key_file: ClusterKeyFile) -> NodeIdentity:
+        identity = NodeIdentity(key_file.keys)
+        key_file.on_change.append(identity.use)
+        self.work["cluster key file"] = key_file.watch
+        return identity
+
+    def _new_cluster(self, identifier: NodeId, host: str) -> Cluster:
+        from eagle_node.cluster.cluster import Cluster
+
+        return Cluster(
+            self.config,
+            node_id=identifier,
+            host=host,
+            identity=self.identity,
+            keys=self.key_file,
+            metrics=self.metrics,
+            listener=self.peer_listener,
+        )
+
+    def _open_ports(self) -> PeerListener:
+        """Bind all ports but those of the BitTorrent transport."""
+        config = self.config
+        listener = self.stack.enter_context(PeerListener(config.listen_address(config.peer_port)))
+        services = {
+            "peer": True,
+            "seeder": self.runs(Role.SEEDER),
+            "tracker": self.runs(Role.TRACKER),
+            "gossip": config.in_cluster,
+            "raft": config.in_cluster and config.lease_store is None,
+        }
+        self.ports.update({name: listener.address.port for name, runs in services.items() if runs})
         self._listen("api", config.api_listen, "--api-listen")
         if self.runs(Role.PROXY):
             self._listen("proxy", config.proxy_listen, "--proxy-listen")
@@ -155,12 +250,13 @@ class Parts:
             self._listen("metrics", config.metrics_listen, "--metrics-listen")
         if config.webhook_listen is not None:
             self._listen("webhook", config.webhook_listen, "--webhook-listen")
+        return listener
 
     def _listen(self, name: str, address: Address, flag: str) -> None:
         self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
         self.ports[name] = bound_address(self.listeners[name]).port
 
-    async def _open_tracing(self) -> None:
+    async def _open_tracer(self) -> Tracer:
         try:
             from eagle_node.common.otel import open_tracing
         except ImportError as error:
@@ -176,124 +272,54 @@ class Parts:
             "eagle.cluster": self.config.cluster,
             "eagle.zone": self.config.zone,
         }
-        self.tracer = await self.open(open_tracing(self.config.otlp_endpoint, about))
+        return await self.open(open_tracing(self.config.otlp_endpoint, about))
 
-    async def _open_cache(self) -> None:
-        """The blobs of this host, their image names, and the BitTorrent session."""
-        config, metrics, directory = self.config, self.metrics, self.config.data_dir
-        self.images = KnownImages()
-        self.saved = await self.open(SavedState(directory / "saved.sqlite", self.images, metrics))
-        self.work["saved state"] = self.saved.run
-        self.cache = await self.open(BlobCache(config, directory / "cache", metrics))
-        self.session = await self.open(
-            TorrentSession(
-                replace(config, bind=self.torrent_host()),
-                identity=self.identity,
-                own_host=self.own.host,
-            )
-        )
-        self.ports["torrent"] = self.session.port
-        self.limiter = BandwidthLimiter(
-            Limits(upload=config.upload_limit, download=config.download_limit),
-            lambda upload, download: self.session.limit(upload=upload, download=download),
-        )
-        self._counted = Traffic(sent_payload=0, received_payload=0, sent=0, received=0)
-        self.session.on_traffic += [self.limiter.on_traffic, self._count_traffic]
-        self.watch_traffic()
-        self.limiter.start()
-
-    async def _open_registries(self) -> None:
-        """The client that asks registries directly, and the stores of their answers."""
-        config, directory = self.config, self.config.data_dir
-        self.targets = DialPolicy(self.ports.values)
-        self.registry = await self.open(
-            RegistryClient(config, self.metrics, self.limiter.download, self.targets)
-        )
-        self._permissions = await self.open(AuthorizationStore(directory, config.stale_if_error))
-        max_bytes = manifest_bytes(config.cache_size)
-        self.manifests = ManifestStore(directory / "manifests.sqlite", max_bytes=max_bytes)
-        self.manifests.on_size.append(self.cache.set_manifest_bytes)
-        self.files = FileStore(directory / "files.sqlite")
-        if self.runs(Role.PROXY) or self.runs(Role.SEEDER):
-            await self.open(self.manifests)
-            await self.open(self.files)
-        for_others = AuthorizationCache(self.registry, config, self._permissions)
-        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=config.tag_ttl)
-        self.gateway = RegistryGateway(
+    def _new_gateway(self) -> RegistryGateway:
+        for_others = AuthorizationCache(self.upstreams, self.config, self._permissions)
+        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=self.config.tag_ttl)
+        return RegistryGateway(
             self.registry.endpoints, for_others, manifests, self.images.record_manifest
         )
-        """Sends registry requests for other nodes."""
 
-    async def _open_seeders(self) -> None:
-        """The clients that ask registries through seeders."""
-        config, identity = self.config, self.identity
-        self.seeder_client = await self.open(
-            SeederClient(self.own.node_id, identity=identity, trust=self.trust)
+    async def _open_bittorrent(self) -> BitTorrent:
+        try:
+            from eagle_node.bittorrent.transport import BitTorrent
+        except ImportError as error:
+            raise UsageError(
+                f"--transport bittorrent needs the package {error.name}, which is not installed "
+                "(libtorrent has builds up to Python 3.13): install it, or use --transport http"
+            ) from error
+        bittorrent = await self.open(
+            BitTorrent(
+                self.config, self.cache, self.own, self.seeder_client, self.traffic, self.identity
+            )
         )
-        self.work["load gRPC"] = self.seeder_client.prepare
-        self.forwarding = CredentialForwarding(
-            own_login=self.registry.own_login,
-            is_encrypted=bool(identity),
-            is_own=self.own.is_self,
-            named=frozenset(config.seeder),
-        )
-        self.via_seeder = RegistryViaSeeder(
-            self.registry,
-            self.seeder_client,
-            self.gateway,
-            order=self.seeders_for,
-            forwarding=self.forwarding,
-            tags=config.tag_ttl > 0,
-            metrics=self.metrics,
-        )
-        aliases = self.registry.endpoints.aliases
-        self.authorizations = AuthorizationCache(
-            self.via_seeder, config, self._permissions, self.metrics, aliases=aliases
+        self.ports["torrent"] = bittorrent.session.port
+        return bittorrent
+
+    async def _open_origin_source(self) -> OriginSource:
+        config = self.config
+        store = await self._open_blob_store(config.blob_store) if config.blob_store else None
+        return OriginSource(
+            self.upstreams,
+            self.authorizations,
+            self.scheduler,
+            store,
+            retries=config.registry_retries,
         )
 
-    async def _open_downloads(self) -> None:
-        """The parts that download, upload and announce blobs."""
-        config, own, metrics = self.config, self.own, self.metrics
-        blob_store = await self._open_blob_store(config.blob_store) if config.blob_store else None
-        self.origins = OriginSource(self.registry, self.authorizations, config, blob_store)
-        self.downloads = await self.open(
-            Downloads(self.cache, self.session, metrics, max_torrents=config.max_torrents)
-        )
-        self.downloads.seeding.http_port = self.ports["peer"]
-        self.work["seed-cache"] = self.downloads.seeding.seed_cache
-        self.tracker = await self.open(
-            TrackerClient(own.trackers(), open_session=self._http, trust=self.trust)
-        )
-        self.announcer = Announcer(own.info, self.tracker, self.downloads, config.announce_interval)
-        self.work["announcer"] = self.announcer.run
-        self.segments = SegmentClient(
-            await self.open(self._http()),
-            own_node=own,
-            tls=self.identity.ssl_context(server=False) if self.identity else None,
-            download=self.limiter.download,
-            silence_s=config.source_timeout,
-            traffic=HttpTraffic(metrics),
-        )
-        self.local_tracker = await self.open(
-            LocalTracker(self.session.host, self.session.plain_info_hash)
-        )
-        context = DownloadContext(
-            own_node=own,
-            session=self.session,
-            seeder_client=self.seeder_client,
+    async def _open_peers(self) -> Peers:
+        receiver = Receiver(self.traffic, self.identity, timeout_s=self.config.source_timeout)
+        return Peers(
+            own_node=self.own,
+            client=self.seeder_client,
+            receiver=await self.open(receiver),
             tracker=self.tracker,
-            local_tracker=self.local_tracker,
-            segments=self.segments,
-            config=config,
-            metrics=metrics,
-            trust=self.trust,
             forwarding=self.forwarding,
-            announcer=self.announcer,
-        )
-        self.manager = DownloadManager(self.downloads, self.authorizations, self.origins, context)
-        """Opens blobs for this node's clients: from other nodes, else from the registry."""
-        self.file_resolver = FileResolver(
-            self.registry, self.downloads, self.authorizations, self.files, config
+            authorizations=self.authorizations,
+            metrics=self.metrics,
+            window=self.config.parallel_segments,
+            torrents=self.bittorrent,
         )
 
     async def _open_blob_store(self, url: str) -> BlobStore:
@@ -304,40 +330,27 @@ class Parts:
             await self.open(open_storage(url)),
             self.cache,
             self.metrics,
-            upload=RateLimit(0) if is_on_host else self.limiter.upload,
-            download=RateLimit(0) if is_on_host else self.limiter.download,
+            upload=RateLimit(0) if is_on_host else self.traffic.upload,
+            download=RateLimit(0) if is_on_host else self.traffic.download,
         )
         self.stack.push_async_callback(store.aclose)
         self.cache.on_commit.append(store.upload)
         return store
 
-    async def _open_containerd_store(self) -> None:
+    async def _open_containerd_store(self) -> ContainerdStore:
         from eagle_node.runtimes.containerd_store import ContainerdStore
 
-        self.containerd_store = await self.open(
-            ContainerdStore(
-                self.config,
-                cache=self.cache,
-                downloads=self.downloads,
-                metrics=self.metrics,
-                index=self.config.data_dir / "containerd-store.sqlite",
-            )
-        )
-        self.work["containerd store"] = self.containerd_store.run
-
-    def torrent_host(self) -> str:
-        """Where BitTorrent listens: ``--bind``, else the advertised host if local, else ""."""
-        return self.config.bind or (self.own.host if is_local(self.own.host) else "")
-
-    def watch_traffic(self) -> None:
-        """Poll the session's traffic, more often while a rate limit is set."""
-        self.session.watch_traffic(ADJUST_INTERVAL_S if self.limiter.active else 1.0)
+        index = self.config.data_dir / "containerd-store.sqlite"
+        store = ContainerdStore(self.config, cache=self.cache, metrics=self.metrics, index=index)
+        self.work["containerd store"] = store.run
+        return await self.open(store)
 
     def cached_bytes(self, digest: Digest) -> int:
+        """Bytes of a blob that are here."""
         if digest in self.cache:
             return self.cache.size(digest)
-        partial_blob = self.cache.partial_blobs().get(digest)
-        return 0 if partial_blob is None else partial_blob.have_bytes
+        files = (each.file for each in self.downloads.running() if each.has_begun)
+        return max((file.have().total for file in files if file.digest == digest), default=0)
 
     def seeders_for(self, repository: str) -> Sequence[Address]:
         """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
@@ -353,9 +366,3 @@ class Parts:
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
         return new_session(TCPConnector(ssl=context))
-
-    def _count_traffic(self, now: Traffic) -> None:
-        """Add what the BitTorrent session has moved to the metrics."""
-        before, self._counted = self._counted, now
-        self.metrics.peer_download_bytes.inc(max(0, now.received_payload - before.received_payload))
-        self.metrics.peer_upload_bytes.inc(max(0, now.sent_payload - before.sent_payload))

@@ -68,12 +68,11 @@ class Reloader:
         if "cache-size" in changed:  # first, because only it can fail
             parts.cache.resize(config.cache_size)
         if "upload-limit" in changed:
-            parts.limiter.change(upload=config.upload_limit)
+            parts.traffic.change(upload=config.upload_limit)
         if "download-limit" in changed:
-            parts.limiter.change(download=config.download_limit)
+            parts.traffic.change(download=config.download_limit)
         if "log-level" in changed:
             logging.root.setLevel(config.log_level.upper())
-        parts.watch_traffic()
 
     def _pending(self) -> str:
         names = _differences(self._parts.config, self._loaded)

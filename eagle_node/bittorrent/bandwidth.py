@@ -8,12 +8,11 @@ at least half.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 from msgspec import Struct
 
 from eagle_node.common.tasks import Clock, RateLimit, monotonic
-from eagle_node.torrent.session import Traffic
+from eagle_node.peer.traffic import PeerTraffic
 
 ADJUST_INTERVAL_S = 0.25
 """How often the limit is divided anew."""
@@ -29,8 +28,6 @@ the limit; with 0.25 s only 74 % of 100 kB/s and 84 % of 300 kB/s.
 """
 _BUSY_S = 5.0
 """How long libtorrent is busy after it has last used half of the limit."""
-_RECEIVED = 0.97
-"""The target as a share of the download limit. Bytes in flight add up to 5 %."""
 _MIN_SHARE = 8
 """The part of the limit that libtorrent may always have."""
 
@@ -67,73 +64,36 @@ class _Direction(Struct):
         self.other_rate = 0.5 * self.other_rate + 0.5 * rate
         if not limit:
             return 0
-        if self.budget.waiting:
+        if self.budget.has_waiters:
             self.credit = 0.0
             return max(1, limit // 2)
         share = max(limit // 2, int(limit - self.other_rate))
         return max(1, limit // _MIN_SHARE, share + int(self.credit / _SETTLE_S))
 
 
-class Limits(Struct, frozen=True, kw_only=True):
-    """The limits for all traffic with other hosts, in bytes/s; 0: unlimited."""
-
-    upload: int = 0
-    download: int = 0
-
-
 class BandwidthLimiter:
-    """Applies `Limits`; ``apply(upload, download)`` sets libtorrent's own limits."""
+    """Computes libtorrent's share of the limits of ``traffic``."""
 
-    def __init__(
-        self, limits: Limits, apply: Callable[[int, int], None], *, clock: Clock = monotonic
-    ) -> None:
-        self._apply = apply
+    def __init__(self, traffic: PeerTraffic, clock: Clock = monotonic) -> None:
         self._clock = clock
         self._updated = clock()
-        self._set = (-1, -1)
-        self.limits = limits
-        """The limits that are in force."""
-        self.upload = RateLimit(limits.upload, clock=clock)
-        """Limits all uploads outside of libtorrent."""
-        self.download = RateLimit(_target(limits.download), clock=clock)
-        """Limits all downloads outside of libtorrent."""
-        self._up, self._down = _Direction(self.upload), _Direction(self.download)
-
-    def change(self, *, upload: int | None = None, download: int | None = None) -> None:
-        """Set new limits in bytes/s; 0: unlimited; None: unchanged."""
-        self.limits = Limits(
-            upload=self.limits.upload if upload is None else upload,
-            download=self.limits.download if download is None else download,
-        )
-        targets = (self.limits.upload, _target(self.limits.download))
-        for direction, limit in zip((self._up, self._down), targets, strict=True):
-            if direction.budget.rate != limit:
-                direction.budget.rate, direction.credit = limit, 0.0
-        self.start()
+        self._up = _Direction(traffic.upload)
+        self._down = _Direction(traffic.download)
 
     @property
-    def active(self) -> bool:
+    def is_active(self) -> bool:
         """Whether a limit is set."""
-        return bool(self.upload.rate or self.download.rate)
+        return bool(self._up.budget.rate or self._down.budget.rate)
 
-    def on_traffic(self, traffic: Traffic) -> None:
-        """Divide the limit anew; called with fresh totals every `ADJUST_INTERVAL_S`."""
+    def reset(self) -> tuple[int, int]:
+        """libtorrent's upload and download limit for new limits, before any traffic."""
+        self._up.credit = 0.0
+        self._down.credit = 0.0
+        return self._up.budget.rate, self._down.budget.rate
+
+    def shares(self, *, sent: int, received: int) -> tuple[int, int]:
+        """Its next limits in bytes/s, given its totals; call it every `ADJUST_INTERVAL_S`."""
         now = self._clock()
-        elapsed = max(0.001, now - self._updated)
+        elapsed_s = max(0.001, now - self._updated)
         self._updated = now
-        shares = (
-            self._up.share(traffic.sent, elapsed),
-            self._down.share(traffic.received, elapsed),
-        )
-        if shares != self._set:
-            self._set = shares
-            self._apply(*shares)
-
-    def start(self) -> None:
-        """Apply the limits before the first traffic."""
-        self._set = (self.upload.rate, self.download.rate)
-        self._apply(*self._set)
-
-
-def _target(download: int) -> int:
-    return max(1, int(download * _RECEIVED)) if download else 0
+        return self._up.share(sent, elapsed_s), self._down.share(received, elapsed_s)

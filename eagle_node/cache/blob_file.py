@@ -316,7 +316,9 @@ class BlobFile:
         with self._lock:
             if not self.is_windowed:
                 return bool(self.wanted()) or self.wants_all
-            return any(c.unread.length and self._readable_end(c) <= c.offset for c in self._fetching())
+            return any(
+                c.unread.length and self._readable_end(c) <= c.offset for c in self._fetching()
+            )
 
     def lacks(self, cursor: Cursor) -> bool:
         """Whether ``cursor`` needs a download to come to its end."""
@@ -350,7 +352,9 @@ class BlobFile:
 
     def _missing_of(self, wanted: IntervalSet, run: ByteRange) -> Iterator[ByteRange]:
         for each in wanted:
-            yield from self._have.gaps(ByteRange(max(each.start, run.start), min(each.stop, run.stop)))
+            yield from self._have.gaps(
+                ByteRange(max(each.start, run.start), min(each.stop, run.stop))
+            )
 
     def _whole_from(self) -> list[int]:
         """The offsets from which all of the blob is wanted, ascending."""
@@ -367,8 +371,10 @@ class BlobFile:
 
     # Reading
 
-    def read(self, cursor: Cursor, buffer: memoryview, timeout_s: float | None = None) -> memoryview:
-        """The next verified bytes of ``cursor``, in ``buffer`` (whole pieces, at least one); blocks.
+    def read(
+        self, cursor: Cursor, buffer: memoryview, timeout_s: float | None = None
+    ) -> memoryview:
+        """The next verified bytes of ``cursor``, in ``buffer``, which holds whole pieces; blocks.
 
         The result is empty at a timeout, at the cursor's end, and if the next piece is missing and
         no download runs. Damaged pieces become missing. The caller moves the cursor by `advance`.
@@ -420,7 +426,9 @@ class BlobFile:
     def _read_verified(self, run: ByteRange, buffer: memoryview) -> int:
         """Read the start of ``run``. Returns the number of right bytes, and drops wrong pieces."""
         piece_size = self.layout.piece_size
-        data = buffer[: min(run.length, max(len(buffer) - len(buffer) % piece_size, 0) or run.length)]
+        data = buffer[
+            : min(run.length, max(len(buffer) - len(buffer) % piece_size, 0) or run.length)
+        ]
         run = ByteRange(run.start, run.start + len(data))
         with self._lock:
             expected = self._hashes.get(run)
@@ -544,7 +552,9 @@ class BlobFile:
             self._allotted += count
             return
         if self._allotted < MIN_WINDOW or not self._is_trusted:
-            raise NoSpace(f"the cache has no room for {self.digest} (--cache-size, --cache-reserve)")
+            raise NoSpace(
+                f"the cache has no room for {self.digest} (--cache-size, --cache-reserve)"
+            )
         self._max_bytes = self._allotted
         self.changed.notify()
 
@@ -587,7 +597,9 @@ class BlobFile:
     def _finish(self) -> None:
         found = f"sha256:{self._sha256.hexdigest()}"
         if found != self.digest:
-            self.fail(DigestMismatch(f"asked for {self.digest} but the bytes are {found}; discarded"))
+            self.fail(
+                DigestMismatch(f"asked for {self.digest} but the bytes are {found}; discarded")
+            )
         self._raise_error()
         if not self.is_windowed:
             hashes = self.hashes(ByteRange(0, self.size)) if self.size else b""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
-import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -32,7 +31,7 @@ from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore
-from eagle_node.common.tasks import TaskSet, monotonic, run_to_end
+from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short_digest
@@ -250,7 +249,9 @@ class BlobCache:
 
     # Opening
 
-    async def open(self, digest: Digest, origins: Collection[Origin] | None = None) -> BlobFile | None:
+    async def open(
+        self, digest: Digest, origins: Collection[Origin] | None = None
+    ) -> BlobFile | None:
         """The whole or partial blob that came from one of ``origins``; None is a miss.
 
         Without ``origins`` it is the verified blob, wherever it came from.
@@ -403,13 +404,17 @@ class BlobCache:
         digest, size = external.digest, external.size
         try:
             opened = await start_thread(external.open)
-            hashes = PieceHashes(layout_of(size), await self._store.hashes_of(external), is_complete=True)
+            hashes = PieceHashes(
+                layout_of(size), await self._store.hashes_of(external), is_complete=True
+            )
         except Unavailable as error:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
             self._lose_external(digest)
             return None
         place = _Place.EXTERNAL
-        return self._add(digest, size, UNKNOWN, opened, place, size, hashes=hashes, is_verified=True)
+        return self._add(
+            digest, size, UNKNOWN, opened, place, size, hashes=hashes, is_verified=True
+        )
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobFile | None:
         first = min(size, MIN_WINDOW)
@@ -421,7 +426,9 @@ class BlobCache:
             if fits and digest not in self and self._kept_file(digest) is None:
                 self._suspended.pop(digest, None)
                 header = Header(size=size, origin=origin)
-                made = await self._disk.run(files.create, self._disk, self.directory(digest), header)
+                made = await self._disk.run(
+                    files.create, self._disk, self.directory(digest), header
+                )
                 return self._add(digest, size, origin, made, _Place.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
             max_bytes = size if fits else max(first, min(self.limit // 2, _MAX_WINDOW))
@@ -466,7 +473,9 @@ class BlobCache:
             return
         stored = file.have().total
         if was_kept and stored and file.is_trusted and file.error is None:
-            self._suspended[digest] = StoredBlob(digest, file.size, file.origin, False, file.allotted)
+            self._suspended[digest] = StoredBlob(
+                digest, file.size, file.origin, False, file.allotted
+            )
             self._in_background(digest, file.save)
         else:
             self._delete(digest, file.allotted)
@@ -486,7 +495,9 @@ class BlobCache:
             elif self._busy.get(digest) is busy:
                 del self._busy[digest]
 
-    async def _exclusively(self, digest: Digest, opening: Awaitable[BlobFile | None]) -> BlobFile | None:
+    async def _exclusively(
+        self, digest: Digest, opening: Awaitable[BlobFile | None]
+    ) -> BlobFile | None:
         """Await ``opening``. Other work on the blob's files waits for it."""
         done = asyncio.get_running_loop().create_future()
         self._busy_with(digest, done)
@@ -551,7 +562,9 @@ class BlobCache:
         if use is not None and use.place is _Place.EXTERNAL:
             self._lose_external(file.digest)
             self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
-            self._report_damage(file.digest, pieces, f"{what} in its external file, which is not used")
+            self._report_damage(
+                file.digest, pieces, f"{what} in its external file, which is not used"
+            )
             return
         if file.is_verified and file.digest in self._blobs and (use is None or self.is_kept(file)):
             self._note_damage(file)
@@ -572,7 +585,9 @@ class BlobCache:
         else:
             return
         pieces = max(1, -(-stored.stored_bytes // layout_of(stored.size).piece_size))
-        self._report_damage(digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed")
+        self._report_damage(
+            digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed"
+        )
 
     def _lose_external(self, digest: Digest) -> None:
         self.remove_external(digest)
@@ -653,7 +668,8 @@ class BlobCache:
             file.allotted
             for digest, found in self._open.items()
             for file, use in found.items()
-            if use.place is _Place.UNNAMED or (use.place is _Place.CACHE and digest not in self._blobs)
+            if use.place is _Place.UNNAMED
+            or (use.place is _Place.CACHE and digest not in self._blobs)
         )
         return self._blob_bytes + downloads + self._temporary_bytes
 

@@ -38,7 +38,7 @@ _STOP_TIMEOUT_S = 10
 _LOOPBACK = (
     *("--advertise", "127.0.0.1", "--bind", "127.0.0.1"),
     *("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0"),
-    *("--torrent-port", "0", "--torrent-tls-port", "0"),
+    *("--torrent-port", "0"),
     *("--seeder-port", "0", "--peer-port", "0"),
 )
 

@@ -68,9 +68,7 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
     roles, host = config.roles | config.elected, config.bind or "0.0.0.0"
     yield "api", "--api-listen", config.api_listen
     yield "peer", "--peer-port", config.listen_address(config.peer_port)
-    if config.cluster_key_file:
-        yield "torrent", "--torrent-tls-port", Address(host, config.torrent_tls_port)
-    else:
+    if config.uses_bittorrent:
         yield "torrent", "--torrent-port", Address(host, config.torrent_port)
     if Role.PROXY in roles:
         yield "proxy", "--proxy-listen", config.proxy_listen
@@ -78,8 +76,8 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
         yield "metrics", "--metrics-listen", config.metrics_listen
     if config.webhook_listen:
         yield "webhook", "--webhook-listen", config.webhook_listen
-    if Role.SEEDER in roles:
-        yield "seeder", "--seeder-port", config.listen_address(config.seeder_port)
+    if config.uses_bittorrent and Role.SEEDER in roles:
+        yield "grpc", "--seeder-port", config.listen_address(config.seeder_port)
 
 
 def _check_running_ports(config: Config, running: RunningNode) -> Iterator[Finding]:

@@ -95,20 +95,11 @@ def role_holders(
         )
         if role is Role.TRACKER:
             asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}
-        addresses[role] = frozenset(_address(members[node], role) for node in asked)
+        addresses[role] = frozenset(members[node].address for node in asked)
     return RoleHolders(holders, addresses)
 
 
-def _address(member: Member, role: Role) -> Address:
-    """Where a member serves ``role``."""
-    if role is Role.SEEDER and member.meta.seeder_port:
-        return Address(member.address.host, member.meta.seeder_port)
-    return member.address
-
-
-def node_metadata(
-    config: Config, roles: Collection[Role] = (), link_rate: int = 0, *, seeder_port: int = 0
-) -> NodeMetadata:
+def node_metadata(config: Config, roles: Collection[Role] = (), link_rate: int = 0) -> NodeMetadata:
     """The metadata of this node with ``roles``; raises `UsageError` if it is too large.
 
     ``link_rate``: measured bytes/s; 0: unknown.
@@ -129,7 +120,6 @@ def node_metadata(
         version=__version__,
         upload_rate=min(rates, default=0),
         vip="" if config.vip is None else str(config.vip.ip),
-        seeder_port=seeder_port,
     )
 
 
@@ -211,7 +201,6 @@ class Cluster:
         keys: ClusterKeyFile | None,
         metrics: Metrics,
         listener: PeerListener,
-        seeder_port: int = 0,
     ) -> None:
         self.holders = role_holders({}, (), config.cluster)
         self.on_change: list[Callable[[RoleHolders], None]] = []
@@ -225,7 +214,6 @@ class Cluster:
         self._keys = keys
         self._metrics = metrics
         self._listener = listener
-        self._seeder_port = seeder_port
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._leases: LeaseStore | None = None
@@ -257,7 +245,7 @@ class Cluster:
                 node_id=self._node_id,
                 host=self._host,
                 listener=self._listener,
-                meta=node_metadata(config, seeder_port=self._seeder_port),
+                meta=node_metadata(config),
                 cluster=config.cluster,
                 keys=self._keys.keys if self._keys is not None else None,
                 metrics=self._metrics,
@@ -483,7 +471,7 @@ class Cluster:
         for role in sorted(self._logged_roles - roles):
             log.info("this node is no longer a %s", role)
         self._logged_roles = roles
-        meta = node_metadata(self._config, roles, self._link_rate, seeder_port=self._seeder_port)
+        meta = node_metadata(self._config, roles, self._link_rate)
         if meta != self._membership.own.meta:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only

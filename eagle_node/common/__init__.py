@@ -10,7 +10,7 @@
 ``tasks``        background tasks, threads, shared work, rate limits
 ``net``          addresses, listening sockets, interfaces
 ``dial``         DNS lookups and outgoing connections
-``http_server``  limits of HTTP listeners, sendfile
+``http_server``  limits of HTTP listeners
 ``listener``     the one port between nodes
 ``sqlite``       SQLite files, each behind one thread
 ``metrics``      every metric

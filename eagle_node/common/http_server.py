@@ -1,4 +1,4 @@
-"""Shared by all HTTP listeners: connection limits, sendfile(2), protection against web pages.
+"""Shared by all HTTP listeners: limits, bodies from threads, protection against web pages.
 
 A web page can send requests to loopback and the local network (CSRF), and can read the responses by
 DNS rebinding. ``Origin`` (RFC 6454), ``Sec-Fetch-Site`` (W3C Fetch Metadata) and ``Host`` reveal
@@ -13,21 +13,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import re
 import resource
 import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from contextlib import suppress
+from concurrent.futures import CancelledError, Future
 from functools import lru_cache, partial
-from typing import Any, BinaryIO
+from typing import Any, Self
 
 from aiohttp import typedefs, web
 
 from eagle_node.common.net import parse_ip
 from eagle_node.common.tasks import TaskSet
+from eagle_node.common.thread_socket import ThreadSocket
 
 log = logging.getLogger(__name__)
 LISTENER_FILES = 8
@@ -38,6 +38,7 @@ _HOST_SHARE = 4
 """A host that has more than 1/N of a listener's connections loses its own first."""
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
+_FLUSH_S = 0.005
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 SocketHandler = Callable[[socket.socket], Awaitable[None]]
 """Serves a connection, and closes it."""
@@ -237,81 +238,53 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
             handshake.add_done_callback(connections.closed)
 
 
-_MAX_SEND_BYTES = 4 << 20
-"""Bytes per sendfile call, so that a fast client does not starve others. Also Linux's largest
-socket buffer (tcp(7), ``tcp_wmem``).
-"""
-_MAX_INLINE_BYTES = 128 << 10
-"""Up to this many bytes are sent without yielding to the event loop."""
-_CHUNK = 256 << 10
-"""Bytes per read with TLS: what asyncio's sslproto encrypts at once."""
+class BodyWriter:
+    """Lets a thread write the body of a prepared response; a context manager.
 
-
-async def send_slice(
-    transport: asyncio.Transport | None,
-    response: web.StreamResponse,
-    file: BinaryIO,
-    offset: int,
-    length: int,
-) -> int:
-    """Like `send_file`, into the body of ``response``. Also works with TLS."""
-    if transport is None or transport.is_closing():
-        raise ConnectionResetError("the client has gone")
-    if transport.get_extra_info("sslcontext") is None:
-        return await send_file(transport, file, offset, length)
-    sent = 0
-    while sent < length:
-        count = min(_CHUNK, length - sent)
-        if not (chunk := await asyncio.to_thread(os.pread, file.fileno(), count, offset + sent)):
-            break
-        await response.write(chunk)
-        sent += len(chunk)
-    return sent
-
-
-async def send_file(transport: asyncio.Transport, file: BinaryIO, offset: int, length: int) -> int:
-    """Send a range of ``file``. Returns the bytes sent, which are fewer if the file ends early.
-
-    Raises `ConnectionError` if the client has disconnected. asyncio's own sendfile costs two
-    epoll_ctl calls per buffer.
+    It raises `ConnectionError` if the client has gone, and after the block.
     """
-    if transport.get_write_buffer_size():
-        # asyncio flushes the write buffer first.
-        return await asyncio.get_running_loop().sendfile(transport, file, offset, length)
-    sent = 0
-    client: socket.socket = transport.get_extra_info("socket")
-    with suppress(BlockingIOError, InterruptedError):
-        sent = os.sendfile(client.fileno(), file.fileno(), offset, min(length, _MAX_SEND_BYTES))
-    if sent == length:
-        if length > _MAX_INLINE_BYTES:
-            await asyncio.sleep(0)
-        return sent
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[int] = loop.create_future()
-    duplicate = os.dup(client.fileno())  # asyncio refuses to watch the descriptor of a transport
 
-    def on_writable() -> None:
-        nonlocal sent
-        if done.done():
-            return
+    def __init__(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+        transport = request.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the client has gone")
+        self._transport = transport
+        self._response = response
+        self._loop = asyncio.get_running_loop()
+        self._writing: Future[None] = Future()
+        self._is_closed = False
+        self._socket = None
+        """None with TLS, which the event loop does."""
+        if transport.get_extra_info("sslcontext") is None:
+            self._socket = ThreadSocket(transport.get_extra_info("socket").dup())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_closed = True
+        self._writing.cancel()
+        if self._socket is not None:
+            self._socket.close()
+
+    async def flush(self) -> None:
+        """Wait until the kernel has what the event loop has written. Call it before `write`."""
+        while self._socket is not None and self._transport.get_write_buffer_size():  # noqa: ASYNC110
+            await asyncio.sleep(_FLUSH_S)
+
+    def write(self, data: memoryview) -> None:
+        """Send bytes; blocks."""
+        if self._socket is not None:
+            with self._socket.in_use():
+                return self._socket.write(data)
+        writing = self._response.write(bytes(data))
+        self._writing = asyncio.run_coroutine_threadsafe(writing, self._loop)
+        if self._is_closed:
+            self._writing.cancel()
         try:
-            if transport.is_closing():
-                raise ConnectionResetError("the client has gone")
-            wanted = min(_MAX_SEND_BYTES, length - sent)
-            sent += (count := os.sendfile(duplicate, file.fileno(), offset + sent, wanted))
-            if not count or sent == length:
-                done.set_result(sent)
-        except (BlockingIOError, InterruptedError):
-            pass
-        except OSError as error:
-            done.set_exception(error)
-
-    loop.add_writer(duplicate, on_writable)
-    try:
-        return await done
-    finally:
-        loop.remove_writer(duplicate)
-        os.close(duplicate)
+            return self._writing.result()
+        except CancelledError:
+            raise ConnectionAbortedError("the response has ended") from None
 
 
 def csrf_error(

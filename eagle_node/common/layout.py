@@ -11,7 +11,7 @@ The layout is part of the wire and of the cache's format.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, pairwise
@@ -78,6 +78,14 @@ class Layout:
         """``wanted``, cut at the borders of segments."""
         segments = self.covering(wanted.start, wanted.stop)
         return [ByteRange(max(s.start, wanted.start), min(s.stop, wanted.stop)) for s in segments]
+
+    def within(self, runs: Iterable[ByteRange]) -> Iterator[Segment]:
+        """The segments that lie wholly in one of ``runs``."""
+        for run in runs:
+            touched = self.covering(run.start, run.stop)
+            yield from (
+                each for each in touched if run.start <= each.start and each.stop <= run.stop
+            )
 
     def is_span(self, run: ByteRange) -> bool:
         """Whether ``run`` is whole pieces of one segment. Only a span has a root."""

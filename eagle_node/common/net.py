@@ -250,6 +250,15 @@ def is_of_this_host(ip: str) -> bool:
     return True
 
 
+def is_local(host: str) -> bool:
+    """Whether ``host``, a name or an IP address, is this machine."""
+    try:
+        found = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)
+    except OSError:
+        return False
+    return any(is_of_this_host(str(where[0])) for *_, where in found)
+
+
 async def stop_accepting(server: asyncio.Server) -> None:
     """Close a server after its accepted connections are set up.
 

@@ -261,12 +261,14 @@ class RateLimit:
 
     def step(self, maximum: int) -> int:
         """Bytes to move at a time, so that callers take turns many times a second."""
-        return min(maximum, max(1024, int(self._rate * self.BURST_S / 2))) if self._rate else maximum
+        return (
+            min(maximum, max(1024, int(self._rate * self.BURST_S / 2))) if self._rate else maximum
+        )
 
     async def take(self, count: int) -> None:
         """Wait until ``count`` bytes may move; a count may be larger than the burst."""
         turn = self._queue(count)
-        while (delay_s := self._delay_s(turn)) > 0:
+        while (delay_s := self._delay_s(turn)) > 0:  # noqa: ASYNC110 - the rate may change
             await asyncio.sleep(min(self._RECHECK_S, delay_s))
 
     def take_blocking(self, count: int) -> None:

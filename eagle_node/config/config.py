@@ -15,7 +15,12 @@ from eagle_node.config import values
 from eagle_node.config.values import Role, ValueType
 
 ENVIRONMENT_PREFIX = "EAGLE_NODE_"
-REPLACED_OPTIONS = dict.fromkeys(("gossip-port", "raft-port", "tracker-port"), "peer-port")
+REPLACED_OPTIONS = {
+    "gossip-port": "peer-port",
+    "raft-port": "peer-port",
+    "tracker-port": "peer-port",
+    "torrent-tls-port": "torrent-port",
+}
 """Former options and their successors: hidden aliases as flags, and errors in a file."""
 
 
@@ -99,10 +104,11 @@ class Config:
         values.TEXT, "Nodes of different groups do not share blobs", example='"team-a"'
     )
     seeder: tuple[Address, ...] = option(
-        values.address(55008),
-        "Seeder to use when roles are static; repeatable; required on nodes that are not seeders",
+        values.address(values.PEER_PORT),
+        "Seeder to use when roles are static, as HOST[:PORT] (default port 14301); repeatable; "
+        "required on nodes that are not seeders",
         many=True,
-        example='["10.0.0.1:55008"]',
+        example='["10.0.0.1"]',
         heading="cluster",
     )
     tracker: tuple[str, ...] = option(
@@ -260,13 +266,12 @@ class Config:
     peer_port: int = option(
         values.PORT, "The port between nodes, TCP and UDP", default=str(values.PEER_PORT)
     )
-    torrent_port: int = option(values.PORT, "BitTorrent", default="61007")
-    torrent_tls_port: int = option(
-        values.PORT,
-        "BitTorrent over TLS; replaces --torrent-port if there is a cluster key",
-        default="61008",
+    torrent_port: int = option(
+        values.PORT, "With --transport bittorrent: the port of BitTorrent", default="14307"
     )
-    seeder_port: int = option(values.PORT, "gRPC service of a seeder", default="55008")
+    seeder_port: int = option(
+        values.PORT, "With --transport bittorrent: a seeder's gRPC service", default="14306"
+    )
     cache_size: int = option(
         values.SIZE,
         "Maximum cache size, including running downloads; 0 = unlimited",
@@ -339,25 +344,26 @@ class Config:
     )
     transport: str = option(
         values.one_of("http", "bittorrent"),
-        "Protocol for downloads from the planned parent; with http, BitTorrent is the fallback",
+        "How whole blobs move between nodes. With bittorrent, other BitTorrent clients can take "
+        "part, but a blob moves only when its seeder has all of it",
         default="http",
     )
     parallel_segments: int = option(
         values.count(minimum=1),
         "Segments of a blob that are requested from one peer at a time",
-        default="6",
+        default="3",
     )
     source_timeout: float = option(
         values.SECONDS, "Time without progress after which a source is replaced", default="3"
     )
     max_torrents: int = option(
         values.count(minimum=1),
-        "Maximum number of active torrents; inactive ones start again when used",
-        default="4000",
+        "With --transport bittorrent: active torrents; others start again when they are asked for",
+        default="200",
     )
     unchoke_slots: int = option(
         values.count(minimum=1),
-        "Peers that may download from this node by BitTorrent at the same time",
+        "With --transport bittorrent: peers that may download from this node at the same time",
         default="64",
     )
     measure_bandwidth: bool = option(
@@ -397,6 +403,11 @@ class Config:
     """Roles that this process holds while it has their leases; decided by `load`."""
     in_cluster: bool = False
     """Whether the node runs discovery, gossip and elections; set by `load`."""
+
+    @property
+    def uses_bittorrent(self) -> bool:
+        """Whether libtorrent and gRPC run."""
+        return self.transport == "bittorrent"
 
     def listen_address(self, port: int) -> Address:
         """The bind address of a port for other nodes."""

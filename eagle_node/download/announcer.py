@@ -12,11 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import Digest
-from eagle_node.download.download import Download, Downloads
-from eagle_node.torrent.metainfo import SegmentTorrent
+from eagle_node.download.downloads import Downloads
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
     Announcement,
@@ -25,6 +26,7 @@ from eagle_node.tracker.messages import (
     NodeInfo,
     PeerAddress,
     checksum_of,
+    pack,
 )
 
 log = logging.getLogger(__name__)
@@ -49,10 +51,16 @@ class Announcer:
         self,
         node: Callable[[], NodeInfo],
         tracker: TrackerClient,
+        cache: BlobCache,
         downloads: Downloads,
+        *,
         interval_s: float,
+        measured: Callable[[], tuple[MeasuredRate, ...]] = tuple,
         clock: Clock = monotonic,
     ) -> None:
+        """``measured`` returns the results of bandwidth probes."""
+        self._cache = cache
+        self._measured = measured
         self._clock = clock
         self._node = node
         self._tracker = tracker
@@ -60,8 +68,8 @@ class Announcer:
         self._interval_s = interval_s
         self._sent: dict[Digest, HeldBlob] = {}
         self._whole: dict[Digest, HeldBlob] = {}
-        self._digests: tuple[list[Digest], ...] = ()
-        """The seeded, external and running blobs when ``_whole`` was made."""
+        self._version: int | None = None
+        """That of the cache when ``_whole`` was made."""
         self._checksum = 0
         self._resync_due: float | None = None
         self._reachable = True
@@ -69,22 +77,19 @@ class Announcer:
         self._keepalive_due = 0.0
         self._progress_due = 0.0
         self._lock = asyncio.Lock()
-        self.measured: Callable[[], tuple[MeasuredRate, ...]] = tuple
-        """What this node has measured of its link."""
-        self.summary: Callable[[], str] = str
-        """This node's summary for the dashboard; may be empty."""
         self._announced: tuple[MeasuredRate, ...] = ()
         self.on_probe_targets: list[Callable[[Sequence[PeerAddress]], None]] = []
         """Called with the peers that this node should probe."""
         self.on_preheat_tasks: list[Callable[[Sequence[str]], None]] = []
         """Called with the trackers at which a preheat task waits."""
 
-    async def run(self) -> None:
-        """Announce until cancelled, then withdraw all blobs."""
+    async def run(self, summary: Callable[[], str] = str) -> None:
+        """Announce until cancelled, then withdraw all blobs. ``summary`` is for the dashboard."""
         try:
             while True:
-                await self._report()
-                await asyncio.sleep(_BATCH_S)
+                seen = self._downloads.fell_back.version
+                await self._report(summary)
+                await self._downloads.fell_back.wait(seen, _BATCH_S)
         finally:
             await self._announce_nothing()
 
@@ -93,30 +98,32 @@ class Announcer:
         soon = self._clock() + random.uniform(0.0, _JITTER_S)
         self._keepalive_due = min(self._keepalive_due, soon)
 
-    async def report_soon(self) -> None:
-        """Tell what has changed now, so that plans made from here on know it.
+    async def report_soon(self, digest: Digest) -> None:
+        """Announce a new blob now, so that plans made from here on know it.
 
         Returns after a short while even when no tracker answers.
         """
-        report = asyncio.ensure_future(self._report(soon=True))
+        if digest in self._sent and not self._wants_full:
+            return
+        report = asyncio.ensure_future(self._report(str, soon=True))
         report.add_done_callback(_log_failure)
         await asyncio.wait([report], timeout=_SOON_S)
 
-    async def _report(self, *, soon: bool = False) -> None:
+    async def _report(self, summary: Callable[[], str], *, soon: bool = False) -> None:
         async with self._lock:
             now = self._clock()
-            held = self._held()
             resync = self._resync_due is not None and now >= self._resync_due
             full = self._wants_full or resync
             progress = soon or full or now >= self._progress_due
-            if not progress:
-                partial = held.keys() & self._downloads.running()
-                held |= {digest: self._without_progress(held[digest]) for digest in partial}
+            held = self._held(with_progress=progress)
             announcement = self._announcement(held, full=full)
             news = announcement.blobs or announcement.removed or announcement.measured_rates
             if full or news or announcement.unreachable or now >= self._keepalive_due:
                 announcement = replace(
-                    announcement, checksum=checksum_of(held), summary=self.summary(), resync=resync
+                    announcement,
+                    checksum=self._checksum if held is self._sent else checksum_of(held),
+                    summary=summary(),
+                    resync=resync,
                 )
                 if await self._send(announcement):
                     self._sent = held
@@ -124,17 +131,17 @@ class Announcer:
                     if progress:
                         self._progress_due = now + _PROGRESS_S
 
-    def _held(self) -> dict[Digest, HeldBlob]:
+    def _held(self, *, with_progress: bool) -> dict[Digest, HeldBlob]:
         """All blobs of this node. The rows of whole ones are made again only after a change."""
-        seeding, running = self._downloads.seeding, self._downloads.running()
-        seeded, external = seeding.seeded(), seeding.external()
-        digests = list(seeded), list(external), list(running)
-        if digests != self._digests:
-            self._digests = digests
-            external = {each: external[each] for each in external if each not in running}
-            self._whole = _complete(seeded) | _complete(external, port=seeding.http_port)
-        begun = (each for each in running.values() if each.has_begun and each.has_torrents)
-        return {each.digest: _partial(each) for each in begun} | self._whole
+        if self._version != self._cache.version:
+            self._version = self._cache.version
+            offered = self._cache.offered().items()
+            self._whole = {digest: HeldBlob(digest=digest, size=size) for digest, size in offered}
+        files = (each.file for each in self._downloads.running() if each.has_begun)
+        partial = [_partial(file) for file in files if file.digest not in self._whole]
+        if not with_progress:
+            partial = list(map(self._without_progress, partial))
+        return {row.digest: row for row in partial} | self._whole if partial else self._whole
 
     def _note_sent(self, announcement: Announcement, now: float) -> None:
         self._announced = announcement.measured_rates or self._announced
@@ -161,10 +168,11 @@ class Announcer:
             log.debug("could not tell any tracker that this node stops: %s", error)
 
     def _announcement(self, held: Mapping[Digest, HeldBlob], *, full: bool) -> Announcement:
-        rows = held.items() if full or held != self._sent else ()
+        is_same = held is self._sent or held == self._sent
+        rows = held.items() if full or not is_same else ()
         changed = [row for digest, row in rows if full or self._sent.get(digest) != row]
-        dropped = () if full else tuple(self._sent.keys() - held.keys())
-        measured = self.measured()
+        dropped = () if full or is_same else tuple(self._sent.keys() - held.keys())
+        measured = self._measured()
         return Announcement(
             node=self._node(),
             replaces_all=full,
@@ -201,29 +209,12 @@ def _log_failure(report: asyncio.Future[None]) -> None:
         log.error("an announcement failed", exc_info=error)
 
 
-def _complete(
-    blobs: Mapping[Digest, Sequence[SegmentTorrent]], *, port: int = 0
-) -> dict[Digest, HeldBlob]:
-    """The rows of complete blobs. ``port``: they are offered over HTTP only, at this port.
-
-    Info-hashes are left out: they give access to the bytes, and without a cluster key any host can
-    be a tracker.
-    """
-    return {
-        digest: HeldBlob(digest=digest, size=torrents[-1].segment.stop, port=port)
-        for digest, torrents in blobs.items()
-        if torrents
-    }
-
-
-def _partial(download: Download) -> HeldBlob:
-    partial_blob = download.partial_blob
-    bitmap = bytearray((len(partial_blob.layout.segments) + 7) // 8)
-    for index in download.seeded:
-        bitmap[index // 8] |= 0x80 >> index % 8
+def _partial(file: BlobFile) -> HeldBlob:
+    """Roots are left out: they give access to the bytes, and without a key anybody is a tracker."""
+    layout = file.layout
     return HeldBlob(
-        digest=download.digest,
-        size=partial_blob.layout.size,
-        segments=bytes(bitmap),
-        from_registry=partial_blob.source == "registry" and partial_blob.all_requested,
+        digest=file.digest,
+        size=file.size,
+        segments=pack((each.index for each in layout.within(file.seen())), len(layout.segments)),
+        from_registry=file.source == "registry" and file.wants_all,
     )

@@ -6,21 +6,19 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing, nullcontext, suppress
-
-from eagle_node.cache.cache import BlobCache
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
-from eagle_node.upstream.interface import ByteSource
 from eagle_node.storage.interface import BlobNotFound, Storage
+from eagle_node.upstream.interface import ByteSource
 
 log = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from eagle_node.download.seeders import NotShared, Peers
 
 log = logging.getLogger(__name__)
 DEADLINE_S = 60.0
-"""The shortest deadline: seconds without progress after which a download fails."""
+"""By default: seconds without progress after which a download fails."""
 LINGER_S = 20.0
 """How long a download that has all that is wanted waits for another range."""
 _LINGER_AFTER_REPAIR_S = 1.0
@@ -130,12 +130,20 @@ class Downloads:
             if file.is_verified and not is_repair:
                 seconds = monotonic() - started_at
                 self._metrics.blob_seconds.observe(seconds)
-                log.debug("%s: %s from %s in %.1f s", file.digest, format_size(file.size), file.source, seconds)
+                log.debug(
+                    "%s: %s from %s in %.1f s",
+                    file.digest,
+                    format_size(file.size),
+                    file.source,
+                    seconds,
+                )
                 if not file.is_windowed and not file.wanted():
                     return
                 is_repair = True
             is_brief = is_repair and not file.is_windowed
-            if not await _more_is_wanted(file, _LINGER_AFTER_REPAIR_S if is_brief else self._linger_s):
+            if not await _more_is_wanted(
+                file, _LINGER_AFTER_REPAIR_S if is_brief else self._linger_s
+            ):
                 return
 
     # The deadline
@@ -214,7 +222,9 @@ class _Sources:
             except Denied as error:
                 if not (download.has_begun and download.use_latest_credentials()):
                     raise
-                log.info("%s continues with another client's credentials: %s", download.digest, error)
+                log.info(
+                    "%s continues with another client's credentials: %s", download.digest, error
+                )
                 self._from_peers = None
 
     async def _fetch_from_peers(self) -> bool:

@@ -203,7 +203,9 @@ class OriginFetch:
         streams = self._connections.values()
         if len(streams) >= (_MAX_CONNECTIONS if self._whole is None else 1):
             return False
-        is_reached = any(each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams)
+        is_reached = any(
+            each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams
+        )
         return not is_reached and bool(file.needed(ByteRange(offset, offset + 1)))
 
     def _connect(self, tasks: Subtasks, wanted: RequestedRange, age_s: float) -> None:
@@ -298,7 +300,10 @@ class OriginSource:
         request = download.request
         if download.has_begun:
             download.file.source = "registry"
-        with span("origin fetch", "internal", request.blob.attributes), self._scheduler.active(download):
+        with (
+            span("origin fetch", "internal", request.blob.attributes),
+            self._scheduler.active(download),
+        ):
             if await self._from_blob_store(download):
                 note({"eagle.source": "storage"})
                 return
@@ -306,7 +311,12 @@ class OriginSource:
             source = self._upstreams.source(request.blob, request.credentials)
             fetch = OriginFetch(download, source, self._scheduler, self._retries)
             is_new = not download.has_begun or not download.file.have()
-            if request.is_whole and download.requested.done() and is_new and self._scheduler.must_wait(download):
+            if (
+                request.is_whole
+                and download.requested.done()
+                and is_new
+                and self._scheduler.must_wait(download)
+            ):
                 await self._wait_for_turn(download, fetch)
             log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
             await fetch.run()
@@ -349,10 +359,14 @@ class OriginSource:
         permission = await self._authorizations.check(request.blob, request.credentials)
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
         try:
-            await OriginFetch(download, stored, self._scheduler, self._retries).run(permission.age_s)
+            await OriginFetch(download, stored, self._scheduler, self._retries).run(
+                permission.age_s
+            )
         except DiskFailure:
             raise
         except (BlobNotFound, Unavailable) as error:
-            log.warning("%s: the blob store failed; falling back to the registry: %s", request.blob, error)
+            log.warning(
+                "%s: the blob store failed; falling back to the registry: %s", request.blob, error
+            )
             return False
         return True

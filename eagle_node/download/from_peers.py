@@ -15,6 +15,7 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing
+from typing import Any
 
 from msgspec import Struct
 
@@ -29,7 +30,7 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import Subtasks, background, monotonic
+from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.download import Download
 from eagle_node.download.plan import PlanFollower
@@ -110,7 +111,9 @@ class PeerSource:
         if run.length > _MAX_URGENT and file.wants_all and not file.is_windowed:
             return False
         heads = filter(None, map(file.next_wanted, self._ranges.values()))
-        return not any(each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads)
+        return not any(
+            each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads
+        )
 
     def _start_range(self, tasks: Subtasks, run: ByteRange) -> None:
         task = tasks.start(self._fetch_range(run), name="range")
@@ -294,7 +297,8 @@ class _Fetch:
         """Wait for the first header, then join the plan. A small blob needs none."""
         download = self._download
         asking = self._ask(tasks)
-        await asyncio.wait([download.opened, asking], return_when=asyncio.FIRST_COMPLETED)
+        events: list[asyncio.Future[Any]] = [download.opened, asking]
+        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
         if download.has_begun:
             async for _ in self._file.changed.changes():
                 if self._seeder is not None or asking.done():
@@ -317,8 +321,10 @@ class _Fetch:
             return
         source, header = self._seeder
         credentials = self._swarm.credentials_for(source.address)
+        if (root := self._swarm.root_at(self._file.range)) is None:
+            return
         try:
-            await self._peers.torrents.download(self._download, header, credentials, plan)
+            await self._peers.torrents.download(self._download, header, root, credentials, plan)
         except DiskFailure:
             raise
         except Unavailable as error:
@@ -332,8 +338,12 @@ class _Fetch:
         if self._plan is not None:
             stripes = self._plan.stripes
         else:
-            others = [each for each in self._holders if not header or each.node_id != header.node.node_id]
-            stripes = [[*others[:MAX_HOLDERS], *self._peers.dialable(header.peers if header else ())]]
+            others = [
+                each for each in self._holders if not header or each.node_id != header.node.node_id
+            ]
+            stripes = [
+                [*others[:MAX_HOLDERS], *self._peers.dialable(header.peers if header else ())]
+            ]
         usable = ((p for p in peers if not self._swarm.is_skipped(p)) for peers in stripes)
         return [next(peers, header.node if header else None) for peers in usable]
 
@@ -343,9 +353,13 @@ class _Fetch:
         stripes: dict[_Stripe, asyncio.Task[None]],
         parents: Sequence[PeerAddress | None],
     ) -> None:
-        """Run one task for each stripe. A former parent may be a child now, so it is left at once."""
+        """Run one task for each stripe. A former parent is left at once: it may be a child now."""
         wanted = [_Stripe(i, len(parents), parent) for i, parent in enumerate(parents) if parent]
-        ended = [stripes.pop(each) for each in list(stripes) if each not in wanted or stripes[each].done()]
+        ended = [
+            stripes.pop(each)
+            for each in list(stripes)
+            if each not in wanted or stripes[each].done()
+        ]
         for task in ended:
             task.cancel()
         if ended:
@@ -397,7 +411,12 @@ class _Fetch:
             return
         if isinstance(error, WrongPiece):
             peers.metrics.piece_hash_failures.inc()
-        log.log(logging.WARNING if isinstance(error, WrongPiece) else logging.INFO, "%s: %s", digest, error)
+        log.log(
+            logging.WARNING if isinstance(error, WrongPiece) else logging.INFO,
+            "%s: %s",
+            digest,
+            error,
+        )
         peers.metrics.fallbacks.labels("parent").inc()
         self._swarm.skip(parent, error)
         if isinstance(error, Unreachable):
@@ -555,11 +574,17 @@ class _Patience:
         """Raise `Unavailable` if neither the node nor this download has made progress for long."""
         swarm, download, now = self._swarm, self._swarm.download, monotonic()
         is_believed = swarm.trusts(self._source) or now - self._root_at < _UNTRUSTED_WAIT_S
-        if heartbeat and is_believed and (heartbeat.is_queued or heartbeat.received > self._its_bytes):
+        if (
+            heartbeat
+            and is_believed
+            and (heartbeat.is_queued or heartbeat.received not in (0, self._its_bytes))
+        ):
             self._its_bytes = heartbeat.received
             self._progress_at = now
             download.note_progress()
-        if download.has_begun and (download.file.received > self._own_bytes or not download.file.is_waited_for):
+        if download.has_begun and (
+            download.file.received > self._own_bytes or not download.file.is_waited_for
+        ):
             self._own_bytes = download.file.received
             self._progress_at = now
         quiet_s = now - self._progress_at

@@ -61,7 +61,12 @@ class DownloadManager:
         return digest in self.cache or digest in self.downloads
 
     async def request(
-        self, blob: BlobRef, credentials: Credentials, *, is_whole: bool = True, may_use_peers: bool = True
+        self,
+        blob: BlobRef,
+        credentials: Credentials,
+        *,
+        is_whole: bool = True,
+        may_use_peers: bool = True,
     ) -> BlobRequest:
         """A client's request, with the credentials that the origin will see."""
         return BlobRequest(
@@ -145,7 +150,10 @@ class DownloadManager:
         """
         blob, credentials = request.blob, request.credentials
         download = self.downloads.opening(request)
-        is_own = download and (download.first.blob, download.first.credentials) == (blob, credentials)
+        is_own = download and (download.first.blob, download.first.credentials) == (
+            blob,
+            credentials,
+        )
         if download and is_own and self._authorizations.get(blob, credentials) is None:
             download.add_client(request)
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
@@ -156,7 +164,9 @@ class DownloadManager:
         request = await self.request(blob, credentials)
         permission = await self.authorize(request)
         is_here = blob.digest in self.cache and self.cache.came_from(blob.digest, request.origins)
-        return self.cache.size(blob.digest) if permission.size is None and is_here else permission.size
+        return (
+            self.cache.size(blob.digest) if permission.size is None and is_here else permission.size
+        )
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         """Download a blob into the cache. A cached one needs no permission: nobody reads it.
@@ -202,7 +212,9 @@ class OpenBlob:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
         while not self.file.is_verified or self.file.missing(self.file.range):
             if self.file.is_windowed:
-                raise NoSpace(self._cache.problem or f"the cache is too small for {self.request.blob}")
+                raise NoSpace(
+                    self._cache.problem or f"the cache is too small for {self.request.blob}"
+                )
             try:
                 with self.file.cursor(Reading.FETCH, self.file.range, is_whole=True):
                     await self._wait_for(self.download())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING
 
@@ -11,8 +10,8 @@ from yarl import URL
 from eagle_node.common.net import (
     Address,
     is_host_local,
+    is_local,
     is_loopback,
-    is_of_this_host,
     parse_address,
 )
 from eagle_node.common.values import NodeId, rendezvous
@@ -73,13 +72,13 @@ class OwnNode:
         return NodeInfo(
             node_id=self.node_id,
             host=self.host,
-            port=self.ports["torrent"],
+            port=self.ports["peer"],
             zone=config.zone,
             rack=config.rack,
             group=config.isolation_group,
             upload_rate=config.upload_limit,
             seeder=Role.SEEDER in self.roles,
-            http_port=self.ports["peer"],
+            torrent_port=self.ports["torrent"],
         )
 
     def tracker_address(self) -> TrackerAddress | None:
@@ -141,15 +140,6 @@ class OwnNode:
         if self._is_encrypted:
             return []
         return [f"{url}/announce" for url in self.trackers()]
-
-
-def is_local(host: str) -> bool:
-    """Whether ``host``, a name or an IP address, is this machine."""
-    try:
-        found = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)
-    except OSError:
-        return False
-    return any(is_of_this_host(str(where[0])) for *_, where in found)
 
 
 def own_among(addresses: Sequence[Address], port: int) -> set[Address]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 
 from eagle_node.common.errors import Denied
+from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.common.values import BoundedDict, Digest, short_digest
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
@@ -39,14 +41,18 @@ class Prefetcher:
         self,
         manager: DownloadManager,
         scheduler: OriginScheduler,
+        metrics: Metrics,
         *,
+        has_holder: Callable[[Digest], Awaitable[bool]],
         limit: int,
         clock: Clock = monotonic,
     ) -> None:
-        cache_limit = manager.downloads.cache.limit
+        """``has_holder`` tells whether another node has a blob, which then is not fetched."""
+        cache_limit = manager.cache.limit
         self._limit = min(limit, cache_limit // CACHE_SHARE) if cache_limit else limit
         self._manager = manager
-        self._downloads = manager.downloads
+        self._metrics = metrics
+        self._has_holder = has_holder
         self._scheduler = scheduler
         self._clock = clock
         self._prefetched: dict[Digest, tuple[int, float]] = {}
@@ -63,7 +69,7 @@ class Prefetcher:
     def note(self, blob: BlobRef, size: int, credentials: Credentials) -> None:
         """``blob``, of ``size`` bytes, may be asked for soon; never waits, harmless if repeated."""
         digest = blob.digest
-        if digest in self._prefetched or self._downloads.has(digest):
+        if digest in self._prefetched or self._manager.has(digest):
             return
         oldest = self._clock() - UNREQUESTED_S
         if credentials == ANONYMOUS and self._denied.get(digest, oldest) > oldest:
@@ -74,34 +80,42 @@ class Prefetcher:
         unused = sum(size for size, _ in self._prefetched.values())
         if unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS:
             log.debug("%s is not prefetched: %s are still unused", blob, format_size(unused))
-            self._downloads.metrics.prefetches.labels("no_space").inc()
+            self._metrics.prefetches.labels("no_space").inc()
             return
         self._prefetched[digest] = size, self._clock()
-        self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{digest[7:19]}")
+        self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{short_digest(digest)}")
 
     def requested(self, digest: Digest) -> None:
         """A client has requested the blob, so it is no prefetch any more."""
         self._prefetched.pop(digest, None)
 
     def check(self) -> None:
+        """Assert the invariant."""
         assert sum(size for size, _ in self._prefetched.values()) <= self._limit
         assert len(self._prefetched) <= MAX_BLOBS
+
+    def _is_open(self, blob: BlobRef) -> bool:
+        """Whether a blob still has to be prefetched."""
+        return blob.digest in self._prefetched and not self._manager.has(blob.digest)
 
     async def _fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         async with self._slots:
             await self._scheduler.idle()
-            await self._downloads.ready(blob.digest)
-            if blob.digest not in self._prefetched or self._downloads.has(blob.digest):
+            await self._manager.cache.look_outside(blob.digest)
+            request = await self._manager.request(blob, credentials, may_use_peers=False)
+            if (
+                not self._is_open(blob)
+                or await self._has_holder(blob.digest)
+                or not self._is_open(blob)
+            ):
                 self.requested(blob.digest)
                 return
-            self._downloads.metrics.prefetches.labels("started").inc()
-            download, _ = await self._manager.join(blob, credentials, whole=True, prefetch=True)
-            if download is None:
-                return
+            self._metrics.prefetches.labels("started").inc()
+            download = self._manager.prefetch(request)
             await asyncio.wait(
                 [download.requested, download.finished], return_when=asyncio.FIRST_COMPLETED
             )
-            if download.requested.done() or blob.digest not in self._downloads.cache:
+            if download.requested.done() or blob.digest not in self._manager.cache:
                 self.requested(blob.digest)
             error = download.finished.exception() if download.finished.done() else None
             if credentials == ANONYMOUS and isinstance(error, Denied):

@@ -10,7 +10,6 @@ byte now and then, which comes from the origin.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
-from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
+from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.threads import start_thread
@@ -99,7 +98,8 @@ class BlobReader:
             cursor = file.cursor(Reading.CLIENT, ByteRange(offset, wanted.stop), is_whole=is_whole)
             try:
                 with cursor:
-                    return await self._send_from(file, cursor, write)
+                    await self._send_from(file, cursor, write)
+                return
             except EagleError as error:
                 offset = await start_thread(self._final_offset, cursor)
                 await self._blob.reopen(error, has_served=offset > wanted.start)
@@ -119,7 +119,9 @@ class BlobReader:
             elif not file.is_trusted and file.is_downloading:
                 await self._keep_alive(file, cursor, write)
             if fruitless > _MAX_FRUITLESS:
-                raise Unavailable(f"the piece at {cursor.offset} of {file.digest} cannot be repaired")
+                raise Unavailable(
+                    f"the piece at {cursor.offset} of {file.digest} cannot be repaired"
+                )
 
     def _copy(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
         """Send what is here or arrives in time; blocks."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from typing import Protocol
 
@@ -24,7 +24,7 @@ from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.plan import PlanFollower
 from eagle_node.peer.client import SeederClient
-from eagle_node.peer.protocol import Header
+from eagle_node.peer.protocol import Header, Root
 from eagle_node.peer.receiver import Receiver
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import CredentialForwarding, Credentials
@@ -52,10 +52,16 @@ class Torrents(Protocol):
     """The BitTorrent transport."""
 
     async def download(
-        self, download: Download, header: Header, credentials: Credentials, plan: PlanFollower
+        self,
+        download: Download,
+        header: Header,
+        root: Root,
+        credentials: Credentials,
+        plan: PlanFollower,
     ) -> None:
         """Fill an empty file with the blob that the node of ``header`` has whole.
 
+        ``root`` is that of the first segment.
         Raises `Unavailable` if the rest has to come otherwise, and the errors of the file.
         """
 
@@ -86,7 +92,7 @@ class Peers(Struct, frozen=True, kw_only=True):
 
 
 async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
-    """The other nodes that have a blob or a part of it, the nearest first; none if that is unknown."""
+    """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
     try:
         async with asyncio.timeout(_LOOKUP_S):
             holders = await tracker.holders(digest, near)
@@ -132,7 +138,9 @@ class Seeders:
     def refer(self, holders: Sequence[PeerAddress]) -> None:
         """Ask these nodes next."""
         addresses = (each.address for each in self._peers.dialable(holders))
-        named = [each for each in addresses if self._peers.forwarding.may_see_name(each, self._blob)]
+        named = [
+            each for each in addresses if self._peers.forwarding.may_see_name(each, self._blob)
+        ]
         self._holders = [RootSource(each, is_holder=True) for each in named[:MAX_HOLDERS]]
 
     def answered(self) -> None:
@@ -159,8 +167,8 @@ class Seeders:
                 await self._look_up_holders()
                 continue
             self._check_election(is_seeder=len(before) < len(owners))
-            if self._clock() >= retry_at and (source := self._to_retry(seeders)):
-                return source
+            if self._clock() >= retry_at and (retried := self._to_retry(seeders)):
+                return retried
             await asyncio.sleep(_POLL_S)
 
     async def _look_up_holders(self) -> None:
@@ -175,7 +183,11 @@ class Seeders:
         errors = [error for source, error in self._failed.items() if not source.is_holder]
         if not errors:
             raise NotShared("this node is its seeder" if is_seeder else "no seeder is known")
-        if is_seeder or self._peers.own_node.cluster is None or not isinstance(errors[-1], Unreachable):
+        if (
+            is_seeder
+            or self._peers.own_node.cluster is None
+            or not isinstance(errors[-1], Unreachable)
+        ):
             raise Unavailable(str(errors[-1]))
         if self._waiting_since is None:
             self._waiting_since = self._clock()
@@ -184,7 +196,9 @@ class Seeders:
 
     def _to_retry(self, seeders: Sequence[RootSource]) -> RootSource | None:
         """The seeder that has been unreachable longest. It may have restarted."""
-        unreachable = (each for each, error in self._failed.items() if isinstance(error, Unreachable))
+        unreachable = (
+            each for each, error in self._failed.items() if isinstance(error, Unreachable)
+        )
         source = next((each for each in unreachable if each in seeders), None)
         if source is not None:
             del self._failed[source]

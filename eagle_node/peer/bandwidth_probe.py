@@ -15,16 +15,25 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from aiohttp import ClientError, ClientSession, web
+
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import monotonic
+from eagle_node.common.net import error_text
+from eagle_node.common.tasks import RateLimit, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
-from eagle_node.download.own_node import OwnNode
-from eagle_node.download.segment_client import PROBE_PATH, PROBE_SIZE, SegmentClient
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.tracker.messages import MAX_MEASURED, MeasuredRate, PeerAddress
 from eagle_node.tracker.nodes import MEASUREMENT_TTL_S, MIN_PROBES
 
 log = logging.getLogger(__name__)
+PROBE_PATH = "/v1/bandwidth-probe"
+PROBE_SIZE = 2 << 20
+"""Bytes that every node sends to whoever measures its link."""
+_MAX_PROBES = 16
+"""Probes that are sent at a time. Without a cluster key, anybody may request one."""
+_STEP = 64 << 10
+"""Bytes of a probe that are written at a time. They stay in memory until the client reads."""
+_TIMEOUT_S = 6.0
 _BURST = 128 << 10
 """Bytes that do not count."""
 _ENOUGH = 256 << 10
@@ -39,23 +48,57 @@ _RECEIVED = slice(128, 136)
 """Of ``struct tcp_info`` (linux/tcp.h)."""
 
 
-async def measure_bandwidth(client: SegmentClient, other: PeerAddress) -> int:
-    """Bytes/s that come from ``other``; `Unavailable` when it cannot be reached.
+def serve_probes(app: web.Application, upload: RateLimit) -> None:
+    """Send zeros to the nodes that probe this one. They do not count as uploaded bytes."""
+    slots = asyncio.Semaphore(_MAX_PROBES)
+
+    async def send(request: web.Request) -> web.StreamResponse:
+        if slots.locked():
+            raise web.HTTPTooManyRequests
+        response = web.StreamResponse()
+        response.content_length = PROBE_SIZE
+        part = bytes(upload.step(_STEP))
+        try:
+            async with slots, asyncio.timeout(_TIMEOUT_S):
+                await response.prepare(request)
+                for sent in range(0, PROBE_SIZE, len(part)):
+                    await upload.take(len(part))
+                    await response.write(part[: PROBE_SIZE - sent])
+        except OSError:
+            if request.transport is not None:
+                request.transport.abort()
+        return response
+
+    app.router.add_get(PROBE_PATH, send, allow_head=False)
+
+
+async def measure_bandwidth(session: ClientSession, url: str, download: RateLimit) -> int:
+    """Bytes/s that come from the node at the base ``url``; `Unavailable` if it fails.
 
     It is what the slower of both links has to spare now, within this node's download limit.
     """
     minimum, maximum = _MEASURE_S
-    async with client.get(other, PROBE_PATH) as answer:
-        if answer.status != 200 or answer.connection is None or answer.connection.transport is None:
-            raise Unavailable(f"node {other.host} answered the probe with status {answer.status}")
-        wire = answer.connection.transport.get_extra_info("socket")
-        begun, before = monotonic(), _received(wire)
-        async for data in answer.content.iter_any():
-            await client.limit.take(len(data))
-            took, counted = monotonic() - begun, _received(wire) - before - _BURST
-            if took >= (minimum if counted >= _ENOUGH else maximum) and counted > 0:
-                break
-        answer.close()
+    took = 0.0
+    counted = 0
+    try:
+        async with (
+            asyncio.timeout(_TIMEOUT_S),
+            session.get(url + PROBE_PATH, allow_redirects=False, read_bufsize=4 * _STEP) as answer,
+        ):
+            if answer.status != 200 or not (answer.connection and answer.connection.transport):
+                raise Unavailable(f"node {url} answered the probe with status {answer.status}")
+            wire = answer.connection.transport.get_extra_info("socket")
+            begun = monotonic()
+            before = _received(wire)
+            async for data in answer.content.iter_any():
+                await download.take(len(data))
+                took = monotonic() - begun
+                counted = _received(wire) - before - _BURST
+                if took >= (minimum if counted >= _ENOUGH else maximum) and counted > 0:
+                    break
+            answer.close()
+    except (ClientError, OSError) as error:
+        raise Unavailable(f"node {url} sends no probe: {error_text(error)}") from error
     return max(1, int(counted / max(_MIN_S, took)))
 
 
@@ -76,16 +119,16 @@ class BandwidthProbe:
 
     def __init__(
         self,
+        session: ClientSession,
+        traffic: PeerTraffic,
         *,
-        own_node: OwnNode,
-        segments: SegmentClient,
+        is_encrypted: bool,
         is_idle: Callable[[], bool],
-        metrics: Metrics,
     ) -> None:
-        self._own_node = own_node
-        self._segments = segments
+        self._session = session
+        self._traffic = traffic
+        self._scheme = "https" if is_encrypted else "http"
         self._is_idle = is_idle
-        self._metrics = metrics
         self._results: BoundedDict[NodeId, tuple[MeasuredRate, float]] = BoundedDict(MAX_MEASURED)
         """Results with their times, the latest last."""
         self._targets: asyncio.Queue[PeerAddress] = asyncio.Queue()
@@ -107,9 +150,8 @@ class BandwidthProbe:
 
     def measure(self, others: Sequence[PeerAddress]) -> None:
         """Measure against ``others`` soon."""
-        own = self._own_node.host
         for other in others:
-            if other not in self._waiting and other.host != own:
+            if other not in self._waiting:
                 self._waiting.add(other)
                 self._targets.put_nowait(other)
 
@@ -140,11 +182,12 @@ class BandwidthProbe:
     async def _measure(self, other: PeerAddress) -> None:
         rate = 0
         try:
-            rate = await measure_bandwidth(self._segments, other)
+            url = f"{self._scheme}://{other.address}"
+            rate = await measure_bandwidth(self._session, url, self._traffic.download)
         except Unavailable as error:
             log.debug("%s", error)
         if not self._is_idle():
             return
         log.debug("%d bytes/s came from %s", rate, other.host)
         self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate), monotonic()
-        self._metrics.link_bytes_per_second.set(max(each.rate for each in self.results))
+        self._traffic.metrics.link_bytes_per_second.set(max(each.rate for each in self.results))

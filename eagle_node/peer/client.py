@@ -23,6 +23,7 @@ from eagle_node.common.tracing import (
     span,
     trace_headers,
 )
+from eagle_node.common.values import Digest
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
     MAX_REPLY,
@@ -39,11 +40,12 @@ from eagle_node.peer.protocol import (
     PrefetchBlob,
     PrefetchCall,
     Reply,
+    SeedCall,
     decode_reply,
 )
-from eagle_node.registry.credentials import Credentials, authorization_of
-from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
+from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
 from eagle_node.security.certificates import NodeIdentity
@@ -147,6 +149,10 @@ class SeederClient:
             size=reply.size, age_s=reply.age_s, stale=reply.stale, rate_limited=reply.rate_limited
         )
 
+    async def seed(self, parent: Address, digest: Digest, root: bytes) -> None:
+        """Return once ``parent`` runs the torrent of a blob. It may have to hash the blob first."""
+        await self._last_reply(parent, SeedCall(digest=digest, root=root), ANONYMOUS)
+
     async def stream(
         self, node: Address, call: Call, credentials: Credentials
     ) -> AsyncGenerator[Reply, None]:
@@ -155,7 +161,9 @@ class SeederClient:
         A `Header` has the address at which the node has answered.
         """
         authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
-        call = replace(call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization)
+        call = replace(
+            call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization
+        )
         with self._translated(node):
             async with asyncio.timeout(self._silence_s):
                 response = await self._post(node, call)

@@ -12,8 +12,10 @@ last line. Unknown fields and unknown replies are skipped.
     ManifestCall  ManifestReply
     CheckCall     Permission
     ResolveCall   Resolved
+    SeedCall      nothing, once the torrent runs
 
-Every node answers a `FetchCall` for the blobs that it has whole.
+Every node answers a `FetchCall` for the blobs that it has whole, and a `SeedCall` if it runs
+BitTorrent.
 
 **Transfers** carry the bytes, from any node to any other. They need no permission: as with an
 info-hash, who knows the root of a span gets it (`cache.hashes`). After the preface the receiver
@@ -130,7 +132,7 @@ class FetchCall(Call, frozen=True, kw_only=True):
     """With a range: also send the root of each segment that is there."""
     accepts_referral: bool = False
     accepts_untrusted: bool = False
-    """The caller serves no byte before the digest. So unverified bytes of anybody may have roots."""
+    """The caller serves no byte before the digest. So it takes roots of untrusted bytes too."""
     only_cached: bool = False
     """The node is asked as a holder: it answers only if it has the whole blob."""
 
@@ -159,7 +161,9 @@ class ManifestCall(Call, frozen=True, kw_only=True):
     repository: Text
     reference: Text
     is_head: bool = False
-    accept: Annotated[tuple[Annotated[str, Meta(max_length=8 << 10)], ...], Meta(max_length=64)] = ()
+    accept: Annotated[
+        tuple[Annotated[str, Meta(max_length=8 << 10)], ...], Meta(max_length=64)
+    ] = ()
     no_cache: bool = False
 
 
@@ -176,6 +180,15 @@ class ResolveCall(Call, frozen=True, kw_only=True):
     PATH = "/v1/seeder/resolve"
     registry: RegistryName
     url_path: UrlPath
+
+
+class SeedCall(Call, frozen=True, kw_only=True):
+    """Asks a parent to start the torrent of a blob that it has."""
+
+    PATH = "/v1/seeder/seed"
+    digest: CheckedDigest
+    root: Annotated[bytes, Meta(max_length=32)]
+    """That of the first segment. It shows that a seeder has let the caller in."""
 
 
 class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from contextlib import suppress
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece

@@ -26,7 +26,9 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, digest_of
-from eagle_node.registry.authorization import RegistryApi
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
+from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -35,12 +37,9 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.peer.client import SeederClient
-from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
 from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
@@ -245,7 +244,9 @@ class FilesViaSeeder(Struct, frozen=True):
         call = ResolveCall(registry=file.registry, url_path=file.url_path)
         for seeder in await self._others(file, credentials):
             try:
-                async with aclosing(self.seeder_client.stream(seeder, call, credentials)) as replies:
+                async with aclosing(
+                    self.seeder_client.stream(seeder, call, credentials)
+                ) as replies:
                     async for reply in replies:
                         if isinstance(reply, Resolved):
                             yield FileDigest(digest=reply.digest, size=reply.size)
@@ -257,9 +258,9 @@ class FilesViaSeeder(Struct, frozen=True):
                 raise
             except EagleError as error:
                 log.warning("%s; trying the next source for file %s", error, file)
-        async with aclosing(self.own.resolve(file, credentials)) as replies:
-            async for reply in replies:
-                yield reply
+        async with aclosing(self.own.resolve(file, credentials)) as own_replies:
+            async for each in own_replies:
+                yield each
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[Address]:
         """The usable seeders that rank before this node."""

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from collections.abc import Callable
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest
+
+_RECEIVED = 0.97
+"""The target as a share of the download limit. Bytes in flight add up to 5 %."""
 
 
 class PeerBytes(Struct, frozen=True):
@@ -20,15 +25,34 @@ class PeerBytes(Struct, frozen=True):
     sent: Counter[tuple[Digest, Address]]
 
 
+class Limits(Struct, frozen=True, kw_only=True):
+    """The limits for all traffic with other hosts, in bytes/s; 0: unlimited."""
+
+    upload: int = 0
+    download: int = 0
+
+
 class PeerTraffic:
     """The node's limits, and its counts for the metrics and the dashboard."""
 
-    def __init__(self, metrics: Metrics, *, upload: RateLimit, download: RateLimit) -> None:
+    def __init__(self, metrics: Metrics, limits: Limits | None = None) -> None:
         self.metrics = metrics
-        self.upload = upload
-        self.download = download
+        self.limits = limits or Limits()
+        self.upload = RateLimit(self.limits.upload)
+        self.download = RateLimit(_target(self.limits.download))
+        """Downloads from origins draw from it too."""
+        self.on_change: list[Callable[[], None]] = []
+        """Called after `change`."""
         self._lock = threading.Lock()
         self._recent = PeerBytes(Counter(), Counter())
+
+    def change(self, **changed: int) -> None:
+        """Set ``upload`` or ``download`` of `Limits`."""
+        self.limits = replace(self.limits, **changed)
+        self.upload.rate = self.limits.upload
+        self.download.rate = _target(self.limits.download)
+        for listener in self.on_change:
+            listener()
 
     def count_received(self, digest: Digest, peer: Address, count: int) -> None:
         """``count`` bytes of a blob have arrived."""
@@ -48,3 +72,7 @@ class PeerTraffic:
             recent = self._recent
             self._recent = PeerBytes(Counter(), Counter())
         return recent
+
+
+def _target(download: int) -> int:
+    return max(1, int(download * _RECEIVED)) if download else 0

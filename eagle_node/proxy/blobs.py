@@ -1,26 +1,23 @@
 """GET and HEAD of blobs: ranges, conditions, and bytes to the client's socket.
 
-The kernel copies files to the socket (sendfile). On intercepted connections bytes must be
-encrypted, so they go through memory. The other handlers share the functions that read a request.
+A thread writes the body to the client's socket. On intercepted connections the event loop has to
+encrypt it. The other handlers share the functions that read a request.
 """
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from aiohttp import hdrs, web
 from msgspec import Struct
 
-from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
-from eagle_node.common.http_server import send_slice
-from eagle_node.common.metrics import Metrics
+from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
+from eagle_node.common.http_server import BodyWriter
+from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.ranges import (
     MAX_RANGES,
     ByteRange,
@@ -32,6 +29,7 @@ from eagle_node.common.ranges import (
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager
+from eagle_node.download.reader import BlobReader
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
 from eagle_node.registry.credentials import Credentials, client_credentials
@@ -73,132 +71,73 @@ class BlobHandler(Struct, frozen=True):
     async def get(
         self, request: web.BaseRequest, blob: BlobRef, forward: Forward
     ) -> web.StreamResponse:
-        """Serve the blob or its ranges. If the cache has no space, it is served without caching."""
+        """Serve the blob or its ranges."""
         note(blob.attributes)
         with self.pulls.blob(request, blob) as progress:
-            started, credentials = time.monotonic(), credentials_of(request)
+            started = time.monotonic()
+            credentials = credentials_of(request)
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
                 return web.Response(status=304, headers=_headers(blob))
             ranges = _range_header(request, blob)
             # containerd 2.1 sends "bytes=0-" with every request.
-            whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
+            is_whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
+            wish = await self.manager.request(blob, credentials, is_whole=is_whole)
             try:
-                reader = await self.manager.open(blob, credentials, whole=whole)
-            except UnverifiedOrigin as error:
+                reader = await BlobReader.open(self.manager, wish)
+            except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
-                return await forward()
-            except NoSpace as error:
-                log.warning("blob %s: served without caching: %s", blob.digest, error)
-                self.metrics.fallbacks.labels("uncached").inc()
-                sent = await self._send_uncached(request, blob, progress)
-                return progress.forwarded(await forward()) if sent is None else sent
-            try:
-                response, body = _response(blob, reader.size, resolve_ranges(ranges, reader.size))
+                return progress.forwarded(await forward())
+            with reader:
+                try:
+                    response, body = _response(
+                        blob, reader.size, resolve_ranges(ranges, reader.size)
+                    )
+                except Unsatisfiable:
+                    return _unsatisfiable(blob, reader.size)
+                except TooManyRanges:
+                    why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
+                    raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
                 self.metrics.first_byte_seconds.observe(time.monotonic() - started)
-                return await send_blob(request, response, reader, body, progress)
-            except Unsatisfiable:
-                return _unsatisfiable(blob, reader.size)
-            except TooManyRanges:
-                why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
-                raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
-            finally:
-                reader.close()
-
-    async def _send_uncached(
-        self, request: web.BaseRequest, blob: BlobRef, progress: ResponseProgress
-    ) -> web.StreamResponse | None:
-        """Stream the blob or one range from other nodes. Returns None if they cannot send it."""
-        try:
-            uncached = await self.manager.open_uncached(blob, credentials_of(request))
-            if uncached is None:
-                return None
-            wanted = resolve_ranges(_range_header(request, blob), uncached.size)
-            if wanted is not None and len(wanted) > 1:
-                return None
-            response, _ = _response(blob, uncached.size, wanted)
-            byte_range = wanted[0] if wanted else ByteRange(0, uncached.size)
-            digest = blob.digest if byte_range.length == uncached.size else None
-            async with aclosing(uncached.chunks(byte_range)) as chunks:
-                if not (first := await anext(chunks, b"")):
-                    raise Unavailable(f"received no bytes of {blob.digest}")
-                await response.prepare(request)
-                with _closing_after_error(request, blob.digest, progress):
-                    await _send_chunks(response, first, chunks, digest, progress)
-                return response
-        except (Unavailable, Unsatisfiable, TooManyRanges) as error:
-            log.info("blob %s: not available from other nodes: %s", blob, error)
-            return None
+                return await _send_blob(request, response, reader, body, progress)
 
 
-async def send_blob(
+async def _send_blob(
     request: web.BaseRequest,
     response: web.StreamResponse,
     reader: BlobReader,
     body: Body,
     progress: ResponseProgress,
 ) -> web.StreamResponse:
-    """Send the headers of ``response``, then ``body``."""
+    """Send the headers of ``response``, then ``body``.
+
+    After an error the connection is closed before Content-Length is reached. So the client sees
+    that the body is incomplete, and resumes or fails.
+    """
     await response.prepare(request)
-    transport, ranges = request.transport, [part for part in body if isinstance(part, ByteRange)]
-    with _closing_after_error(request, reader.digest, progress), reader.prefetching(ranges):
-        for part in body:
-            if isinstance(part, bytes):
-                await response.write(part)
-                continue
-            async with aclosing(reader.slices(part)) as slices:
-                async for each in slices:
-                    sent = await send_slice(
-                        transport, response, each.file, each.offset, each.length
-                    )
-                    progress.served(reader.source, sent)
-                    if sent < each.length:
-                        raise Unavailable(f"a segment of {reader.digest} was truncated")
-        await response.write_eof()
-    return response
-
-
-async def _send_chunks(
-    response: web.StreamResponse,
-    pending: bytes,
-    chunks: AsyncIterator[bytes],
-    digest: Digest | None,
-    progress: ResponseProgress,
-) -> None:
-    """Send ``pending``, then ``chunks``.
-
-    The last chunk is sent only after ``digest`` is verified, so a client never receives a complete
-    wrong body.
-    """
-    hashed = hashlib.sha256(pending)
-    async for chunk in chunks:
-        hashed.update(chunk)
-        await response.write(pending)
-        progress.served("peers", len(pending))
-        pending = chunk
-    found = f"sha256:{hashed.hexdigest()}"
-    if digest is not None and found != digest:
-        progress.metrics.digest_mismatches.labels("peers").inc()
-        raise DigestMismatch(f"asked for {digest} but the bytes are {found}")
-    await response.write_eof(pending)
-    progress.served("peers", len(pending))
-
-
-@contextmanager
-def _closing_after_error(
-    request: web.BaseRequest, digest: Digest, progress: ResponseProgress
-) -> Iterator[None]:
-    """After an error, close the connection before Content-Length is reached.
-
-    So the client sees that the body is incomplete, and resumes or fails.
-    """
+    ranges = [part for part in body if isinstance(part, ByteRange)]
     try:
-        yield
+        with BodyWriter(request, response) as client, reader.prefetching(ranges):
+
+            def write(data: memoryview, source: Source) -> None:
+                client.write(data)
+                progress.served(source, len(data))
+
+            for part in body:
+                if isinstance(part, bytes):
+                    await response.write(part)
+                else:
+                    await client.flush()
+                    await reader.send(part, write)
+        await response.write_eof()
     except EagleError as error:
-        log.warning("blob %s: closed the client's connection before the end: %s", digest, error)
+        log.warning(
+            "blob %s: closed the client's connection before the end: %s", reader.digest, error
+        )
         progress.error = str(error)
         if request.transport is not None:
             request.transport.close()
+    return response
 
 
 def client_location(request: web.BaseRequest) -> NamedBy:

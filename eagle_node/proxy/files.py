@@ -27,12 +27,12 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
 from eagle_node.config.values import RegistryConfig
+from eagle_node.peer.protocol import Heartbeat
+from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.proxy.blobs import credentials_of
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.files import FileDigest, FileRef, FileStore, TrustedDigest
 from eagle_node.registry.names import BadName, authority_of, oci_error, parse_registry
-from eagle_node.peer.protocol import Heartbeat
-from eagle_node.peer.remote_registry import FileResolverApi
 
 PATH = "/eagle/v1/file"
 RESOLVE_PATH = "/eagle/v1/resolve"

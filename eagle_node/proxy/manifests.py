@@ -24,10 +24,9 @@ from eagle_node.proxy.blobs import (
     none_match_fails,
 )
 from eagle_node.proxy.pulls import Pulls
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey, ManifestQuery
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import Manifest

@@ -17,10 +17,9 @@ import math
 import secrets
 import sqlite3
 import time
-from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NewType, Protocol, Self
+from typing import NewType, Protocol, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -31,7 +30,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
-from eagle_node.common.values import BoundedDict, Origin
+from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
 from eagle_node.registry.credentials import (
     ANONYMOUS,

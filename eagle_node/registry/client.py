@@ -19,7 +19,7 @@ from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.config import Config
 from eagle_node.registry.authenticator import Authenticator
-from eagle_node.registry.authorization import RegistryApi
+from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     Credentials,
@@ -27,9 +27,8 @@ from eagle_node.registry.credentials import (
     forwarded_credentials,
 )
 from eagle_node.registry.endpoints import with_mirror_links, without_ns
-from eagle_node.registry.files import FileRef, FileState
+from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,

@@ -14,10 +14,8 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
-from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
-from eagle_node.registry.names import BlobRef, ImageReference, Repository
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
-
 
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""

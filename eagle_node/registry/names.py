@@ -27,11 +27,9 @@ from eagle_node.common.errors import (
     Unavailable,
     Unverifiable,
 )
-from eagle_node.common.text import is_secret_parameter, is_signed
+from eagle_node.common.text import is_secret_parameter
 from eagle_node.common.values import (
     Digest,
-    Origin,
-    digest_hex,
     is_of_other_algorithm,
     looks_like_digest,
     parse_digest,

@@ -25,7 +25,6 @@ from eagle_node.common.errors import (
 from eagle_node.common.metrics import Source
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.registry.transport import Reply
-from eagle_node.security.trust import from_anybody
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"

@@ -2,8 +2,8 @@
 
 containerd keeps each blob whole in ``ROOT/io.containerd.content.v1.content/blobs/sha256/HEX``. The
 name proves nothing: a blob is offered only after this node has read all of it and found its digest.
-A file is trusted while its identity stays the same (`cache.reader`), which is compared before each
-use.
+A file is trusted while its identity stays the same (`cache.external`), which is compared before
+each use.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import asyncio
 import logging
 import os
 import stat
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -23,32 +23,27 @@ from msgspec.structs import astuple
 
 from eagle_node.api.schema import ContainerdStatus
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.files import boot_and_layout
-from eagle_node.cache.reader import (
+from eagle_node.cache.external import (
     ExternalBlob,
     ExternalFileChanged,
     ExternalFileForbidden,
     FileIdentity,
 )
+from eagle_node.cache.files import FORMAT, FileHasher
+from eagle_node.cache.hashes import slots_of
 from eagle_node.common.errors import BadDigest, EagleError, Unavailable
-from eagle_node.common.layout import MAX_SIZE, layout_of
+from eagle_node.common.layout import MAX_SIZE, piece_size_of
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore
 from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, parse_digest
+from eagle_node.common.threads import start_thread
+from eagle_node.common.values import Digest, parse_digest, short_digest
 from eagle_node.config.config import Config
-from eagle_node.download.download import Downloads
 from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
 from eagle_node.runtimes.system_files import HostFiles, MirrorError
 from eagle_node.runtimes.verification_queue import VerificationQueue, VerificationState
-from eagle_node.torrent.metainfo import (
-    INLINE_LIMIT,
-    BlobHasher,
-    BlobHashes,
-    SegmentTorrent,
-    torrents_from_layers,
-)
 
 log = logging.getLogger(__name__)
 ROOT = Path("/var/lib/containerd")
@@ -163,36 +158,34 @@ def _files(directory: Path, known: Mapping[Digest, FileIdentity]) -> Mapping[Dig
 
 
 _CREATE = (
+    "DROP TABLE IF EXISTS verified",
     "CREATE TABLE verified (digest TEXT PRIMARY KEY, device INTEGER NOT NULL,"
     " inode INTEGER NOT NULL, size INTEGER NOT NULL, modified INTEGER NOT NULL,"
-    " changed INTEGER NOT NULL, layers BLOB NOT NULL, boot TEXT NOT NULL) WITHOUT ROWID",
+    " changed INTEGER NOT NULL, hashes BLOB NOT NULL, format INTEGER NOT NULL)",
 )
 
 
 class VerifiedFiles(TableStore):
-    """Verified files with their piece hashes.
+    """Verified files with their piece hashes. Rows of another format of the cache are dropped."""
 
-    Rows of an earlier boot are dropped, since a crash may have damaged the files. So are those of
-    another segment layout.
-    """
-
-    MIGRATIONS = (_CREATE,)
+    MIGRATIONS = ((), _CREATE)
 
     async def load(self) -> dict[Digest, FileIdentity]:
         """Every file that was verified."""
-        await self._execute(("DELETE FROM verified WHERE boot <> ?", [(boot_and_layout(),)]))
+        await self._execute(("DELETE FROM verified WHERE format <> ?", [(FORMAT,)]))
         rows = await self._rows(
             "SELECT digest, device, inode, size, modified, changed FROM verified"
         )
         return {Digest(digest): FileIdentity(*identity) for digest, *identity in rows}
 
-    async def layers(self, digest: Digest) -> bytes:
+    async def hashes(self, digest: Digest) -> bytes:
         """The piece hashes of a blob that was verified; empty when it is not known."""
-        row = await self._row("SELECT layers FROM verified WHERE digest = ?", digest)
+        row = await self._row("SELECT hashes FROM verified WHERE digest = ?", digest)
         return bytes(row[0]) if row else b""
 
-    async def add(self, file: ExternalBlob, layers: bytes) -> None:
-        row = (file.digest, *astuple(file.identity), layers, boot_and_layout())
+    async def add(self, file: ExternalBlob, hashes: bytes) -> None:
+        """Record a verified file."""
+        row = (file.digest, *astuple(file.identity), hashes, FORMAT)
         await self._execute(("INSERT OR REPLACE INTO verified VALUES (?,?,?,?,?,?,?,?)", [row]))
 
     async def forget(self, digests: Collection[Digest]) -> None:
@@ -202,7 +195,7 @@ class VerifiedFiles(TableStore):
 class ContainerdStore:
     """Serves the blobs of containerd's content store to clients and peers.
 
-    It is the `ExternalSeeder` of the downloads that it is given.
+    It is the `ExternalStore` of the cache that it is given.
     """
 
     def __init__(
@@ -210,7 +203,6 @@ class ContainerdStore:
         config: Config,
         *,
         cache: BlobCache,
-        downloads: Downloads,
         metrics: Metrics,
         index: Path | None,
         scan_s: float = SCAN_S,
@@ -219,16 +211,12 @@ class ContainerdStore:
         """``index`` is the database's file."""
         self._config = config
         self._cache = cache
-        self._downloads = downloads
         self._metrics = metrics
         self._index = VerifiedFiles(index)
         self._scan_s = scan_s
         self._idle_s = idle_s
         self._chosen_path = None if config.containerd_store == "auto" else config.containerd_store
         self._path = self._chosen_path or configured_root()
-        self._offers: dict[Digest, Sequence[SegmentTorrent]] = {}
-        """Blobs offered to peers, least recently used first."""
-        self._to_offer: asyncio.Queue[Digest] = asyncio.Queue()
         self._listing: StoreListing | None = None
         self._full_scan_at = 0.0
         self._error = ""
@@ -244,16 +232,12 @@ class ContainerdStore:
             self._verified_before = await self._index.load()
             """Blobs verified by an earlier process; cleared after the first scan."""
             self._queue = VerificationQueue(self._verified_before, self._cache.has_own_copy)
-            self._tasks.spawn(
-                self._offer_to_peers(), name="containerd-store-offers", essential=True
-            )
-            self._cache.on_external_removed.append(self._file_changed)
-            self._downloads.seeding.external_seeder = self
+            self._cache.use_store(self)
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._downloads.seeding.external_seeder = None
+        self._cache.use_store(None)
         await self._stack.aclose()
 
     @property
@@ -278,10 +262,6 @@ class ContainerdStore:
                 await self._scan()
                 await asyncio.sleep(self._scan_s)
 
-    def offered(self) -> Mapping[Digest, Sequence[SegmentTorrent]]:
-        """Blobs that peers may download, with their torrents."""
-        return self._offers
-
     async def ready(self, digest: Digest) -> None:
         """Verify a pending file now, waiting at most `_VERIFY_TIMEOUT_S`."""
         self._queue.request(digest, monotonic())
@@ -289,30 +269,16 @@ class ContainerdStore:
             self._read_next()
             await self._wait_until(lambda: not self._queue.is_urgent(digest), _VERIFY_TIMEOUT_S)
 
-    async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
-        """Offer a blob and return its torrents; a blob that is sent inline has none."""
-        if digest in self._offers:
-            self._offers[digest] = self._offers.pop(digest)
-            return self._offers[digest]
-        external = self._cache.external_blobs().get(digest)
-        if external is None:
-            raise Unavailable(f"{digest} is not in {self._path} any more")
-        if external.size <= INLINE_LIMIT:
-            return []
-        make = partial(torrents_from_layers, digest=digest, size=external.size)
-        if not (torrents := await asyncio.to_thread(make, await self._index.layers(digest))):
-            torrents = await asyncio.to_thread(make, (await self._hash(external)).layers)
-        if self._cache.external_blobs().get(digest) != external:
-            raise Unavailable(f"{digest} has just been removed from {self._path}")
-        while self._offers and not self._has_room(external.size):
-            del self._offers[next(iter(self._offers))]
-        self._offers[digest] = torrents
-        return torrents
-
-    def _has_room(self, size: int) -> bool:
-        """Whether a blob of ``size`` bytes fits without replacing another offer."""
-        offered = sum(map(len, self._offers.values()))
-        return offered + len(layout_of(size).segments) <= self._config.max_torrents
+    async def hashes_of(self, blob: ExternalBlob) -> bytes:
+        """The piece hashes of a verified blob; from its file if the index has lost them."""
+        size = slots_of(ByteRange(0, blob.size), piece_size_of(blob.size)).stop
+        with suppress(EagleError):
+            if len(hashes := await self._index.hashes(blob.digest)) == size:
+                return hashes
+        found = await self._hash(blob)
+        if found.digest != blob.digest:
+            raise ExternalFileChanged(f"{blob.path} does not match its digest")
+        return found.hashes
 
     async def verify(self, digest: Digest) -> bool:
         """Verify a blob again. If it is corrupt or missing, withdraw it and return False."""
@@ -322,7 +288,7 @@ class ContainerdStore:
                 return True
         except Unavailable as error:
             log.warning("%s: %s", digest, error)
-        self._file_changed(digest)
+        self.file_changed(digest)
         return False
 
     async def _scan(self) -> None:
@@ -342,7 +308,7 @@ class ContainerdStore:
             withdrawn, offered = self._queue.listed(found.files)
             self._withdraw(withdrawn)
             for digest in offered:
-                self._offer(self._file(digest))
+                self._cache.add_external(self._file(digest))
         self._read_next()
         if gone := self._verified_before.keys() - found.files.keys():
             await self._forget(gone)
@@ -355,11 +321,11 @@ class ContainerdStore:
             (log.warning if is_expected else log.info)("containerd's content: %s", error)
         self._listing = None
         for digest in self._queue.clear():
-            self._remove(digest)
+            self._cache.remove_external(digest)
         self._read_next()
 
-    def _file_changed(self, digest: Digest) -> None:
-        """Withdraw a changed file and schedule a full scan."""
+    def file_changed(self, digest: Digest) -> None:
+        """Withdraw a changed file, and schedule a full scan."""
         self._full_scan_at = 0.0
         if self._queue.remove(digest):
             self._withdraw({digest})
@@ -368,7 +334,9 @@ class ContainerdStore:
     def _read_next(self) -> None:
         """Start the next verifications, and wake those who wait for the queue."""
         for digest in self._queue.next(monotonic()):
-            self._tasks.spawn(self._check(self._file(digest)), name=f"verify-{digest[7:19]}")
+            self._tasks.spawn(
+                self._check(self._file(digest)), name=f"verify-{short_digest(digest)}"
+            )
         self._queue_changed.set()
         self._queue_changed.clear()
 
@@ -379,33 +347,12 @@ class ContainerdStore:
                 while not condition():
                     await self._queue_changed.wait()
 
-    def _offer(self, external: ExternalBlob) -> None:
-        self._cache.add_external(external)
-        if external.size > INLINE_LIMIT:
-            self._to_offer.put_nowait(external.digest)
-
     def _withdraw(self, gone: Set[Digest]) -> None:
         for digest in gone:
-            self._remove(digest)
+            self._cache.remove_external(digest)
         if gone:
             log.info("%d blobs were removed or replaced in %s", len(gone), self._path)
             self._tasks.spawn(self._forget(gone), name="containerd-store-forget")
-
-    def _remove(self, digest: Digest) -> None:
-        self._cache.remove_external(digest)
-        self._offers.pop(digest, None)
-
-    async def _offer_to_peers(self) -> None:
-        """Offer what containerd has, one after the other, as long as there is room."""
-        while True:
-            digest = await self._to_offer.get()
-            external = self._cache.external_blobs().get(digest)
-            if external is None or not self._has_room(external.size):
-                continue
-            try:
-                await self.torrents_of(digest)
-            except EagleError as error:
-                log.info("cannot offer %s: %s", digest, error)
 
     async def _forget(self, gone: Set[Digest]) -> None:
         try:
@@ -437,7 +384,7 @@ class ContainerdStore:
         self._unreadable.discard(digest)
         if found.digest == digest:
             try:
-                await self._index.add(external, found.layers)
+                await self._index.add(external, found.hashes)
             except EagleError as error:
                 log.info("%s will be read again after a restart: %s", digest, error)
         else:
@@ -448,28 +395,25 @@ class ContainerdStore:
                 *(external.path, found.digest, digest),
             )
         if self._queue.verified(digest, is_valid=found.digest == digest):
-            self._offer(external)
+            self._cache.add_external(external)
         self._read_next()
 
-    async def _hash(self, external: ExternalBlob, rate: int = 0) -> BlobHashes:
+    async def _hash(self, external: ExternalBlob, rate: int = 0) -> FileHasher:
         """Hash a file, at ``rate`` bytes/s (0: unlimited) unless a client waits for it."""
         path, size = external.path, external.size
         if size > MAX_SIZE:
             raise Unavailable(f"{path} is too large for a blob: {format_size(size)}")
         is_urgent = partial(self._queue.is_urgent, external.digest)
-        with await run_in_thread(external.open) as file:
-            hasher = BlobHasher(file, size)
-            steps = iter(hasher)
-            try:
-                while count := await run_in_thread(_next_step, steps):
-                    if rate:
-                        await self._wait_until(is_urgent, count / rate)
-            except EOFError as error:
-                raise ExternalFileChanged(f"{path}: {error}") from error
-            except OSError as error:
-                raise Unavailable(f"cannot read {path}: {error.strerror}") from error
-            external.check(file)
-            return hasher.result()
+        hasher = FileHasher(await start_thread(external.open), size)
+        try:
+            while count := await start_thread(_next_step, hasher):
+                if rate:
+                    await self._wait_until(is_urgent, count / rate)
+        except OSError as error:
+            await start_thread(external.open)  # raises if the file has changed
+            raise Unavailable(f"cannot read {path}: {error.strerror}") from error
+        await start_thread(external.open)
+        return hasher
 
     async def _deduplicate(self) -> None:
         """Drop idle cached blobs that containerd also has, until cancelled."""
@@ -480,29 +424,16 @@ class ContainerdStore:
             copies = filter(self._cache.has_own_copy, self._cache.external_blobs())
             idle_since = {d: now if self._is_used(d) else idle_since.get(d, now) for d in copies}
             for digest in [d for d, since in idle_since.items() if now - since >= self._idle_s]:
-                try:
-                    await self.torrents_of(digest)  # peers must not lose the blob
-                except EagleError as error:
-                    log.info("keeping the cached copy of %s: %s", digest, error)
-                    idle_since[digest] = monotonic()
-                    continue
                 if digest in self._cache.external_blobs() and not self._is_used(digest):
                     await self._cache.drop(digest, is_duplicate=True)
 
     def _is_used(self, digest: Digest) -> bool:
-        return (
-            self._cache.is_pinned(digest)
-            or self._cache.is_in_use(digest)
-            or self._downloads.get(digest) is not None
-            or self._downloads.seeding.is_uploading(digest)
-        )
+        return self._cache.is_pinned(digest) or self._cache.is_in_use(digest)
 
 
-def _next_step(steps: Iterator[int]) -> int:
+def _next_step(hasher: FileHasher) -> int:
     """Bytes hashed; 0 at the end."""
     total = 0
-    for count in steps:
+    while total < _STEP and (count := hasher.step()):
         total += count
-        if total >= _STEP:
-            break
     return total

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 
 from msgspec import Struct
 
-from eagle_node.cache.reader import FileIdentity
+from eagle_node.cache.external import FileIdentity
 from eagle_node.common.values import Digest
 
 RETRY_S = 30.0

@@ -1,5 +1,5 @@
 """What a seeder does for other nodes.
 
-``service``  sends a blob's metainfo segment by segment, and small ranges
+``service``  answers calls; sends a blob's roots as it arrives
 ``gateway``  asks registries and web servers once for all nodes
 """

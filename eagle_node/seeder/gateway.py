@@ -7,37 +7,31 @@ is unchanged.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
-import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, aclosing
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
-from io import FileIO
-from typing import BinaryIO
 
-from msgspec import Struct, field
-
-from eagle_node.cache.partial_blob import SegmentWriter
-from eagle_node.common.errors import Denied, NoSpace, Unavailable
-from eagle_node.common.tasks import SingleFlight, run_in_thread
-from eagle_node.common.values import Digest
-from eagle_node.config.config import Config
-from eagle_node.download.download import Download, Downloads
-from eagle_node.download.origin_scheduler import registry_stream, resumed
-from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
-from eagle_node.registry.client import RegistryClient
+from eagle_node.cache.blob_file import BlobFile, Writer
+from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.files import BlobFiles
+from eagle_node.common.errors import Denied, DiskFailure, EagleError, NoSpace, Unavailable
+from eagle_node.common.tasks import SingleFlight, background
+from eagle_node.common.threads import start_thread
+from eagle_node.common.values import Digest, Origin
+from eagle_node.download.from_origin import ResumingStream
+from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
+from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
 from eagle_node.registry.images import ManifestContent, manifest_content
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
-from eagle_node.seeder.service import Replies
+from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRange
+from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
 
@@ -76,49 +70,56 @@ class RegistryGateway(RegistryApi):
             raise Unavailable(str(error)) from error
 
 
-_CHUNK_SIZE = 1 << 20
-
-
-class FileResolver(Struct, frozen=True):
+class FileResolver:
     """Resolves file URLs to digests. Concurrent callers share one download.
 
     Raises `Denied` if the server refuses the credentials, and `Unavailable`.
     """
 
-    registry_client: RegistryClient
-    downloads: Downloads
-    authorizations: AuthorizationCache
-    store: FileStore
-    config: Config
-    _flights: SingleFlight[object, FileDigest] = field(default_factory=lambda: SingleFlight("file"))
-    _received: dict[str, int] = {}
+    def __init__(
+        self,
+        upstreams: Upstreams,
+        cache: BlobCache,
+        authorizations: AuthorizationCache,
+        store: FileStore,
+        *,
+        retries: int,
+    ) -> None:
+        self._upstreams = upstreams
+        self._cache = cache
+        self._authorizations = authorizations
+        self._store = store
+        self._retries = retries
+        self._flights = SingleFlight[object, FileDigest]("file")
+        self._received: dict[str, int] = {}
 
-    def resolve(
+    async def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield a heartbeat each second, then the file's digest."""
-        replies: Replies[FileDigest] = Replies()
-        replies.heartbeat = lambda: HeartbeatEvent(received=self._received.get(file.name, 0))
-
-        async def send_digest() -> None:
-            replies.send(await self.digest_of(file, credentials))
-
-        return replies.of(send_digest)
+        async with background(self.digest_of(file, credentials), name="resolve") as resolving:
+            while not (await asyncio.wait([resolving], timeout=0.9 * HEARTBEAT_S))[0]:
+                yield Heartbeat(received=self._received.get(file.name, 0))
+            yield resolving.result()
 
     async def digest_of(self, file: FileRef, credentials: Credentials) -> FileDigest:
         """The file's digest. While its server is down, the last one, given a stale permission."""
         try:
-            state = await self.registry_client.file_state(file, credentials)
+            state = await self._upstreams.of(file).resolve(file, credentials)
         except Unavailable:
-            old = await self.store.last_fetch(file.name)
+            old = await self._store.last_fetch(file.name)
             if old is None:
                 raise
-            await self.authorizations.check(file.blob(old.digest), credentials)
+            await self._authorizations.check(file.blob(old.digest), credentials)
             return old
-        found = await self.store.last_fetch(file.name, state)
-        if found is None:
+        if state.digest is not None and state.size is not None:
+            found = FileDigest(digest=state.digest, size=state.size)
+            await self._store.record_fetch(file.name, found, state.validator)
+        elif (known := await self._store.last_fetch(file.name, state)) is not None:
+            found = known
+        else:
             found = await self._fetch_shared(file, credentials, state)
-        self.authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
+        self._authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
         return found
 
     async def _fetch_shared(
@@ -149,81 +150,79 @@ class FileResolver(Struct, frozen=True):
             raise Unavailable(
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
-        cache, temporary = self.downloads.cache, None
+        temporary = None
         async with AsyncExitStack() as stack:
             stack.callback(self._received.pop, file.name, None)
             try:
-                cache.check_space()
-                temporary = await stack.enter_async_context(cache.reserve_file(state.size))
-            except NoSpace as error:
+                temporary = await stack.enter_async_context(self._cache.temporary_file(state.size))
+            except DiskFailure as error:
                 log.warning("file %s: not cached: %s", file, error)
             digest = await self._read(file, credentials, state.size, temporary)
-            if await self.registry_client.file_state(file, credentials) != state:
+            if await self._upstreams.of(file).resolve(file, credentials) != state:
                 raise Unavailable(f"file {file} changed while it was read; ask again")
-            blob = file.blob(digest)
-            await cache.add_origin(digest, self.authorizations.origins(blob)[0])
-            if temporary is not None:
-                await self._add_to_cache(blob, temporary, state.size)
+            origin = self._upstreams.origins(file.blob(digest))[0]
+            await self._cache.add_origin(digest, origin)
+            if temporary is not None and digest not in self._cache:
+                await self._add_to_cache(digest, state.size, origin, temporary)
         found = FileDigest(digest=digest, size=state.size)
-        await self.store.record_fetch(file.name, found, state.validator)
+        await self._store.record_fetch(file.name, found, state.validator)
         log.info("file %s is %s", file, digest)
         return found
 
     async def _read(
-        self, file: FileRef, credentials: Credentials, size: int, temporary: BinaryIO | None
+        self, file: FileRef, credentials: Credentials, size: int, temporary: BlobFiles | None
     ) -> Digest:
-        """Download and hash the file, and write it to ``temporary`` if there is one."""
-        hashed, received = hashlib.sha256(), 0
-
-        def write(chunk: bytes, offset: int) -> None:
-            hashed.update(chunk)
-            if temporary is not None:
-                os.pwrite(temporary.fileno(), chunk, offset)
-
-        open_file = partial(self.registry_client.open_file, file, credentials=credentials)
-        chunks = resumed(
-            lambda start, _: registry_stream(open_file(start=start)),
-            0,
-            size,
-            size=size,
-            retries=self.config.registry_retries,
-            subject=f"file {file}",
+        """Download and hash the file, and write it to ``temporary`` while that works."""
+        hashed = hashlib.sha256()
+        source = self._upstreams.source(file, credentials)
+        stream = ResumingStream(
+            source, RequestedRange(), size=size, retries=self._retries, subject=f"file {file}"
         )
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                await run_in_thread(write, chunk, received)
-                received = self._received[file.name] = received + len(chunk)
+        async with stream:
+            while (offset := stream.offset) < size:
+                data = await stream.read(size - offset)
+                await start_thread(hashed.update, data)
+                self._received[file.name] = stream.offset
+                try:
+                    if temporary is not None:
+                        await temporary.disk.run(temporary.write, data, offset)
+                except DiskFailure as error:
+                    log.warning("file %s: not cached: %s", file, error)
+                    temporary = None
         return Digest(f"sha256:{hashed.hexdigest()}")
 
-    async def _add_to_cache(self, blob: BlobRef, temporary: BinaryIO, size: int) -> None:
-        digest, origins = blob.digest, self.authorizations.origins(blob)
-        with ExitStack() as stack:
-            duplicate = stack.enter_context(FileIO(os.dup(temporary.fileno())))
-            source = partial(copy_file, duplicate, size)
-            download = await self.downloads.start(digest, source, whole=True, origins=origins)
-            if download is None:
-                return
-            # The download continues if the caller is cancelled.
-            close = stack.pop_all().close
-            download.finished.add_done_callback(lambda _: close())
+    async def _add_to_cache(
+        self, digest: Digest, size: int, origin: Origin, temporary: BlobFiles
+    ) -> None:
+        """A failure only means that the file is downloaded again when it is asked for."""
+        file = await self._cache.create(digest, size, origin)
         try:
-            await download.wait_finished()
-        except NoSpace as error:
+            with file.downloading():
+                await _copy(temporary, file)
+            await self._cache.commit(file)
+        except EagleError as error:
             log.warning("file %s: not cached: %s", digest, error)
+            self._cache.discard(file, DiskFailure(str(error)))
+        finally:
+            self._cache.release(file)
 
 
-async def copy_file(file: BinaryIO, size: int, download: Download) -> None:
-    """Fill ``download`` from a local file of ``size`` bytes, as its `Source`."""
-    partial_blob = await download.begin(size)
-    for segment in (partial_blob.layout.segments[index] for index in partial_blob.missing()):
-        with SegmentWriter(partial_blob, segment.index) as writer:
-            for offset in range(segment.start, segment.stop, _CHUNK_SIZE):
-                count = min(_CHUNK_SIZE, segment.stop - offset)
-                try:
-                    data = await run_in_thread(os.pread, file.fileno(), count, offset)
-                except OSError as error:
-                    raise Unavailable(f"cannot read a temporary file: {error.strerror}") from error
-                if len(data) < count:
-                    raise Unavailable("a temporary file was truncated")
-                await writer.write(data)
-        await download.segment_written(segment.index)
+async def _copy(temporary: BlobFiles, file: BlobFile) -> None:
+    buffer = memoryview(bytearray(file.buffer_size(file.range)))
+
+    def copy(writer: Writer) -> None:
+        while writer.left:
+            data = buffer[: writer.left]
+            if temporary.read(data, writer.offset) < len(data):
+                raise DiskFailure("its temporary file cannot be read")
+            writer.write(data, is_from_origin=True)
+
+    async for _ in file.changed.changes():
+        if file.is_windowed:
+            raise NoSpace("the cache has no room for it")
+        if not (missing := file.missing(file.range)):
+            await file.run(file.verify)
+            return
+        if (writer := await file.claim(missing[0])) is not None:
+            with writer:
+                await file.run(copy, writer)

@@ -1,307 +1,303 @@
-"""Sends peers the metainfo of a blob's segments as they become ready."""
+"""Answers the calls of other nodes: roots as the blob arrives, manifests, permissions, files.
+
+A call without credentials is anonymous, and never uses this node's login. A calling node forwards
+its own login if it has one.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import aclosing, closing, contextmanager
-from functools import partial
-from typing import Any, Generic, TypeVar
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, aclosing
+from itertools import islice
 
 from msgspec import Struct
-from msgspec.structs import replace
-from yarl import URL
 
-from eagle_node.cache.partial_blob import requesting
-from eagle_node.cache.reader import OriginCheck, UnverifiedOrigin
-from eagle_node.common.errors import Denied, Unavailable
-from eagle_node.common.layout import LAYOUT_VERSION
-from eagle_node.common.net import raw_url
+from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.common.errors import DiskFailure, Unavailable
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import RateLimit, background, monotonic
-from eagle_node.common.values import Digest
-from eagle_node.download.download import Download, Downloads
-from eagle_node.download.manager import DownloadManager
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.download.announcer import Announcer
+from eagle_node.download.download import BlobRequest
+from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.registry.credentials import ANONYMOUS, Credentials
-from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import BadName, BlobRef, Repository, parse_route
-from eagle_node.rpc.messages import (
-    MAX_AGE_MS,
-    FetchReply,
-    FetchRequest,
-    HeartbeatEvent,
-    InlineEvent,
-    LayoutEvent,
-    RootsReply,
-    SegmentEvent,
+from eagle_node.download.seeders import MAX_HOLDERS, find_holders
+from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
+    MAX_ROOTS,
+    CheckCall,
+    FetchCall,
+    Header,
+    Heartbeat,
+    ManifestCall,
+    ManifestReply,
+    Permission,
+    PrefetchCall,
+    Referral,
+    ResolveCall,
+    Resolved,
+    Root,
+    Roots,
+    age_on_wire,
 )
-from eagle_node.torrent.metainfo import INLINE_LIMIT, SegmentTorrent
+from eagle_node.peer.remote_registry import FileResolverApi
+from eagle_node.peer.server import Caller, CallServer, Replies
+from eagle_node.registry.authorization import ManifestQuery, RegistryApi
+from eagle_node.registry.names import BadName, BlobRef, parse_reference
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
-
-_HEARTBEAT_S = 1.0
-_CHUNK_SIZE = 256 << 10
-"""Bytes per message of `SeederService.read`."""
-T = TypeVar("T")
+_TICK_S = 0.8 * HEARTBEAT_S
 
 
-class Replies(Generic[T]):
-    """The replies of one call. A second without any is filled with a heartbeat."""
+class SeederService(Struct, frozen=True):
+    """The calls that only a seeder answers."""
 
-    def __init__(self) -> None:
-        self.heartbeat: Callable[[], HeartbeatEvent] = partial(HeartbeatEvent, received=0)
-        self._queue: asyncio.Queue[T | None] = asyncio.Queue()
-
-    def send(self, reply: T) -> None:
-        self._queue.put_nowait(reply)
-
-    async def of(
-        self, work: Callable[[], Coroutine[Any, Any, None]]
-    ) -> AsyncGenerator[T | HeartbeatEvent, None]:
-        """Run ``work``, and yield what it sends. Raises its error; closing cancels it."""
-        async with background(work(), name="replies") as task:
-            task.add_done_callback(lambda _: self._queue.put_nowait(None))
-            while (reply := await self._next()) is not None:
-                yield reply
-            await task
-
-    async def _next(self) -> T | HeartbeatEvent | None:
-        try:
-            async with asyncio.timeout(_HEARTBEAT_S):
-                return await self._queue.get()
-        except TimeoutError:
-            return self.heartbeat()
-
-
-class SeederService(Struct, frozen=True, kw_only=True):
-    """Handles the gRPC calls about blobs.
-
-    A call without credentials is anonymous, and never uses this node's login. A calling node
-    forwards its own login if it has one.
-    """
-
-    manager: DownloadManager
+    registries: RegistryApi
+    files: FileResolverApi
     prefetcher: Prefetcher
-    scheduler: OriginScheduler
-    own_node: OwnNode
-    upload: RateLimit
     remember_size: Callable[[Digest, int], None] | None
     """None if the sizes that other nodes state do not count."""
-    registry_at: Callable[[URL], str]
-    report: Callable[[], Awaitable[None]]
 
-    @property
-    def _downloads(self) -> Downloads:
-        return self.manager.downloads
+    def add_to(self, server: CallServer) -> None:
+        """Answer these calls at ``server``."""
+        server.add(PrefetchCall, self._prefetch)
+        server.add(ManifestCall, self._manifest)
+        server.add(CheckCall, self._check)
+        server.add(ResolveCall, self._resolve)
 
-    async def get_metainfo(self, url: str) -> bytes:
-        """The torrent of a whole blob, given its URL at the registry, once it is whole here."""
-        blob = self._blob_at(url)
-        download, _ = await self._join(blob, ANONYMOUS, whole=True)
-        if download is not None:
-            await download.wait_finished()
-        with self._origin_check(blob, ANONYMOUS) as origin_check:
-            await _wait_matched(origin_check)
-        trackers = self.own_node.announce_urls()
-        return await self._downloads.seeding.whole_torrent(blob.digest, trackers)
-
-    def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
-        """Yield the layout, then each requested segment when it is ready. Small blobs are inline.
-
-        If only some segments are requested, only these are fetched from the origin.
-        """
-        replies: Replies[FetchReply] = Replies()
-        return replies.of(partial(self._fetch, request, replies))
-
-    async def read(
-        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
-    ) -> AsyncGenerator[bytes, None]:
-        """Stream a range of a blob to a peer, fetching it if necessary.
-
-        The bytes are unverified, because an incomplete segment has no hashes. So the peer serves
-        them to its clients, but does not seed them.
-        """
-        reader = await self.manager.open(blob, credentials, whole=False)
-        self.prefetcher.requested(blob.digest)
-        with closing(reader):
-            if not 0 <= byte_range.start < byte_range.stop <= reader.size:
-                raise BadName(f"{blob} has no bytes {byte_range.start} to {byte_range.stop}")
-            async with aclosing(reader.chunks(byte_range, _CHUNK_SIZE)) as chunks:
-                async for chunk in chunks:
-                    await self._count_upload(len(chunk))
-                    yield chunk
-
-    async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
-        """The roots of the segments that are here, for a peer that fetches ranges of them."""
-        if not self._downloads.has(blob.digest):
-            raise Unavailable(f"{blob.digest} is not cached")
-        await self.manager.authorize(blob, credentials)
-        self._require_origin(blob)
-        if (download := self._downloads.get(blob.digest)) is not None:
-            torrents: Sequence[SegmentTorrent] = [*download.seeded.values()]
-        else:
-            torrents = await self._downloads.seeding.torrents_of(blob.digest)
-        roots = {torrent.segment.index: torrent.root for torrent in torrents}
-        return RootsReply(roots=roots, node_id=self.own_node.node_id)
-
-    def _require_origin(self, blob: BlobRef) -> None:
-        """Raise `UnverifiedOrigin` unless the copy here comes from the origin of ``blob``."""
-        if not self.manager.has_same_origin(blob):
-            raise UnverifiedOrigin(f"{blob} is here, but from another registry")
-
-    @contextmanager
-    def _origin_check(
-        self, blob: BlobRef, credentials: Credentials
-    ) -> Iterator[OriginCheck | None]:
-        """Join the blob's origin check during the block. None: the origin is already known."""
-        origin_check = self.manager.origin_check(blob, credentials)
-        if origin_check is None:
-            yield None
-            return
-        origin_check.join()
-        try:
-            yield origin_check
-        finally:
-            origin_check.leave()
-
-    def prefetch(
-        self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
-    ) -> None:
-        """Queue blobs for prefetching, unless they are cached."""
-        for blob in blobs:
+    async def _prefetch(self, call: PrefetchCall, caller: Caller) -> Replies:
+        repository = caller.repository(call.registry, call.repository)
+        for blob in call.blobs:
             if self.remember_size is not None:
                 self.remember_size(blob.digest, blob.size)
-            self.prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
+            self.prefetcher.note(BlobRef(repository, blob.digest), blob.size, caller.credentials)
+        yield Heartbeat()
 
-    async def _join(
-        self, blob: BlobRef, credentials: Credentials, *, whole: bool
-    ) -> tuple[Download | None, float]:
-        joined = await self.manager.join(blob, credentials, whole=whole)
-        self.prefetcher.requested(blob.digest)
-        return joined
+    async def _manifest(self, call: ManifestCall, caller: Caller) -> Replies:
+        query = ManifestQuery(
+            repository=caller.repository(call.registry, call.repository),
+            reference=parse_reference(call.reference),
+            method="HEAD" if call.is_head else "GET",
+            accept=call.accept,
+            credentials=caller.credentials,
+            no_cache=call.no_cache,
+        )
+        found = await self.registries.manifest(query)
+        yield ManifestReply(
+            digest=found.digest,
+            media_type=found.media_type,
+            body=b"" if call.is_head else found.body,
+            warnings=found.warnings,
+            size=found.size,
+            age_s=age_on_wire(found.age_s),
+            stale=found.stale,
+            rate_limited=found.rate_limited,
+        )
 
-    async def _fetch(self, request: FetchRequest, replies: Replies[FetchReply]) -> None:
-        blob, whole = request.blob, not request.only_urgent
-        while True:
-            replies.heartbeat = partial(HeartbeatEvent, received=0)
-            download, authorized_at = await self._join(blob, request.credentials, whole=whole)
-            try:
-                if download is None:
-                    return await self._send_cached(request, authorized_at, replies)
-                return await self._send_download(download, request, authorized_at, replies)
-            except Denied as error:
-                if authorized_at == math.inf:
-                    raise
-                log.info("%s was denied to the first client that asked: %s", blob, error)
+    async def _check(self, call: CheckCall, caller: Caller) -> Replies:
+        found = await self.registries.check_blob(caller.blob(call.blob), caller.credentials)
+        yield Permission(
+            size=found.size,
+            age_s=age_on_wire(found.age_s),
+            stale=found.stale,
+            rate_limited=found.rate_limited,
+        )
 
-    async def _send_cached(
-        self, request: FetchRequest, authorized_at: float, replies: Replies[FetchReply]
-    ) -> None:
-        """Each segment waits for the origin check, if there is one."""
-        blob, cache = request.blob, self._downloads.cache
-        if request.only_urgent:
-            self._require_origin(blob)
-        if (reader := cache.open(blob.digest)) is None:
-            raise Unavailable(f"{blob.digest} was evicted meanwhile")
-        with closing(reader), self._origin_check(blob, request.credentials) as check:
-            replies.heartbeat = lambda: HeartbeatEvent(
-                received=check.matched if check else reader.size
-            )
-            if reader.size <= INLINE_LIMIT:
-                data = await reader.read()
-                await _wait_matched(check)
-                await self._count_upload(len(data))
-                replies.send(InlineEvent(data=data, age_ms=_age_ms(authorized_at)))
-                return
-            torrents = await self._downloads.seeding.torrents_of(blob.digest)
-            await _wait_matched(check, 1)
-            await self.report()
-            layout = self._layout(reader.size, authorized_at)
-            replies.send(replace(layout, is_http_only=not cache.has_own_copy(blob.digest)))
-            for torrent in _in_order(torrents, request):
-                await _wait_matched(check, torrent.segment.stop)
-                replies.send(SegmentEvent(index=torrent.segment.index, root=torrent.root))
+    async def _resolve(self, call: ResolveCall, caller: Caller) -> Replies:
+        file = caller.file(call.registry, call.url_path)
+        async with aclosing(self.files.resolve(file, caller.credentials)) as replies:
+            async for reply in replies:
+                if isinstance(reply, Heartbeat):
+                    yield reply
+                else:
+                    yield Resolved(digest=reply.digest, size=reply.size)
 
-    async def _send_download(
+
+class RootService:
+    """Answers a `FetchCall`. Without a ``prefetcher`` the node is no seeder, only a holder."""
+
+    def __init__(
         self,
-        download: Download,
-        request: FetchRequest,
-        authorized_at: float,
-        replies: Replies[FetchReply],
+        manager: DownloadManager,
+        own_node: OwnNode,
+        *,
+        scheduler: OriginScheduler,
+        tracker: TrackerClient,
+        announcer: Announcer,
+        prefetcher: Prefetcher | None,
     ) -> None:
-        """Send segments as they become ready, until the download has ended.
+        self._manager = manager
+        self._cache = manager.cache
+        self._own_node = own_node
+        self._scheduler = scheduler
+        self._tracker = tracker
+        self._announcer = announcer
+        self._prefetcher = prefetcher
+        self._readers = RangeReaders()
 
-        A seeder that downloads from peers also forwards the segments that they announce, because
-        the caller may be its parent.
-        """
-        partial_blob, queued = await download.wait_opened(), self.scheduler.queued
-        replies.heartbeat = lambda: HeartbeatEvent(
-            received=partial_blob.received, queued=download in queued
+    async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
+        """The header, then each root when its span is here. It ends when all bytes are here."""
+        blob = caller.blob(call.blob)
+        is_whole = call.start == 0 and call.stop is None
+        request = await self._manager.request(
+            blob, caller.credentials, is_whole=is_whole, may_use_peers=False
         )
-        authorized_at = download.authorized_at if authorized_at == math.inf else authorized_at
-        if not download.has_torrents:
-            download.request_all()
-            await download.wait_finished()
-            return await self._send_cached(request, authorized_at, replies)
-        wanted = request.urgent_segments if request.only_urgent else ()
-        with requesting(partial_blob, wanted), self.scheduler.has_downloaders():
-            await self.report()
-            replies.send(self._layout(partial_blob.layout.size, authorized_at))
-            sent: set[int] = set()
+        log.debug("node %s requests %s", call.node_id, blob)
+        await self._cache.look_outside(blob.digest)
+        if not self._has_whole(request):
+            if call.only_cached or self._prefetcher is None:
+                raise Unavailable(f"it does not have {blob.digest} from that registry")
+            if call.accepts_referral and (holders := await self._holders(call)):
+                yield Referral(holders=holders)
+                return
+        with await self._manager.open(request) as opened:
+            if self._prefetcher is not None:
+                self._prefetcher.requested(blob.digest)
+            wanted = _wanted(call, opened.file)
+            if call.stop is None and len(opened.file.layout.segments) > 1:
+                await self._announcer.report_soon(blob.digest)
+            spans = deque(opened.file.layout.split(wanted))
+            header: Header | None = self._header(call, opened, wanted)
             while True:
-                known = download.announced | download.seeded
-                for torrent in _in_order([known[index] for index in known.keys() - sent], request):
-                    sent.add(torrent.segment.index)
-                    replies.send(SegmentEvent(index=torrent.segment.index, root=torrent.root))
-                if download.finished.done():
-                    return download.finished.result()
-                await download.published.wait()
+                try:
+                    async with aclosing(self._send(call, opened, spans, header)) as replies:
+                        async for reply in replies:
+                            yield reply
+                    return
+                except DiskFailure as error:
+                    await opened.reopen(error, has_served=False)
+                    header = None
 
-    async def _count_upload(self, count: int) -> None:
-        await self.upload.take(count)
-        self._downloads.metrics.peer_upload_bytes.inc(count)
+    def _has_whole(self, request: BlobRequest) -> bool:
+        digest = request.blob.digest
+        return digest in self._cache and self._cache.came_from(digest, request.origins)
 
-    def _layout(self, size: int, authorized_at: float) -> LayoutEvent:
-        return LayoutEvent(
-            size=size,
-            version=LAYOUT_VERSION,
-            bittorrent_port=self.own_node.ports["torrent"],
-            http_port=self._downloads.seeding.http_port,
-            node_id=self.own_node.node_id,
-            age_ms=_age_ms(authorized_at),
+    async def _holders(self, call: FetchCall) -> tuple[PeerAddress, ...]:
+        """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
+        digest = call.blob.digest
+        running = (each for each in self._manager.downloads.running() if each.digest == digest)
+        if any(not each.has_begun or each.file.wants_all for each in running):
+            return ()
+        found = await find_holders(self._tracker, digest, call.node)
+        whole = (each.peer for each in found if each.segments is None)
+        return tuple(islice((p for p in whole if p.node_id != self._own_node.node_id), MAX_HOLDERS))
+
+    def _header(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Header:
+        return Header(
+            size=opened.file.size,
+            node=address_of(self._own_node.info()),
+            age_s=age_on_wire(monotonic() - opened.authorized_at),
+            grpc_port=self._own_node.ports["grpc"],
+            peers=() if call.stop is None else self._readers.add(call, opened.file, wanted),
         )
 
-    def _blob_at(self, url: str) -> BlobRef:
-        try:
-            parsed = raw_url(url)
-            registry = self.registry_at(parsed.origin())
-        except ValueError as error:
-            raise BadName(f"{url[:200]!r} is not a blob's URL: {error}") from error
-        route = parse_route("GET", parsed.raw_path, {"ns": registry}, default_registry=registry)
-        if not isinstance(route, BlobRef):
-            raise BadName(f"{url[:200]!r} is not a blob's URL")
-        return route
+    async def _send(
+        self, call: FetchCall, opened: OpenBlob, spans: deque[ByteRange], header: Header | None
+    ) -> Replies:
+        """Send the roots of ``spans``, and remove them. The cursor comes before the header."""
+        file = opened.file
+        if not file.can_hold_segments and file.missing(file.range):
+            raise Unavailable(self._cache.problem or f"its cache is too small for {file.digest}")
+        wanted = ByteRange(spans[0].start, spans[-1].stop) if spans else ByteRange(0, 0)
+        is_whole = opened.request.is_whole and wanted.start == 0
+        with file.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor, ExitStack() as stack:
+            if file.lacks(cursor):
+                stack.enter_context(self._scheduler.has_downloaders())
+            download = opened.download() if file.lacks(cursor) else None
+            if header is not None:
+                yield header
+            if call.wants_all_roots and _may_vouch(call, file):
+                for reply in _in_replies(_known_roots(file)):
+                    yield reply
+            heartbeat_at = monotonic() + _TICK_S
+            async for _ in file.changed.changes(_TICK_S):
+                if download is not None and download.finished.done():
+                    download.finished.result()
+                download = opened.download() if file.lacks(cursor) else None
+                for reply in _in_replies(
+                    _take_ready(spans, file) if _may_vouch(call, file) else []
+                ):
+                    yield reply
+                if not spans and download is None:
+                    return
+                if not _may_vouch(call, file) and not opened.request.is_whole:
+                    raise Unavailable("its bytes come from nodes that it does not trust")
+                if monotonic() >= heartbeat_at:
+                    heartbeat_at = monotonic() + _TICK_S
+                    is_queued = download in self._scheduler.queued
+                    yield Heartbeat(received=file.progress, is_queued=is_queued)
 
 
-async def _wait_matched(check: OriginCheck | None, stop: float = math.inf) -> None:
-    """Wait until the bytes before ``stop`` have matched; by default all."""
-    while check is not None and check.matched < min(stop, check.size):
-        await check.wait_beyond(check.matched)
+def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
+    stop = file.size if call.stop is None else call.stop
+    if not call.start <= stop <= file.size or (call.start == stop and file.size):
+        raise BadName(f"{file.digest} has no bytes {call.start} to {stop}")
+    return file.layout.aligned(ByteRange(call.start, stop))
 
 
-def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list[SegmentTorrent]:
-    """The requested torrents, urgent ones first."""
-    urgent = set(request.urgent_segments)
-    wanted = [t for t in torrents if t.segment.index in urgent or not request.only_urgent]
-    return sorted(wanted, key=lambda t: (t.segment.index not in urgent, t.segment.index))
+def _may_vouch(call: FetchCall, file: BlobFile) -> bool:
+    return file.is_trusted or call.accepts_untrusted
 
 
-def _age_ms(authorized_at: float) -> int:
-    """The permission's age, rounded up so that forwarding never extends its lifetime."""
-    age_ms = (monotonic() - authorized_at) * 1000
-    return math.ceil(age_ms) if age_ms < MAX_AGE_MS else MAX_AGE_MS
+def _take_ready(spans: deque[ByteRange], file: BlobFile) -> list[Root]:
+    """The roots at the start of ``spans`` that are known."""
+    roots = []
+    while spans and (root := file.root(spans[0])) is not None:
+        span = spans.popleft()
+        roots.append(Root(span.start, span.stop, root))
+    return roots
+
+
+def _known_roots(file: BlobFile) -> list[Root]:
+    found = ((each, file.root(each.range)) for each in file.layout.segments)
+    return [Root(each.start, each.stop, root) for each, root in found if root is not None]
+
+
+def _in_replies(roots: Sequence[Root]) -> Iterator[Roots]:
+    for first in range(0, len(roots), MAX_ROOTS):
+        yield Roots(roots=tuple(roots[first : first + MAX_ROOTS]))
+
+
+class RangeReaders:
+    """Who has asked for which range. The readers of a range form a binary tree below the seeder."""
+
+    _MAX_SEGMENTS = 4096
+    _MAX_READERS = 128
+    """Requests that are remembered for one segment."""
+    _TTL_S = 600.0
+
+    def __init__(self) -> None:
+        self._readers: BoundedDict[tuple[str, Digest, int], deque[_Reader]] = BoundedDict(
+            self._MAX_SEGMENTS
+        )
+
+    def add(self, call: FetchCall, file: BlobFile, wanted: ByteRange) -> tuple[PeerAddress, ...]:
+        """Record a request. Returns the caller's parent, then another reader, if any."""
+        now = monotonic()
+        key = call.node.group, file.digest, file.layout.at(wanted.start).index
+        readers = self._readers[key] = self._readers.get(key) or deque(maxlen=self._MAX_READERS)
+        earlier: list[PeerAddress] = []
+        for each in readers:
+            covers = each.range.start <= wanted.start and wanted.stop <= each.range.stop
+            if covers and now - each.at < self._TTL_S:
+                if each.peer.node_id == call.node.node_id:
+                    break  # later ones may wait for the caller
+                earlier.append(each.peer)
+        else:
+            readers.append(_Reader(address_of(call.node), wanted, now))
+        if not earlier:
+            return ()
+        parent = (len(earlier) - 1) // 2
+        return tuple(dict.fromkeys((earlier[parent], earlier[max(0, parent - 1) // 2])))
+
+
+class _Reader(Struct, frozen=True, gc=False):
+    peer: PeerAddress
+    range: ByteRange
+    at: float

@@ -12,9 +12,9 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
-import libtorrent as lt
 from msgspec import Struct
 
+from eagle_node.common.bencode import bencode
 from eagle_node.common.errors import Malformed
 from eagle_node.common.net import is_loopback
 from eagle_node.common.values import InfoHash
@@ -108,7 +108,7 @@ class ExternalClients:
             return self._failure(str(error))
         known = {each: self._swarms[each] for each in hashes if each in self._swarms}
         files: Any = {each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()}
-        return bytes(lt.bencode({b"files": files}))
+        return bencode({b"files": files})
 
     def expire(self, before: float) -> None:
         """Forget who has not announced since ``before``, and torrents without any client."""
@@ -120,7 +120,7 @@ class ExternalClients:
     def _failure(self, reason: str) -> bytes:
         """Without an interval, libtorrent 2.1.1 waits for 30 minutes before it tries again."""
         reply: Any = {b"failure reason": reason.encode(), b"interval": round(self._interval_s)}
-        return bytes(lt.bencode(reply))
+        return bencode(reply)
 
     def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _ClientSwarm) -> bytes:
         reply = swarm.counts() | {
@@ -139,7 +139,7 @@ class ExternalClients:
                 | ({} if announce.no_peer_id else {b"peer id": peer.peer_id})
                 for peer in peers
             ]
-        return bytes(lt.bencode(reply))
+        return bencode(reply)
 
 
 def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:

@@ -58,16 +58,12 @@ class BlobSwarm:
         self,
         record: NodeRecord,
         segments: bytes | None,
-        port: int,
         now: float,
         *,
         from_registry: bool = False,
     ) -> None:
         """Record what a node has, as in `HeldBlob`. One that uses the registry becomes a seeder."""
         member = self._member(record)
-        if member.port != port:
-            member.port = port
-            self._changed.update((self._key, child) for child in member.children)
         if member.segments != segments:
             member.progressed = now
         becomes_seeder = from_registry and not member.from_registry
@@ -133,7 +129,8 @@ class BlobSwarm:
                 member.segments, member.segments_done = b"", 0
             member.segments_done = max(member.segments_done, request.segments_done)
             member.has_joined = member.is_downloading = True
-            member.from_registry, member.port, member.progressed = False, 0, now
+            member.from_registry = False
+            member.progressed = now
             self._holders.place(member)
             self._groups.reassign(member.node_id)  # its children took it for complete
             self._groups.enter(member, now, is_slow=self._is_slow(member), ranges_only=ranges_only)
@@ -171,7 +168,7 @@ class BlobSwarm:
             path += [each for each in usable if each.record.complaints or each.is_seeder]
             del path[_ANCESTORS + 1 : -1]
             peers = islice({each.node_id: each for each in path + others}.values(), MAX_PEERS)
-            stripes.append(tuple(address_of(each.record.info, each.port) for each in peers))
+            stripes.append(tuple(address_of(each.record.info) for each in peers))
         return tuple(stripes)
 
     def check(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import io
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import urlencode
@@ -122,23 +122,25 @@ class TrackerClient:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
         return sorted(rendezvous(key, self._urls()), key=self._is_backing_off)
 
-    async def plan(self, request: PlanRequest, *, segments: Sized | None = None) -> Plan:
+    async def plan(
+        self, request: PlanRequest, *, segments_done: Callable[[], int] | None = None
+    ) -> Plan:
         """The plan for a blob.
 
         With ``known_revision`` it waits up to `LONG_POLL_S` for a change, and may move to another
-        tracker. That one orders the swarm by the current number of complete ``segments``.
+        tracker. That one orders the swarm by the current ``segments_done``.
         """
         errors: dict[str, Unavailable] = {}
         for url in self._planners(request.digest):
-            if segments is not None:
-                request = replace(request, segments_done=len(segments))
+            if segments_done is not None:
+                request = replace(request, segments_done=segments_done())
             try:
                 plan = await self._request_plan(url, request, errors)
             except Unavailable as error:
                 errors[url] = error
                 continue
             if plan is None:
-                return await self.plan(request, segments=segments)
+                return await self.plan(request, segments_done=segments_done)
             self._planned_by[request.digest] = url, self._clock()
             return replace(plan, stripes=tuple(_dialable(s, request.node) for s in plan.stripes))
         raise _no_answer(errors.values())

@@ -20,6 +20,7 @@ from msgspec.structs import force_setattr
 from eagle_node.common import json
 from eagle_node.common.errors import Malformed
 from eagle_node.common.layout import MAX_SIZE, segment_count
+from eagle_node.common.net import Address
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.security.trust import from_anybody
 
@@ -64,21 +65,25 @@ def decode(body: bytes, kind: type[T]) -> T:
         raise Malformed(str(error)) from error
 
 
-@from_anybody("node_id", "host", "port", "http_port", "is_http_only")
+@from_anybody("node_id", "host", "port", "torrent_port")
 class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Where a peer's BitTorrent listener is."""
+    """Where a peer listens."""
 
     node_id: CheckedNodeId
     host: str
     """IP address, canonical text."""
     port: Port
-    http_port: OptionalPort = 0
-    """Where it sends segments over HTTP; 0: unknown."""
-    is_http_only: bool = False
-    """It has the blob in containerd's content store, which libtorrent cannot read."""
+    """Its peer port."""
+    torrent_port: OptionalPort = 0
+    """0 unless it runs BitTorrent."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "host", canonical_ip(self.host))
+
+    @property
+    def address(self) -> Address:
+        """Its host and peer port."""
+        return Address(self.host, self.port)
 
 
 @from_anybody("node_id", "host", "port", "zone", "rack", "group", "upload_rate", "seeder")
@@ -89,7 +94,7 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     host: str
     """IP address, canonical text."""
     port: Port
-    """TCP port of its BitTorrent listener."""
+    """Its peer port."""
     zone: Text = ""
     rack: Text = ""
     group: Text = ""
@@ -97,8 +102,8 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Bytes/s that it can or may send; 0 is unknown."""
     seeder: bool = False
     """Whether it downloads from registries for the other nodes."""
-    http_port: OptionalPort = 0
-    """TCP port at which it sends segments over HTTP; 0: none."""
+    torrent_port: OptionalPort = 0
+    """0 unless it runs BitTorrent."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "host", canonical_ip(self.host))
@@ -113,8 +118,6 @@ class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """None: all of it, verified; else a bitmap of verified segments."""
     from_registry: bool = False
     """It gets the rest from the blob's origin, not from other nodes."""
-    port: OptionalPort = 0
-    """TCP port of its HTTP server, if the node offers this blob only there; else 0."""
 
     def __post_init__(self) -> None:
         if self.segments is not None and not fits(self.segments, segment_count(self.size)):
@@ -143,7 +146,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     segments_done: Size = 0
     """Segments that it has."""
     seeder: Text = ""
-    """The id of the seeder that has answered this node. It has the blob, or is fetching it."""
+    """The id of the seeder or holder that has answered this node. It has or fetches the blob."""
     known_revision: Text = ""
     """Answer once the plan has another revision than this, or after a while."""
 
@@ -320,14 +323,10 @@ def canonical_ip(text: str) -> str:
     return str(address)
 
 
-def address_of(node: NodeInfo, http_port: int = 0) -> PeerAddress:
-    """Where ``node`` listens; ``http_port`` if it offers a blob only there."""
+def address_of(node: NodeInfo) -> PeerAddress:
+    """Where ``node`` listens."""
     return PeerAddress(
-        node_id=node.node_id,
-        host=node.host,
-        port=node.port,
-        http_port=http_port or node.http_port,
-        is_http_only=bool(http_port),
+        node_id=node.node_id, host=node.host, port=node.port, torrent_port=node.torrent_port
     )
 
 

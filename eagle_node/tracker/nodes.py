@@ -158,7 +158,8 @@ class LiveNodes:
     def add(self, record: NodeRecord) -> None:
         node = record.info
         self.by_id[node.node_id] = record
-        self.listeners[node.host, node.port] = node.node_id
+        if node.torrent_port:
+            self.listeners[node.host, node.torrent_port] = node.node_id
         self.hosts[node.host] += 1
         if node.seeder:
             self.seeders.add(node.node_id)
@@ -166,8 +167,8 @@ class LiveNodes:
 
     def remove(self, node: NodeInfo) -> None:
         del self.by_id[node.node_id]
-        if self.listeners.get((node.host, node.port)) == node.node_id:
-            del self.listeners[node.host, node.port]
+        if self.listeners.get((node.host, node.torrent_port)) == node.node_id:
+            del self.listeners[node.host, node.torrent_port]
         self.hosts[node.host] -= 1
         if not self.hosts[node.host]:
             del self.hosts[node.host]
@@ -219,7 +220,7 @@ class LiveNodes:
         nodes = [record.info for record in self.by_id.values()]
         assert self.hosts == Counter(node.host for node in nodes)
         assert self.seeders == {node.node_id for node in nodes if node.seeder}
-        assert self.listeners.items() <= {((node.host, node.port), node.node_id) for node in nodes}
+        assert self.listeners.items() <= {((n.host, n.torrent_port), n.node_id) for n in nodes}
         assert sum(map(len, self._rings.values())) == len(nodes)
 
     def _neighbours(self, node: NodeInfo) -> Iterator[NodeRecord]:

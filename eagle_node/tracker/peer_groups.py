@@ -138,8 +138,6 @@ class SwarmMember(Struct):
     segments_done: int = 0
     from_registry: bool = False
     """It has announced that it downloads the blob from the registry."""
-    port: int = 0
-    """Its HTTP port, if it offers the blob only there; else 0."""
     has_joined: bool = False
     """It has asked for a plan. A seeder that has not gets the blob from the registry."""
     is_downloading: bool = False

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import psycopg
 
 T = TypeVar("T")
-_TABLES = "eagle_node_4"
+_TABLES = "eagle_node_5"
 """The schema. Each change of the tables gets a new one, so that releases run side by side."""
 _CONNECTIONS = 4
 _ANSWER_S = 10.0
@@ -212,10 +212,10 @@ class _PostgresConnection:
         query = query.replace("blob IN ({})", "blob = ANY (ARRAY({}))")
         return list(self.execute(query.format(table), [encode(rows).decode(), *values]))
 
-    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, str]], /) -> None:
         rows = (
-            "SELECT json_array_elements_text(blobs::json)::bigint, location, node, port, segments"
-            " FROM ({}) AS staged (blobs, location, node, port, segments)"
+            "SELECT json_array_elements_text(blobs::json)::bigint, location, node, segments"
+            " FROM ({}) AS staged (blobs, location, node, segments)"
         )
         self.execute_with(SAVE_HOLDINGS.format(rows), groups)
 

@@ -52,11 +52,10 @@ _MIN_DELAYS = 10
 
 
 class Holding(Struct, frozen=True, kw_only=True, gc=False):
-    """A blob on a node, as it is stored. For ``segments`` and ``port`` see `HeldBlob`."""
+    """A blob on a node, as it is stored. For ``segments`` see `HeldBlob`."""
 
     node_id: NodeId
     segments: bytes | None = None
-    port: int = 0
     group: str = ""
     location: int = 0
     """See `location_of`."""
@@ -130,7 +129,7 @@ class TrackerState:
             if record is None or key in record.swarms or each.node_id in self.nodes.unreachable:
                 continue
             if each.segments is None or fits(each.segments, segment_count(size)):
-                swarm.hold(record, each.segments, each.port, now)
+                swarm.hold(record, each.segments, now)
         return swarm
 
     def has_plan(self, request: PlanRequest) -> bool:
@@ -187,7 +186,7 @@ class TrackerState:
             self._drop_ended(record, announcement, now)
         for blob in announcement.blobs:
             if swarm := self.swarms.get((node.group, blob.digest, blob.size)):
-                swarm.hold(record, blob.segments, blob.port, now, from_registry=blob.from_registry)
+                swarm.hold(record, blob.segments, now, from_registry=blob.from_registry)
         return is_new and not announcement.replaces_all
 
     def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
@@ -238,8 +237,7 @@ class TrackerState:
         if record is None:
             self.nodes.add(record := NodeRecord(node, expires))
         elif (old := record.info) != node:
-            rate, seeder, port = node.upload_rate, node.seeder, node.http_port
-            if replace(old, upload_rate=rate, seeder=seeder, http_port=port) != node:
+            if replace(old, upload_rate=node.upload_rate, seeder=node.seeder) != node:
                 self._leave_swarms(record)
                 record.has_announced = False
             self.nodes.remove(old)
@@ -278,7 +276,13 @@ class TrackerState:
     def _expect_seeder(
         self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId]
     ) -> None:
-        """Add the seeder that the request names, else the one that the digest selects."""
+        """Add the seeder that the request names, else the one that the digest selects.
+
+        A node that has got its roots from a holder needs none.
+        """
+        source = swarm.members.get(NodeId(request.seeder))
+        if source is not None and source.segments is None:
+            return
         seeders = [
             node_id
             for node_id in self.nodes.seeders - {request.node.node_id, *unreachable}

@@ -169,7 +169,7 @@ class HolderStorage:
 
     def _parse(self, text: str) -> Holding | None:
         """None for a node that has not called this tracker."""
-        number, port, bitmap = text.split(":")
+        number, bitmap = text.split(":")
         node = self._by_number.get(int(number))
         if node is None:
             return None
@@ -177,18 +177,16 @@ class HolderStorage:
         holding = Holding(
             node_id=info.node_id,
             segments=segments,
-            port=int(port),
             group=info.group,
             location=location_of(info) | SEEDER_BIT * info.seeder,
-            holder=Raw(encode(Holder(peer=address_of(info, int(port)), segments=segments))),
+            holder=Raw(encode(Holder(peer=address_of(info), segments=segments))),
         )
-        if segments is None and holding.port in (0, info.http_port):
+        if segments is None:
             self._parsed[text] = holding
         return holding
 
     def _invalidate(self, node: _StoredNode) -> None:
-        for port in (0, node.info.http_port):
-            self._parsed.pop(f"{node.number}:{port}:", None)
+        self._parsed.pop(f"{node.number}:", None)
 
     async def _write_queue(self) -> None:
         while await self._has_writes.wait():

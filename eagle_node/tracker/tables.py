@@ -41,8 +41,8 @@ SCHEMA = (
     "CREATE TABLE node (number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, info TEXT NOT NULL,"
     " checksum BIGINT NOT NULL DEFAULT 0, version BIGINT NOT NULL DEFAULT 0)",
     "CREATE TABLE node_blobs (node BIGINT PRIMARY KEY, location BIGINT, blobs TEXT NOT NULL)",
-    "CREATE TABLE holding (blob BIGINT, location BIGINT, node BIGINT, port INTEGER NOT NULL,"
-    " segments TEXT NOT NULL, PRIMARY KEY (blob, location, node)) WITHOUT ROWID",
+    "CREATE TABLE holding (blob BIGINT, location BIGINT, node BIGINT, segments TEXT NOT NULL,"
+    " PRIMARY KEY (blob, location, node)) WITHOUT ROWID",
 )
 """``blob``: see `blob_keys`. ``location``: see `location_of`. ``segments``: a bitmap in hex, empty
 for a complete blob. ``version`` grows with each write of a node. ``node_blobs`` lists a node's
@@ -70,18 +70,17 @@ SAVE_BLOBS = (
     " DO UPDATE SET location = excluded.location, blobs = excluded.blobs"
 )
 SAVE_HOLDINGS = (
-    "INSERT INTO holding (blob, location, node, port, segments) {} ORDER BY 1"
+    "INSERT INTO holding (blob, location, node, segments) {} ORDER BY 1"
     " ON CONFLICT (blob, location, node)"
-    " DO UPDATE SET port = excluded.port, segments = excluded.segments"
-    " WHERE holding.port <> excluded.port OR holding.segments <> excluded.segments"
+    " DO UPDATE SET segments = excluded.segments WHERE holding.segments <> excluded.segments"
 )
 """Sorted by blob, so that a batch writes each page once."""
 DROP_HOLDINGS = "DELETE FROM holding WHERE blob IN ({}) AND location = ? AND node = ?"
 DROP_NODE = "DELETE FROM node WHERE id = ? AND version = ? RETURNING number"
 DROP_BLOBS = "DELETE FROM node_blobs WHERE node = ? RETURNING location, blobs"
 _SIDE = (
-    "coalesce((SELECT group_concat(node || ':' || port || ':' || segments, ' ') FROM"
-    " (SELECT node, port, segments FROM holding WHERE blob = wanted AND location {} near"
+    "coalesce((SELECT group_concat(node || ':' || segments, ' ') FROM"
+    " (SELECT node, segments FROM holding WHERE blob = wanted AND location {} near"
     f" ORDER BY location {{}} LIMIT {MAX_NEAR}) AS side), '')"
 )
 _AROUND = f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}"
@@ -96,8 +95,8 @@ COUNT_HOLDERS = (
     " GROUP BY node HAVING count(*) = ?) AS complete"
 )
 
-Offer = tuple[int, str]
-"""How a node offers a blob: the columns ``port`` and ``segments``."""
+Offer = str
+"""What a node has of a blob: the column ``segments``."""
 
 
 class SqlConnection(Protocol):
@@ -111,7 +110,7 @@ class SqlConnection(Protocol):
     ) -> list[tuple[Any, ...]]:
         """Run a statement with a table of ``rows`` in the place of its braces."""
 
-    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, str]], /) -> None:
         """Run `SAVE_HOLDINGS`. A group is a JSON array of blobs, and the other four columns."""
 
 
@@ -151,12 +150,12 @@ class QueuedUpdate(Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, announcement: Announcement) -> Self:
-        digests: dict[tuple[int, bytes | None], list[Digest]] = defaultdict(list)
+        digests: dict[bytes | None, list[Digest]] = defaultdict(list)
         for blob in announcement.blobs[:MAX_BLOBS]:
-            digests[blob.port, blob.segments].append(blob.digest)
-        blobs = {(port, (bits or b"").hex()): blob_keys(d) for (port, bits), d in digests.items()}
+            digests[blob.segments].append(blob.digest)
+        blobs = {(bits or b"").hex(): blob_keys(each) for bits, each in digests.items()}
         removed = blob_keys(announcement.removed[:MAX_BLOBS])
-        size = sum(OVERHEAD + len(bits) // 8 + len(keys) for (_, bits), keys in blobs.items())
+        size = sum(OVERHEAD + len(bits) // 8 + len(keys) for bits, keys in blobs.items())
         previous = None if announcement.replaces_all else announcement.previous
         size += OVERHEAD + len(removed)
         return cls(previous, announcement.checksum, blobs, removed, size, announcement.resync)
@@ -179,7 +178,7 @@ def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
 
 
 def find_holders(connection: SqlConnection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
-    """For each blob and location, the holdings around it as ``node:port:segments``."""
+    """For each blob and location, the holdings around it as ``node:segments``."""
     rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
     found: list[list[str]] = [[] for _ in look_ups]
     for (text,) in rows:
@@ -193,7 +192,7 @@ def save_nodes(
 ) -> dict[NodeId, NodeRow]:
     """Write nodes and their updates; returns their rows without the blobs."""
     saved: dict[NodeId, NodeRow] = {}
-    groups: list[tuple[str, int, int, int, str]] = []
+    groups: list[tuple[str, int, int, str]] = []
     # All trackers lock nodes in the same order, so they do not deadlock.
     for some in _chunks(sorted(nodes, key=lambda each: each[0].node_id), _NODES_PER_STEP):
         connection.execute_with(SAVE_NODES, [(info.node_id, _json(info)) for info, _ in some])
@@ -208,7 +207,7 @@ def save_nodes(
                 changed.append(row)
                 kept = row.blobs if row.location == before.location else ()
                 _drop(connection, before.number, before.location, {*before.blobs}.difference(kept))
-                groups += [(_json(b), row.location, row.number, *o) for o, b in added.items()]
+                groups += [(_json(b), row.location, row.number, o) for o, b in added.items()]
         connection.execute_with(SAVE_CHECKSUMS, [(row.number, row.checksum) for row in changed])
         lists = [(row.number, row.location, _json(row.blobs)) for row in changed]
         connection.execute_with(SAVE_BLOBS, lists)
@@ -272,8 +271,8 @@ def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
 
 
 _OLD_TABLES = ("torrent", "holding", "blob", "node", "node_blobs")
-MIGRATIONS = (*[()] * 6, (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA))
-"""Version 7 drops the tables of all earlier ones: nodes announce their blobs again."""
+MIGRATIONS = (*[()] * 7, (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA))
+"""Version 8 drops the tables of all earlier ones: nodes announce their blobs again."""
 _READ_CACHE_KIB = 32 << 10
 """Holds the inner pages of 20 million holdings."""
 
@@ -333,7 +332,7 @@ class SqliteEngine:
                 connection.execute(f"PRAGMA temp_store_directory = '{directory}'")
         connection.execute("PRAGMA threads = 2")
         connection.execute(f"PRAGMA journal_size_limit = {16 << 20}")
-        connection.execute("CREATE TEMP TABLE staged (blobs, location, node, port, segments)")
+        connection.execute("CREATE TEMP TABLE staged (blobs, location, node, segments)")
 
 
 class _SqliteConnection:
@@ -350,8 +349,8 @@ class _SqliteConnection:
             found += self.execute(query.format(table), [*chain(*some), *values])
         return found
 
-    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, str]], /) -> None:
         self.execute_with("INSERT INTO staged {}", groups)
-        rows = "SELECT value, location, node, port, segments FROM staged, json_each(blobs)"
+        rows = "SELECT value, location, node, segments FROM staged, json_each(blobs)"
         self.execute(SAVE_HOLDINGS.format(rows))
         self.execute("DELETE FROM staged")

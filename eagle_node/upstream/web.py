@@ -56,4 +56,6 @@ def _resource(name: Name, credentials: Credentials) -> Resource:
         subject, digest = f"file {name}", ""
     else:
         subject, digest = f"blob {name}", name.digest
-    return Resource(name.repository, name.url_path, subject, credentials, digest, is_client_url=True)
+    return Resource(
+        name.repository, name.url_path, subject, credentials, digest, is_client_url=True
+    )

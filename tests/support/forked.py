@@ -29,7 +29,7 @@ MODULES = ("eagle_node", "tests.integration.")
 PRELOADED = (
     "__main__",  # otherwise each child imports it again
     *("eagle_node.cli.run", "eagle_node.cli.status", "eagle_node.cli.doctor", "eagle_node.cli.get"),
-    *("eagle_node.app.app", "eagle_node.rpc.server", "google.protobuf.descriptor_pb2"),
+    *("eagle_node.app.app", "eagle_node.bittorrent.transport"),
     *("google.protobuf.message_factory", "grpc._utilities", "importlib.metadata", "encodings.idna"),
     *("eagle_node.app.cluster_view", "grpc.aio", "sqlite_utils", __name__),
 )

@@ -22,7 +22,7 @@ EAGLE_NODE = (sys.executable, "-m", "eagle_node")
 """The command."""
 ANY_PORT = (
     *("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0"),
-    *("--torrent-port", "0", "--torrent-tls-port", "0"),
+    *("--torrent-port", "0"),
     *("--seeder-port", "0", "--peer-port", "0"),
 )
 ELECTED = ("--role", "auto", "--join", "127.0.0.1:1")
@@ -69,7 +69,7 @@ class Node:
 
     @property
     def seeder_address(self) -> str:
-        """``host:port`` of the seeder's gRPC service, as ``--seeder`` takes it."""
+        """``host:port`` of its peer port, as ``--seeder`` takes it."""
         return f"{self.host}:{self._ports['seeder']}"
 
     @property

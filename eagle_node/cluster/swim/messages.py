@@ -89,8 +89,6 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
     """The configured virtual IP."""
-    seeder_port: Port = 0
-    """The port of its seeder; 0: the peer port."""
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():

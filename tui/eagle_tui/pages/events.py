@@ -29,6 +29,7 @@ _KINDS = {
     "blob-added": Style.CACHE("+"),
     "blob-evicted": Style.MUTED("−"),
     "blob-changed": Style.ACCENT("⚑"),
+    "blob-damaged": Style.WARN("▲"),
     "member-joined": Style.GOOD("●"),
     "member-suspect": Style.WARN("◐"),
     "member-changed": Style.ACCENT("○"),
