@@ -105,7 +105,7 @@ NATIVE := $(shell uname -m)
 ARCH ?= $(NATIVE)
 ifeq ($(ARCH),$(NATIVE))
 ARTEFACTS := $(KINDS)
-PROVEN := wheel pex pyz executable deb image engines systemd hosts
+PROVEN := wheel pex pyz executable deb image engines systemd hosts installer
 PROOF_TOOLS := packaging/apt/package.txt
 DIST ?= dist
 else

@@ -2,8 +2,9 @@
 # The same node on every host that is named, over ssh: ./install.sh 10.0.0.1 10.0.0.2 10.0.0.3
 #
 # Wants the .deb of `make package` (DEB, default: the newest in ../../dist) and ssh to the hosts as
-# root, or as a user with sudo (REMOTE, default: ssh). Run it again after a change: it changes nothing
-# that is already so. The first host makes the cluster key, the others get a copy of it.
+# root, or as a user with sudo (REMOTE, default: ssh). The first host runs eagle-node init, the others
+# eagle-node join; OPTIONS go to both, for example OPTIONS='--registry registry.example --yes'.
+# Run it again after a change, or with more hosts: it changes nothing that is already so.
 set -eu
 
 if [ $# -eq 0 ]; then
@@ -24,20 +25,11 @@ on() {
     $remote "$1" 'if [ "$(id -u)" = 0 ]; then exec sh -eu; else exec sudo sh -eu; fi'
 }
 
-config() {
-    echo 'data-dir = "/var/lib/eagle-node"'
-    echo 'role = "auto"'
-    echo "advertise = \"$1\""
-    if [ "$1" != "$first" ]; then
-        echo "join = [\"$first\"]"
-    else
-        echo "join = [$(printf '"%s", ' "$@" | sed 's/^[^ ]* //; s/, $//')]"
-    fi
-    echo 'cluster-key-file = "/etc/eagle-node/cluster.key"'
-    echo 'cache-size = "20GiB"'
+# field NAME: that value of the JSON document in $invitation
+field() {
+    echo "$invitation" | sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p"
 }
 
-key=
 for host in "$@"; do
     echo "== $host"
     # A directory of its own, which nobody on that host can have prepared; apt's user has to read it.
@@ -49,38 +41,13 @@ for host in "$@"; do
         echo "apt-get install -qq -y --allow-downgrades -o Dpkg::Options::=--force-confold $package"
         echo "rm -r $(dirname "$package")"
     } | on "$host"
-    if [ -z "$key" ]; then
-        key=$(on "$host" <<'END'
-file=/etc/eagle-node/cluster.key
-[ -s "$file" ] || (umask 077; head -c 32 /dev/urandom | base64 >"$file")
-cat "$file"
-END
-        )
+    if [ "$host" = "$first" ]; then
+        echo "eagle-node init ${OPTIONS:-} --json >/dev/null" | on "$host"
+        continue
     fi
-    others=$host
-    [ "$host" = "$first" ] && others=$*
-    {
-        echo "cat >/etc/eagle-node/cluster.key <<'END'"
-        echo "$key"
-        echo "END"
-        echo "chown root:eagle-node /etc/eagle-node/cluster.key"
-        echo "chmod 0640 /etc/eagle-node/cluster.key"
-        echo "cat >/etc/eagle-node/config.toml <<'END'"
-        # shellcheck disable=SC2086
-        config $others
-        echo "END"
-        echo "systemctl enable --quiet eagle-node"
-        echo "systemctl restart eagle-node"
-    } | on "$host"
+    # Each host gets a token of five minutes. It travels on standard input, where ps does not show it.
+    invitation=$(echo "eagle-node init --ttl 300 --json 2>/dev/null" | on "$first")
+    echo "echo $(field token) | eagle-node join '$(field address)' - ${OPTIONS:-}" | on "$host"
 done
 echo "== all hosts"
-for host in "$@"; do
-    on "$host" <<'END'
-tries=0
-until eagle-node status; do
-    tries=$((tries + 1))
-    [ "$tries" -lt 30 ]
-    sleep 1
-done
-END
-done
+echo "eagle-node status" | on "$first"

@@ -9,6 +9,7 @@ bundles Python runs on a file system without one.
     emulated       a pex or a zipapp for another architecture, under qemu
     engines        the image by docker-compose and by podman
     systemd        the Debian package under systemd, and the installer on three hosts
+    first_cluster  the README's commands on three hosts with containerd and Docker
     machine        a Debian with systemd as PID 1, in namespaces
     system         what they share: the built files, bare Pythons, root file systems
 """

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from eagle_node import __version__
-from tests.artefacts import engines, systemd
+from tests.artefacts import engines, first_cluster, systemd
 from tests.artefacts.end_to_end import check_program
 from tests.artefacts.environments import ARTEFACTS, Environment, environments, scratch
 from tests.artefacts.system import Dist
@@ -28,7 +28,11 @@ DEPLOYMENTS = {
         systemd.lifecycle,
         "a booted Debian: installed, killed, sandboxed, upgraded, purged",
     ),
-    "hosts": (systemd.three_hosts, "three machines: installed twice, one cluster"),
+    "hosts": (
+        first_cluster.first_cluster,
+        "the README on three machines: one copy of a private image; rotated, reloaded, removed",
+    ),
+    "installer": (systemd.installer, "three machines over ssh: installed twice, one cluster"),
 }
 """Further checks by name, and what they prove."""
 

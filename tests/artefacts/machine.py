@@ -8,25 +8,35 @@ clock or change kernel settings.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
+import json
 import os
+import shutil
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from tests.artefacts.system import CHROOT, MAKE_ROOT_S, RELEASE, debian
+from tests.support import write
 from tests.support.process import CommandFailed, Process, run, running
 from tests.support.waiting import until, until_value
 
 BOOT = Path(__file__).with_name("boot.sh")
 BOOT_S = 120.0
+POWER_OFF = signal.SIGRTMIN + 4
+"""For PID 1 (systemd(1)). Its shutdown would wait for a command that was entered from outside."""
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 PACKAGES = "dbus,iproute2,systemd-sysv"
 """Packages added to a minimal Debian for login and inspection."""
 KEPT_DEBS = ("adduser", "ca-certificates")
 """eagle-node's dependencies, downloaded but not installed, because apt is offline there."""
+DOCKER_CLIENT = () if RELEASE == "bookworm" else ("docker-cli",)
+RUNTIMES = ("ca-certificates", "containerd", "docker.io", *DOCKER_CLIENT)
+DOCKER_WITHOUT_NETWORK = {"bridge": "none", "iptables": False, "ip-forward": False}
+LAYER_STORES = "tmpfs /var/lib/containerd tmpfs\ntmpfs /var/lib/docker tmpfs\n"
+"""For fstab. Runtimes unpack layers with overlayfs, which cannot write to another overlayfs."""
 
 _sequence = itertools.count()
 
@@ -38,7 +48,7 @@ class Machine:
         self.namespace = namespace
         self.root = root
         """Its root directory, without its mounts."""
-        self.enter = ["nsenter", f"--target={init}", "--all", "--wd=/", "env", "-i", PATH]
+        self.enter = ["nsenter", f"--target={init}", "--all", "--wd", "env", "-i", PATH]
         """The command prefix that runs a command in it as root."""
 
     async def run(self, *argv: str, timeout: float = 120.0) -> str:
@@ -61,21 +71,19 @@ class Machine:
 
 @asynccontextmanager
 async def machine(root: Path, *, namespace: str, log: Path) -> AsyncIterator[Machine]:
-    """Boot the system in ``root`` in that network namespace, and shut it down on exit."""
+    """Boot ``root`` in that network namespace, and shut it down on exit. A failure kills it."""
     async with _control_group() as group:
         unshare = ["unshare", "-pmuiC", "--fork", "--kill-child", str(BOOT), str(root)]
         argv = ["sh", "-c", 'echo 0 >"$0/cgroup.procs"; exec "$@"', str(group), *unshare]
-        async with running(argv, log=log, namespace=namespace) as process:
+        async with running(argv, log=log, namespace=namespace, grace=1.0) as process:
             children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
             init = await until(children.read_text, what="PID 1 of the new namespace")
-            booted = Machine(root, int(init.split()[0]), namespace)
+            pid = int(init.split()[0])
+            booted = Machine(root, pid, namespace)
             await _until_booted(booted, process)
-            try:
-                yield booted
-            finally:
-                with contextlib.suppress(CommandFailed):
-                    await asyncio.shield(booted.run("systemctl", "--no-block", "poweroff"))
-                    await asyncio.shield(process.wait(timeout=BOOT_S))
+            yield booted
+            os.kill(pid, POWER_OFF)
+            await process.wait(timeout=BOOT_S)
 
 
 async def debian_with_systemd(work: Path) -> Path:
@@ -89,6 +97,25 @@ async def debian_with_systemd(work: Path) -> Path:
         (root / "etc" / "machine-id").write_text("")  # each gets its own (machine-id(5))
 
     return await debian(work, f"machine-{RELEASE}", f"--include={PACKAGES}", finish=finish)
+
+
+async def debian_with_runtimes(work: Path) -> Path:
+    """`debian_with_systemd` with Debian's containerd and Docker, built once."""
+    base = await debian_with_systemd(work)
+    root = work / f"runtimes-{RELEASE}"
+    if root.exists():
+        return root
+    part = root.with_suffix(".part")
+    shutil.rmtree(part, ignore_errors=True)
+    await run(["cp", "--archive", str(base), str(part)], timeout=MAKE_ROOT_S)
+    write(part / "usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n").chmod(0o755)  # starts nothing
+    apt = ["env", "-i", PATH, "DEBIAN_FRONTEND=noninteractive", CHROOT, str(part), "apt-get"]
+    await run([*apt, "install", "--yes", "--no-install-recommends", *RUNTIMES], timeout=MAKE_ROOT_S)
+    (part / "usr/sbin/policy-rc.d").unlink()
+    write(part / "etc/docker/daemon.json", json.dumps(DOCKER_WITHOUT_NETWORK))
+    write(part / "etc/fstab", LAYER_STORES)
+    part.rename(root)
+    return root
 
 
 @asynccontextmanager

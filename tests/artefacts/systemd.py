@@ -10,7 +10,7 @@ import json
 import re
 import shlex
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -48,6 +48,12 @@ PROBE_OUTPUT = re.compile(
     r"[1-5]\n"
     r"wrote mine\n"
 )
+KILLER = """\
+#!/bin/sh
+[ "$1" = {verb} ] && kill -KILL $PPID && exit 1
+exec /usr/bin/systemctl "$@"
+"""
+"""A ``systemctl`` that kills the caller of one verb."""
 
 
 async def lifecycle(dist: Dist, directory: Path) -> None:
@@ -65,6 +71,9 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _check_sandbox(host)
                 await _check_virtual_ip(host)
                 await _check_config_error(host)
+                await _check_own_key_file(host)
+                await _check_interrupted_init(host)
+                await _check_single_executable(host, dist.file(NAME))
                 await _is_upgraded(host, deb)
             async with machine(root, namespace=namespace, log=directory / "boot.log") as host:
                 await until_ready(host.namespace)  # enabled: it starts with the machine
@@ -72,7 +81,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _check_removal(host, deb)
 
 
-async def three_hosts(dist: Dist, directory: Path) -> None:
+async def installer(dist: Dist, directory: Path) -> None:
     """The example's installer runs twice, with a script as its ssh; each host counts three."""
     base, hosts = await debian_with_systemd(dist.work), {}
     async with network(["a", "b", "c"]) as net, AsyncExitStack() as stack:
@@ -86,18 +95,43 @@ async def three_hosts(dist: Dist, directory: Path) -> None:
         script = f'#!/bin/sh\ncase $1 in\n{cases}*) echo "no host $1" >&2; exit 255 ;;\nesac\n'
         write(directory / "remote", script).chmod(0o755)
         env = {"REMOTE": f"{directory}/remote", "DEB": str(dist.file("eagle-node_*.deb"))}
-        installer = [str(ROOT / "examples" / "three-hosts" / "install.sh"), *hosts]
+        command = [str(ROOT / "examples" / "three-hosts" / "install.sh"), *hosts]
+        invocations = []
         for _ in range(2):
-            output = (await run(installer, env=env, timeout=600)).stdout
+            output = (await run(command, env=env, timeout=600)).stdout
             assert output.count("== ") == len(hosts) + 1, output
+            invocations.append([await host.shows(NAME, "InvocationID") for host in hosts.values()])
+        assert invocations[0] == invocations[1], "the second run restarts a node"
+        await until_members(list(hosts.values()))
 
-        async def are_one_cluster() -> bool:
-            with suppress(CommandFailed):
-                views = [(await _status(host))["cluster"]["members"] for host in hosts.values()]
-                return all(sum(m["state"] == "alive" for m in view) == 3 for view in views)
-            return False
 
-        await until(are_one_cluster, what="three members everywhere", timeout=90, interval=0.2)
+async def until_members(hosts: Sequence[Machine]) -> None:
+    """Wait until each host is ready, and counts all as live members."""
+
+    async def are_one_cluster() -> bool:
+        with suppress(CommandFailed):
+            views = [(await status(host))["cluster"]["members"] for host in hosts]
+            return all(sum(m["state"] == "alive" for m in view) == len(hosts) for view in views)
+        return False
+
+    await until(are_one_cluster, what="all members everywhere", timeout=TIMEOUT_S, interval=0.2)
+    for host in hosts:
+        await until_ready(host.namespace)
+
+
+async def run_until_killed(host: Machine, command: str, *, at: str) -> None:
+    """Run ``command``, and kill it when it calls ``systemctl`` with the verb ``at``."""
+    killer = write(host.root / "usr/local/bin/systemctl", KILLER.format(verb=at))
+    killer.chmod(0o755)
+    assert await host.run("sh", "-c", f"{command} >/dev/null; echo $?") == "137\n"
+    killer.unlink()
+
+
+async def reload(host: Machine, result: str) -> None:
+    """Reload the service, and wait until ``systemctl status`` shows ``result``."""
+    await host.run("systemctl", "reload", NAME)
+    shown = partial(host.run, "systemctl", "status", "--full", "--lines=0", NAME)
+    await _until(shown, lambda text: result in text)
 
 
 async def _installs(host: Machine, deb: Path) -> None:
@@ -105,8 +139,8 @@ async def _installs(host: Machine, deb: Path) -> None:
     shutil.copy(deb, host.root / "root")
     await host.run("apt-get", "install", "--yes", f"/root/{deb.name}", timeout=300)
     for package in (NAME, "adduser", "ca-certificates"):
-        status = await host.run("dpkg-query", "--show", "--showformat=${db:Status-Status}", package)
-        assert status == "installed", f"{package}: {status}"
+        state = await host.run("dpkg-query", "--show", "--showformat=${db:Status-Status}", package)
+        assert state == "installed", f"{package}: {state}"
     assert "inactive" in await host.refuses("systemctl", "is-active", NAME)
     assert "disabled" in await host.refuses("systemctl", "is-enabled", NAME)
 
@@ -130,14 +164,14 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
     image = files_image(directory / "image", (1 << 20, 64 << 10))
     async with docker_registry(directory / "registry", on=there) as registry:
         await push(image, registry, "library/app")
-        _configure(host, 'blob-store = "file:///var/lib/eagle-node/store"\n', first=True)
-        _configure(host, registry.table("registry.example"))
+        configure(host, 'blob-store = "file:///var/lib/eagle-node/store"\n', first=True)
+        configure(host, registry.table("registry.example"))
         await host.run("systemctl", "restart", NAME)
         await until_ready(host.namespace)
         reference = "registry.example/library/app:latest"
         await host.run("eagle-node", "get", reference, "--output", "/root/app")
-        status = await _status(host)
-        assert status["traffic"]["registry_bytes"] >= sum(layer.size for layer in image.layers)
+        traffic = (await status(host))["traffic"]
+        assert traffic["registry_bytes"] >= sum(layer.size for layer in image.layers)
         store = host.root / "var/lib/eagle-node/store"
         names = {blob.digest.removeprefix("sha256:") for blob in image.layers}
         await until(lambda: names <= {path.name for path in store.rglob("*")}, timeout=TIMEOUT_S)
@@ -159,7 +193,7 @@ async def _check_restart(host: Machine) -> None:
         assert await host.shows(NAME, "NRestarts") == str(count)
         journal = await _journal(host)
         assert text in journal, journal
-    assert (await _status(host))["cache"]["blobs"] > 0
+    assert (await status(host))["cache"]["blobs"] > 0
 
 
 async def _check_sandbox(host: Machine) -> None:
@@ -178,7 +212,7 @@ async def _check_sandbox(host: Machine) -> None:
 
 async def _check_virtual_ip(host: Machine) -> None:
     """A drop-in grants the virtual IP's two capabilities. Without it, the node reports an error."""
-    old = _configure(host, f'vip = "{ADDRESS}/16@eth0"\n', first=True)
+    old = configure(host, f'vip = "{ADDRESS}/16@eth0"\n', first=True)
     await host.refuses("systemctl", "restart", NAME)
     await _until(lambda: _journal(host), lambda text: "with CAP_NET_ADMIN" in text)
     _drop_in(host, "vip.conf", (DROP_INS / "vip.conf").read_text())
@@ -201,7 +235,7 @@ async def _check_virtual_ip(host: Machine) -> None:
 
 async def _check_config_error(host: Machine) -> None:
     """The node reports the line of a configuration error, and systemd does not restart it."""
-    old = _configure(host, "cache-sise = 1\n", first=True)
+    old = configure(host, "cache-sise = 1\n", first=True)
     await host.refuses("systemctl", "restart", NAME)
     await _until(lambda: host.shows(NAME, "ActiveState"), lambda state: state == "failed")
     assert await host.shows(NAME, "ExecMainStatus") == "2"
@@ -210,6 +244,49 @@ async def _check_config_error(host: Machine) -> None:
     assert "cache-sise" in journal, journal
     assert "cache-size" in journal, journal
     (host.root / CONFIG).write_text(old)
+    await _restarts(host)
+
+
+async def _check_own_key_file(host: Machine) -> None:
+    """The service reads a file of ``keys generate``, and cannot replace it."""
+    assert "eagle-node init" in await host.run("sh", "-c", "eagle-node doctor || true")
+    path = "/etc/eagle-node/cluster.key"
+    await host.run("eagle-node", "keys", "generate", path)
+    old = configure(host, f'cluster-key-file = "{path}"\n', first=True)
+    await _restarts(host)
+    key_id = (await status(host))["node"]["key_id"]
+    assert key_id
+    refusal = await host.refuses("eagle-node", "keys", "rotate")
+    assert "Read-only file system" in refusal, refusal
+    assert f"key {key_id} is still in use" in refusal, refusal
+    await host.run("chown", "root:root", path)
+    assert f"chown {NAME} {path}" in await host.run("sh", "-c", "eagle-node doctor || true")
+    await host.run("rm", path)
+    (host.root / CONFIG).write_text(old)
+
+
+async def _check_interrupted_init(host: Machine) -> None:
+    """``init`` finishes what a killed one has left: files of root, and a restart."""
+    keys = "/etc/eagle-node/keys"
+    await host.run("install", "--directory", "--mode=0700", keys)
+    await host.run("eagle-node", "init")
+    await host.run("install", "--mode=0600", "/dev/null", f"{keys}/.cluster.key.part")
+    await host.run("eagle-node", "keys", "rotate")
+    await run_until_killed(host, "eagle-node init --zone=z1", at="enable")
+    await host.run("eagle-node", "init", "--zone=z1")
+    assert (await status(host))["node"]["zone"] == "z1"
+
+
+async def _check_single_executable(host: Machine, executable: Path) -> None:
+    """systemd signals the executable's loader, which passes a reload on to the node."""
+    shutil.copy(executable, host.root / "opt")
+    command = f"/opt/{executable.name} run --config /{CONFIG}"
+    _drop_in(host, "executable.conf", f"[Service]\nExecStart=\nExecStart={command}\n")
+    await _restarts(host)
+    loader = await host.shows(NAME, "MainPID")
+    await reload(host, "configuration reloaded")
+    assert await host.shows(NAME, "MainPID") == loader
+    _drop_in(host, "executable.conf", None)
     await _restarts(host)
 
 
@@ -265,7 +342,8 @@ async def _journal(host: Machine, *options: str) -> str:
     return await host.run("journalctl", "--unit", NAME, *options)
 
 
-async def _status(host: Machine) -> Any:
+async def status(host: Machine) -> Any:
+    """The document of ``eagle-node status``."""
     return json.loads(await host.run("eagle-node", "status", "--json"))
 
 
@@ -278,7 +356,7 @@ async def _has_capabilities(host: Machine, mask: int) -> None:
         assert f"\n{line}\n" in state, state
 
 
-def _configure(host: Machine, text: str, *, first: bool = False) -> str:
+def configure(host: Machine, text: str, *, first: bool = False) -> str:
     """Prepend or append to the configuration. Return the previous content."""
     path = host.root / CONFIG
     old = path.read_text()
