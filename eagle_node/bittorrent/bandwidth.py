@@ -12,7 +12,6 @@ import math
 from msgspec import Struct
 
 from eagle_node.common.tasks import Clock, RateLimit, monotonic
-from eagle_node.peer.traffic import PeerTraffic
 
 ADJUST_INTERVAL_S = 0.25
 """How often the limit is divided anew."""
@@ -72,13 +71,13 @@ class _Direction(Struct):
 
 
 class BandwidthLimiter:
-    """Computes libtorrent's share of the limits of ``traffic``."""
+    """Computes libtorrent's share of the host's limits."""
 
-    def __init__(self, traffic: PeerTraffic, clock: Clock = monotonic) -> None:
+    def __init__(self, upload: RateLimit, download: RateLimit, clock: Clock = monotonic) -> None:
         self._clock = clock
         self._updated = clock()
-        self._up = _Direction(traffic.upload)
-        self._down = _Direction(traffic.download)
+        self._up = _Direction(upload)
+        self._down = _Direction(download)
 
     @property
     def is_active(self) -> bool:

@@ -33,7 +33,7 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.server import Caller
 from eagle_node.registry.credentials import Credentials, authorization_of, forwarded_credentials
 from eagle_node.registry.endpoints import registries_by_origin
-from eagle_node.registry.names import BadName, BlobRef, parse_route
+from eagle_node.registry.names import BadName, BlobRef, authority_of, parse_route
 from eagle_node.security.certificates import SERVER_NAME, NodeIdentity
 from eagle_node.security.trust import Trust
 
@@ -163,10 +163,10 @@ class MetaInfoServer:
     def _blob_at(self, text: str, caller: Caller) -> BlobRef:
         try:
             url: URL = raw_url(text)
-            name = registries_by_origin(self._registries).get(url.origin(), url.authority)
+            name = registries_by_origin(self._registries).get(url.origin(), authority_of(url))
         except ValueError as error:
             raise BadName(f"{text[:200]!r} is not a blob's URL: {error}") from error
-        caller.registry(url.authority)
+        caller.registry(authority_of(url))
         registry = caller.registry(name)
         route = parse_route("GET", url.raw_path, {"ns": registry}, default_registry=registry)
         if not isinstance(route, BlobRef):

@@ -220,7 +220,7 @@ class TorrentSession:
         self._session: Any = None
         self._torrents: dict[InfoHash, tuple[Torrent, Any]] = {}
         self._removing: dict[InfoHash, Torrent] = {}
-        self._limiter = BandwidthLimiter(traffic)
+        self._limiter = BandwidthLimiter(traffic.upload, traffic.download)
         self._shares = (-1, -1)
         self._counted: Counter[str] = Counter()
         self._alert_pipe = (-1, -1)

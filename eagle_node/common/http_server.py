@@ -239,9 +239,10 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
 
 
 class BodyWriter:
-    """Lets a thread write the body of a prepared response; a context manager.
+    """Lets threads write the body of a prepared response; an async context manager.
 
-    It raises `ConnectionError` if the client has gone, and after the block.
+    The event loop sends the last byte when the block ends. So a client that closes its connection
+    at once does not cancel the handler. It raises `ConnectionError` if the client has gone.
     """
 
     def __init__(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
@@ -251,38 +252,46 @@ class BodyWriter:
         self._transport = transport
         self._response = response
         self._loop = asyncio.get_running_loop()
+        self._left = response.content_length or 0
+        self._last = b""
         self._writing: Future[None] = Future()
         self._is_closed = False
-        self._socket = None
+        self._socket: ThreadSocket | None = None
         """None with TLS, which the event loop does."""
-        if transport.get_extra_info("sslcontext") is None:
-            self._socket = ThreadSocket(transport.get_extra_info("socket").dup())
 
-    def __enter__(self) -> Self:
+    async def __aenter__(self) -> Self:
+        if self._transport.get_extra_info("sslcontext") is None:
+            while self._transport.get_write_buffer_size():  # noqa: ASYNC110 - asyncio has no event
+                await asyncio.sleep(_FLUSH_S)
+            self._socket = ThreadSocket(self._transport.get_extra_info("socket").dup())
         return self
 
-    def __exit__(self, *_: object) -> None:
+    async def __aexit__(self, error: object, *_: object) -> None:
         self._is_closed = True
         self._writing.cancel()
         if self._socket is not None:
             self._socket.close()
-
-    async def flush(self) -> None:
-        """Wait until the kernel has what the event loop has written. Call it before `write`."""
-        while self._socket is not None and self._transport.get_write_buffer_size():  # noqa: ASYNC110
-            await asyncio.sleep(_FLUSH_S)
+        if error is None:
+            await self._response.write_eof(self._last)
 
     def write(self, data: memoryview) -> None:
-        """Send bytes; blocks."""
-        if self._socket is not None:
+        """Send bytes; blocks. One thread calls it at a time."""
+        self._left -= len(data)
+        if self._left <= 0:
+            self._last = bytes(data[-1:])
+            data = data[:-1]
+        if self._socket is None:
+            self._write_encrypted(bytes(data))
+        else:
             with self._socket.in_use():
-                return self._socket.write(data)
-        writing = self._response.write(bytes(data))
-        self._writing = asyncio.run_coroutine_threadsafe(writing, self._loop)
+                self._socket.write(data)
+
+    def _write_encrypted(self, data: bytes) -> None:
+        self._writing = asyncio.run_coroutine_threadsafe(self._response.write(data), self._loop)
         if self._is_closed:
             self._writing.cancel()
         try:
-            return self._writing.result()
+            self._writing.result()
         except CancelledError:
             raise ConnectionAbortedError("the response has ended") from None
 

@@ -6,8 +6,8 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar
@@ -239,6 +239,7 @@ class RateLimit:
         """How far ``taken`` may have come by now."""
         self._updated = clock()
         self._lock = threading.Lock()
+        self._waiters = 0
         self.taken = 0
         """Bytes taken so far, limited or not."""
 
@@ -257,7 +258,7 @@ class RateLimit:
     @property
     def has_waiters(self) -> bool:
         """Whether a caller waits for its bytes."""
-        return self._delay_s(self.taken) > 0
+        return self._waiters > 0
 
     def step(self, maximum: int) -> int:
         """Bytes to move at a time, so that callers take turns many times a second."""
@@ -267,15 +268,15 @@ class RateLimit:
 
     async def take(self, count: int) -> None:
         """Wait until ``count`` bytes may move; a count may be larger than the burst."""
-        turn = self._queue(count)
-        while (delay_s := self._delay_s(turn)) > 0:  # noqa: ASYNC110 - the rate may change
-            await asyncio.sleep(min(self._RECHECK_S, delay_s))
+        with self._turn(count) as turn:
+            while (delay_s := self._delay_s(turn)) > 0:  # noqa: ASYNC110 - the rate may change
+                await asyncio.sleep(min(self._RECHECK_S, delay_s))
 
     def take_blocking(self, count: int) -> None:
         """`take` for threads."""
-        turn = self._queue(count)
-        while (delay_s := self._delay_s(turn)) > 0:
-            time.sleep(min(self._RECHECK_S, delay_s))
+        with self._turn(count) as turn:
+            while (delay_s := self._delay_s(turn)) > 0:
+                time.sleep(min(self._RECHECK_S, delay_s))
 
     def charge(self, count: int) -> None:
         """Deduct ``count`` bytes that were already transferred."""
@@ -284,11 +285,18 @@ class RateLimit:
             bound = min(self._allowed, self.taken - self._rate * self.DEBT_S)
             self._allowed = max(bound, self._allowed - count)
 
-    def _queue(self, count: int) -> int:
+    @contextmanager
+    def _turn(self, count: int) -> Iterator[int]:
         with self._lock:
             self._refill()
             self.taken += count
-            return self.taken
+            self._waiters += 1
+            turn = self.taken
+        try:
+            yield turn
+        finally:
+            with self._lock:
+                self._waiters -= 1
 
     def _delay_s(self, turn: int) -> float:
         with self._lock:

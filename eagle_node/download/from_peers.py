@@ -325,6 +325,7 @@ class _Fetch:
             return
         try:
             await self._peers.torrents.download(self._download, header, root, credentials, plan)
+            log.debug("%s: BitTorrent has sent it", self._file.digest)
         except DiskFailure:
             raise
         except Unavailable as error:

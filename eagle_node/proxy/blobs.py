@@ -26,6 +26,7 @@ from eagle_node.common.ranges import (
     content_range,
     resolve_ranges,
 )
+from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager
@@ -117,19 +118,18 @@ async def _send_blob(
     await response.prepare(request)
     ranges = [part for part in body if isinstance(part, ByteRange)]
     try:
-        with BodyWriter(request, response) as client, reader.prefetching(ranges):
+        async with BodyWriter(request, response) as client:
 
             def write(data: memoryview, source: Source) -> None:
                 client.write(data)
                 progress.served(source, len(data))
 
-            for part in body:
-                if isinstance(part, bytes):
-                    await response.write(part)
-                else:
-                    await client.flush()
-                    await reader.send(part, write)
-        await response.write_eof()
+            with reader.prefetching(ranges):
+                for part in body:
+                    if isinstance(part, bytes):
+                        await start_thread(client.write, memoryview(part))
+                    else:
+                        await reader.send(part, write)
     except EagleError as error:
         log.warning(
             "blob %s: closed the client's connection before the end: %s", reader.digest, error

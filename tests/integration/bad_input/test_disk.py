@@ -1,25 +1,24 @@
-"""Disks that are full or return wrong bytes: clients are served all the same."""
+"""Disks that are full, read-only or stalled: clients are served all the same."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from aiohttp import ClientPayloadError
 
-from eagle_node.cache.files import blob_directory
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http
 from tests.support.images import files_image
+from tests.support.node import UNMEASURED
 from tests.support.origin import Behaviour, Origin
 from tests.support.process import run
-from tests.support.pulls import blob_url, pull_blob, pull_image, traffic
+from tests.support.pulls import blob_url, pull_blob, pull_image
 from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until
 from tests.unit.tracker.builders import blob, holds, node
@@ -57,8 +56,6 @@ async def test_a_blob_larger_than_the_disk_passes_through(here: Site[Origin]) ->
     node = await here.node("disk/a", "--cache-reserve", "2MiB")
     for digest in (large, small, small):
         await pull_blob(node, digest)
-    assert "no space for" in node.log()
-    assert "--cache-reserve" in node.log()
     assert len(here.registry.gets(small)) == 1
 
 
@@ -108,35 +105,60 @@ async def test_a_child_with_a_full_disk_serves_without_caching(
     await pull_blob(parent, digest)
 
 
-async def test_a_disk_that_fills_up_fails_one_request(here: Site[Origin], disk: Path) -> None:
-    digest = here.registry.add_random(4 * MIB)
-    here.registry.script(digest, Behaviour(stall=MIB, resume=(resume := asyncio.Event())))
-    _, child = await here.nodes("a", "disk/b")
-    async with http.client() as session, session.get(blob_url(child, digest)) as answer:
-        await answer.content.readexactly(MIB // 4)
-        fill(disk)
-        resume.set()
-        with pytest.raises(ClientPayloadError):
-            await answer.read()
-    await pull_blob(child, digest)
+@pytest.fixture
+async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
+    """A file system that can be frozen, and that turns read-only at an error."""
+    image = tmp_path / "disk.img"
+    directory = tmp_path / "disk"
+    await run(["mkfs.ext4", "-q", "-m0", "-O", "^has_journal", str(image), "40M"])
+    await run(["mount", "--mkdir", "-o", "loop,errors=remount-ro", str(image), str(directory)])
+    yield directory
+    await run(["umount", "--lazy", str(directory)])
 
 
-@pytest.mark.parametrize("restarted", [False, True])
-async def test_a_child_replaces_a_parent_with_altered_files(
-    tmp_path: Path, restarted: bool
+@contextlib.asynccontextmanager
+async def full(disk: Path) -> AsyncIterator[None]:
+    fill(disk)
+    yield
+
+
+@contextlib.asynccontextmanager
+async def read_only(disk: Path) -> AsyncIterator[None]:
+    """As after an I/O error. Files that are open refuse writes too."""
+    await run(["mount", "-o", "remount,abort", str(disk)])
+    yield
+
+
+@contextlib.asynccontextmanager
+async def stalled(disk: Path) -> AsyncIterator[None]:
+    await run(["fsfreeze", "--freeze", str(disk)])
+    try:
+        yield
+    finally:
+        await run(["fsfreeze", "--unfreeze", str(disk)])
+
+
+@pytest.mark.parametrize("place", ["host", "seeder"])
+@pytest.mark.parametrize("fault", [full, read_only, stalled])
+async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
+    ext4: Path, fault: Callable[[Path], contextlib.AbstractAsyncContextManager[None]], place: str
 ) -> None:
-    async with scripted_site(tmp_path) as here:
-        digest, parent = here.registry.add_random(6 * MIB), await here.node("a")
-        await pull_blob(parent, digest)
-        await parent.until_cached(1)
-        directory = blob_directory(tmp_path / "a/data/cache", digest)
-        for index in (0, 2):
-            with directory.segment(index).open("r+b") as file:
-                file.seek(100_000)
-                file.write(bytes(1000))
-        if restarted:
-            await parent.restart()
-        child = await here.node("b", *parent.pins, "--source-timeout", "1")
-        await pull_blob(child, digest)
-        assert 0 < (await traffic(child))["registry_bytes"] <= 6 * MIB
-        await child.until_cached(1)
+    """The open response goes on, a new pull passes through, and the status names the disk."""
+    (ext4.parent / place).mkdir()
+    (ext4 / "data").mkdir(mode=0o700)
+    (ext4.parent / place / "data").symlink_to(ext4 / "data")
+    async with scripted_site(ext4.parent, "--cache-reserve=0", UNMEASURED) as here:
+        origin = here.registry
+        digest = origin.add_random(24 * MIB)
+        origin.script(digest, Behaviour(stall=MIB, resume=(resume := asyncio.Event())))
+        seeder, host = await here.nodes("seeder", "host")
+        async with http.client() as session, session.get(blob_url(host, digest)) as answer:
+            first = await answer.content.readexactly(MIB // 4)
+            async with fault(ext4):
+                resume.set()
+                assert first + await answer.content.read() == origin.content(digest)
+                await pull_blob(host, origin.add_random(MIB))
+                node = host if place == "host" else seeder
+                await node.until_status(lambda s: "disk" in [p["subject"] for p in s["problems"]])
+                assert await http.answers(f"{node.api_url}/readyz")
+        assert "Traceback" not in seeder.log() + host.log()

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from pathlib import Path
 
 import pytest
-from aiohttp import web
 
-from eagle_node.cache.partial_blob import BLOCK
+from eagle_node.common.layout import piece_size_of
 from eagle_node.common.values import digest_of
-from tests.integration.download.builders import serving
 from tests.integration.lazy.reader import LazyReader
+from tests.integration.pull.parents import corrupt, scripted_parent
 from tests.support import MIB
 from tests.support.layers import random_bytes
-from tests.support.node import PATIENT, Node, cluster_key
-from tests.support.origin import Origin
+from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key
+from tests.support.origin import Behaviour, Origin
 from tests.support.pulls import announce, pull_blob, traffic, until_traffic
 from tests.support.site import Site, scripted_site
 
@@ -23,8 +23,8 @@ SIZE = 16 * MIB + 77
 PLACES = random.Random(3).sample(range(0, 15 * MIB, 300_000), 20)
 LENGTH = 100_000
 ASKED = len(PLACES) * LENGTH
-EDGES = 2 * BLOCK * len(PLACES)
-"""The most that block alignment adds to the ranges."""
+EDGES = 2 * piece_size_of(SIZE) * len(PLACES)
+"""The most that the alignment to pieces adds to the ranges."""
 DATA = random_bytes(SIZE)
 DIGEST = digest_of(DATA)
 
@@ -64,12 +64,34 @@ async def test_later_ranges_need_either_the_seeder_or_a_holder(tmp_path: Path, d
 
 
 async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: Path) -> None:
-    async def send_zeros(request: web.Request) -> web.Response:
-        first, stop, _ = request.http_range.indices(SIZE)
-        return web.Response(status=206, body=bytes(stop - first))
-
-    async with scripted_site(tmp_path) as here, serving(send_zeros) as peer:
+    async with scripted_site(tmp_path) as here, scripted_parent(corrupt(DATA)) as port:
         seeder, reader = await start(here, holders=1)
-        await announce(seeder, DIGEST, SIZE, port=peer.port, http_port=peer.port)
+        await announce(seeder, DIGEST, SIZE, port=port)
         await LazyReader(reader, DATA).read(LENGTH, *PLACES)
-        assert reader.log().count("sent a wrong range") == 1
+        assert reader.log().count(" is wrong") == 1
+
+
+async def test_hosts_that_read_the_same_cold_ranges_feed_each_other(tmp_path: Path) -> None:
+    """The registry and the seeder send about one copy, and little more than was asked for."""
+    async with scripted_site(tmp_path, PATIENT, UNMEASURED) as here:
+        here.registry.add(DATA)
+        seeder, *hosts = await here.nodes("seeder", "a", "b", "c", "d")
+        await asyncio.gather(*(LazyReader(each, DATA).read(LENGTH, *PLACES) for each in hosts))
+        moved = (await traffic(hosts[0]))["peer_download_bytes"]
+        assert ASKED <= moved <= ASKED + EDGES
+        assert here.registry.sent(DIGEST) <= 1.1 * moved
+        assert (await traffic(seeder))["peer_upload_bytes"] <= 1.5 * moved
+
+
+async def test_a_footer_does_not_wait_for_its_layer(tmp_path: Path) -> None:
+    """Another client of the same host pulls the whole layer, whose connection stalls."""
+    async with scripted_site(tmp_path, PATIENT, UNMEASURED) as here:
+        here.registry.add(DATA)
+        here.registry.script(DIGEST, Behaviour(stall=MIB, resume=(resume := asyncio.Event())))
+        _, host = await here.nodes("seeder", "a")
+        whole = asyncio.create_task(pull_blob(host, DIGEST))
+        await until_traffic(host, "peer_download_bytes", MIB // 2)
+        await asyncio.wait_for(LazyReader(host, DATA).read(51, SIZE - 51), 10)
+        resume.set()
+        await whole
+        assert here.registry.sent(DIGEST) <= 1.1 * SIZE

@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from eagle_node.cache.partial_blob import BLOCK
+from eagle_node.common.layout import piece_size_of
 from eagle_node.common.values import Digest
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
@@ -77,7 +77,7 @@ async def test_right_bytes_at_every_offset(here: Cluster, size: int, reads: int)
     assert await sent(here, digest) == before
 
 
-async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(here: Cluster) -> None:
+async def test_a_range_is_fetched_once_with_at_most_two_extra_pieces(here: Cluster) -> None:
     """A cached range needs the same permission as the whole blob."""
     (_, seeder, peer), (content, digest) = here, await upload(here, 24 * MIB, "ranges")
     before = (await traffic(peer))["peer_download_bytes"]
@@ -86,7 +86,7 @@ async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(here: Clust
         await LazyReader(node, content).read(100_000, *places)
         url = blob_url(node, digest, repository="team/other")
         await refusal(url, status=404, headers={"Range": f"bytes={places[0]}-{places[0] + 99}"})
-    expected = len(places) * (100_000 + 2 * BLOCK) + 1
+    expected = len(places) * (100_000 + 2 * piece_size_of(len(content)))
     assert await sent(here, digest) <= expected
     assert (await traffic(peer))["peer_download_bytes"] - before <= expected
 

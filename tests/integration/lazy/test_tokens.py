@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
-from eagle_node.download.download import LINGER_S
+from eagle_node.download.downloads import LINGER_S
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
 from tests.support.images import random_image

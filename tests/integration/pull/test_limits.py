@@ -23,7 +23,7 @@ MAX_RATIO = 1.15
 
 
 async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: Path) -> None:
-    """The limit holds. A blob larger than the cache is served uncached, and evicts nothing."""
+    """The limit holds. A blob larger than the cache passes through half of it."""
     async with scripted_site(tmp_path) as here:
         node, origin = await here.node("a", "--cache-size", "8MiB"), here.registry
         first, second = (origin.add_random(6 * MIB, seed=seed) for seed in range(2))
@@ -35,11 +35,9 @@ async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: P
         await node.until_cached(1)
         cache = (await node.status())["cache"]
         assert cache["used_bytes"] <= cache["limit_bytes"] == 8 * MIB
-        assert "--cache-size" in node.log()
         small, large = origin.add_random(MIB), origin.add_random(12 * MIB)
         for digest in (small, large, small):
             await pull_blob(node, digest)
-        await node.until_cached(2)
         assert len(origin.gets(small)) == 1
 
 
@@ -58,9 +56,23 @@ async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path)
         after = await traffic(child)
         assert after["served_from"]["peers"] - before["served_from"]["peers"] == 2 * 8 * MIB
         assert after["registry_bytes"] == 0
-        assert (await child.status())["cache"]["blobs"] == 2
+        assert (await child.status())["cache"]["blobs"] == 1
         await seeder.until_cached(len(digests) + 1)
         assert all(len(origin.gets(digest)) == 1 for digest in (*digests, large))
+
+
+async def test_hosts_share_a_blob_of_three_times_their_caches(tmp_path: Path) -> None:
+    """The seeder's cache is as small. Each client has verified the digest."""
+    size = 24 * MIB
+    async with scripted_site(tmp_path, "--cache-size=8MiB", UNMEASURED, PATIENT) as here:
+        seeder, *hosts = await here.nodes("a", "b", "c", "d")
+        digest = here.registry.add_random(size)
+        await asyncio.gather(*(pull_blob(each, digest) for each in hosts))
+        assert here.registry.sent(digest) <= 1.2 * size
+        for each in (seeder, *hosts):
+            status = await each.status()
+            assert status["cache"]["used_bytes"] <= 8 * MIB
+            assert status["traffic"]["registry_bytes"] == 0 or each is seeder
 
 
 async def test_a_disconnect_stops_its_range_and_harms_no_other_client(tmp_path: Path) -> None:

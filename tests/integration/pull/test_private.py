@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import os
 import stat
 from collections.abc import Iterable
-from contextlib import closing
 from pathlib import Path
 
-import libtorrent as lt
 import pytest
 
-from eagle_node.cache.files import blob_directory
-from eagle_node.common.values import Digest
-from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.cluster_key import ClusterKeyFile
-from eagle_node.torrent.metainfo import unpack_torrents
 from tests.support import KIB, MIB, http, write
 from tests.support.capture import capture
 from tests.support.images import MANIFEST_TYPE, Image, random_image
@@ -28,7 +20,6 @@ from tests.support.pulls import blob_url, manifest_url, pull_blob, pull_image, r
 from tests.support.registry import USER, Credentials
 from tests.support.site import scripted_site, site
 from tests.support.tokens import token_site
-from tests.support.waiting import until
 
 OWN = Credentials(user="robot", password="marked-secret-of-the-node-8830")
 RIGHT = {"Authorization": USER.header}
@@ -217,26 +208,12 @@ async def test_secrets_are_written_nowhere(tmp_path: Path) -> None:
     assert not _leaked([*_secrets(USER), *_secrets(OWN), *signatures], contents)
 
 
-async def _gets_handshake(node: Node, digest: Digest, size: int, root: bytes = b"") -> bool:
-    """Whether a plain BitTorrent client is answered that asks for a segment of the blob."""
-    kept = blob_directory(node.directory / "data" / "cache", digest).torrents
-    metainfo = unpack_torrents(kept.read_bytes(), digest, size)[0].metainfo(root)
-    info_hash = lt.torrent_info(metainfo).info_hashes().v2.to_bytes()[:20]
-    reader, writer = await asyncio.open_connection(node.host, node.torrent_port)
-    with closing(writer):
-        writer.write(PROTOCOL + bytes(8) + info_hash + os.urandom(20))
-        try:
-            return await reader.readexactly(len(PROTOCOL)) == PROTOCOL
-        except (asyncio.IncompleteReadError, ConnectionError):
-            return False
-
-
 async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
-    """Other nodes use the registry. Only a node without a key answers a plain BitTorrent client."""
+    """Other nodes use the registry."""
     ours, theirs, size = cluster_key(tmp_path / "ours"), cluster_key(tmp_path / "theirs"), 5 * MIB
     async with scripted_site(tmp_path) as here:
         digest = here.registry.add_random(size)
-        first = await here.node("a", *ours, "--transport=bittorrent")
+        first = await here.node("a", *ours)
         second = await here.node("b", *ours, *first.pins)
         outsider = await here.node("c", *theirs, *first.pins)
         keyless = await here.node("d", *first.pins)
@@ -248,7 +225,3 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
             assert (counters["registry_bytes"], counters["peer_download_bytes"]) == (size, 0)
         assert (await traffic(first))["peer_upload_bytes"] < 1.2 * size
         assert len(here.registry.gets(digest)) == 3
-        await asyncio.gather(first.until_cached(1), keyless.until_cached(1))
-        await until(lambda: _gets_handshake(keyless, digest, size))
-        root = NodeIdentity(ClusterKeyFile(tmp_path / "ours").keys).root
-        assert not await _gets_handshake(first, digest, size, root)

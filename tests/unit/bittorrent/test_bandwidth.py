@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import pytest
 
-from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
-from eagle_node.torrent.session import Traffic
+from eagle_node.bittorrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter
+from eagle_node.common.tasks import RateLimit
 from tests.unit.common.virtual_time import run_virtually
 
 LIMIT = 1_000_000
@@ -34,15 +34,15 @@ async def simulate(
     The swarm transfers in one burst every ``at_once`` intervals.
     """
     clock = asyncio.get_running_loop().time
-    shares: list[int] = []
-    limiter = BandwidthLimiter(Limits(upload=LIMIT), lambda up, _: shares.append(up), clock=clock)
-    limiter.start()
+    upload = RateLimit(LIMIT, clock=clock)
+    limiter = BandwidthLimiter(upload, RateLimit(0), clock)
+    shares = [limiter.reset()[0]]
     taken = 0
 
     async def take() -> None:
         nonlocal taken
         while True:
-            await limiter.upload.take(CHUNK)
+            await upload.take(CHUNK)
             taken += CHUNK
             await asyncio.sleep(taker_pause_s)
 
@@ -53,15 +53,11 @@ async def simulate(
         held_back += shares[-1] * ADJUST_INTERVAL_S * obeys(interval)
         if interval % at_once == at_once - 1:
             sent, held_back = sent + held_back, 0.0
-        limiter.on_traffic(traffic(int(sent)))
+        shares.append(limiter.shares(sent=int(sent), received=0)[0])
     for task in tasks:
         task.cancel()
     swarm, others = sent / clock() / LIMIT, taken / clock() / LIMIT
     return Outcome(swarm, others, swarm + others, min(shares) / LIMIT)
-
-
-def traffic(sent: int, received: int = 0) -> Traffic:
-    return Traffic(sent=sent, received=received, sent_payload=sent, received_payload=received)
 
 
 @pytest.mark.parametrize(
@@ -108,28 +104,32 @@ def test_the_swarm_is_never_stopped() -> None:
 
 def test_an_idle_hour_does_not_earn_a_burst() -> None:
     """Unused bandwidth expires. The rate then exceeds the limit by at most a quarter."""
-    shares = shares_of(Limits(upload=LIMIT), [traffic(0)] * 100, every_s=36)
+    shares = shares_of(LIMIT, [(0, 0), (0, 0)], every_s=3600)
     assert max(upload for upload, _ in shares) <= 1.25 * LIMIT
 
 
-def test_without_limits_libtorrent_is_set_to_unlimited_once() -> None:
-    assert shares_of(Limits(), [traffic(n * 10**9, n * 10**9) for n in range(10)]) == [(0, 0)]
+def test_without_limits_libtorrent_is_unlimited() -> None:
+    assert set(shares_of(0, [(n * 10**9, n * 10**9) for n in range(10)])) == {(0, 0)}
 
 
 def test_upload_and_download_limits_are_independent() -> None:
-    first, (upload, download) = shares_of(Limits(upload=LIMIT), [traffic(3 * LIMIT, 10**9)])
+    first, (upload, download) = shares_of(LIMIT, [(3 * LIMIT, 10**9)])
     assert (first, download) == ((LIMIT, 0), 0)
     assert upload < LIMIT
 
 
-def shares_of(limits: Limits, totals: list[Traffic], every_s: int = 1) -> list[tuple[int, int]]:
-    """libtorrent's limits, from the start on. Nothing else limits downloads."""
-    shares: list[tuple[int, int]] = []
+def shares_of(
+    upload: int, totals: list[tuple[int, int]], every_s: int = 1
+) -> list[tuple[int, int]]:
+    """libtorrent's limits from the start on, given the bytes that it has sent and received."""
     now = 0
-    limiter = BandwidthLimiter(limits, lambda *both: shares.append(both), clock=lambda: now)
-    limiter.start()
-    for each in totals:
+
+    def clock() -> float:
+        return now
+
+    limiter = BandwidthLimiter(RateLimit(upload, clock=clock), RateLimit(0), clock)
+    shares = [limiter.reset()]
+    for sent, received in totals:
         now += every_s
-        limiter.on_traffic(each)
-    assert (limiter.active, limiter.download.rate) == (bool(limits.upload), 0)
+        shares.append(limiter.shares(sent=sent, received=received))
     return shares

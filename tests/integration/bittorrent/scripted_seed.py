@@ -10,12 +10,9 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import background
-from eagle_node.torrent.metainfo import SegmentTorrent, pieces_of
 
 _UNCHOKE, _BITFIELD, _REQUEST, _PIECE = 1, 5, 6, 7
-_PROTOCOL = b"\x13BitTorrent protocol" + bytes([0, 0, 0, 0, 0, 0, 0, 0x10])
-"""With the reserved bits of a peer that speaks v2 (BEP 52)."""
+PROTOCOL = b"\x13BitTorrent protocol" + bytes(8)
 _PEER_ID = b"-TEST00-123456789012"
 
 Answer = Callable[[int, int, int], bytes | None]
@@ -71,28 +68,6 @@ async def scripted_seed(
     seed.address = Address(*server.sockets[0].getsockname()[:2])
     async with server:
         yield seed
-
-
-@asynccontextmanager
-async def connect_corrupt_peer(
-    torrent: SegmentTorrent, host: str, port: int
-) -> AsyncIterator[None]:
-    """Connect to a session as a peer that answers each request with zeros."""
-    seed = ScriptedSeed(lambda piece, offset, length: bytes(length), pieces_of(torrent.segment))
-
-    async def reconnect() -> None:
-        """A session may close connections until its torrent is ready."""
-        while True:
-            with suppress(asyncio.IncompleteReadError, ConnectionError):
-                reader, writer = await asyncio.open_connection(host, port)
-                with closing(writer):
-                    writer.write(_PROTOCOL + torrent.info_hash + _PEER_ID)
-                    await reader.readexactly(68)
-                    await seed.answer_requests(reader, writer)
-            await asyncio.sleep(0.2)
-
-    async with background(reconnect(), name="corrupt peer"):
-        yield
 
 
 def _message(kind: int, payload: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""The tracker for this node's own libtorrent, and liveness probes."""
+"""The tracker for this node's own libtorrent."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from urllib.parse import quote_from_bytes, urlsplit
 import libtorrent as lt
 import pytest
 
+from eagle_node.bittorrent.local_tracker import LocalTracker
 from eagle_node.common.values import InfoHash, NodeId
-from eagle_node.torrent.peers import LocalTracker, is_alive
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import LOOPBACK, Parts
 from tests.support import http
 
+LOOPBACK = "127.0.0.1"
 HASH = InfoHash(bytes(range(236, 256)))
 
 
 def peer(host: str, port: int) -> PeerAddress:
-    return PeerAddress(node_id=NodeId("0" * 32), host=host, port=port)
+    return PeerAddress(node_id=NodeId("0" * 32), host=host, port=1, torrent_port=port)
 
 
 @pytest.fixture
@@ -97,12 +97,3 @@ async def test_only_announces_of_this_host_are_answered(
     with contextlib.closing(writer):
         writer.write(request_line + b" HTTP/1.1\r\n\r\n")
         assert (await reader.read()).startswith(b"HTTP/1.1 403")
-
-
-async def test_only_a_running_session_is_alive(local: Parts) -> None:
-    """The kernel accepts connections for a stopped process, and refuses them for a dead one."""
-    assert await is_alive(peer(LOOPBACK, local.session.port), timeout_s=60)
-    with socket.create_server((LOOPBACK, 0)) as frozen:
-        other = peer(LOOPBACK, frozen.getsockname()[1])
-        assert not await is_alive(other)
-    assert not await is_alive(other)
