@@ -6,7 +6,8 @@ through a `Writer`. Bytes move in threads; tasks follow the state by `BlobFile.c
     missing ──claim──▶ claimed ──write──▶ here ──read finds damage, or the window moves──▶ missing
 
 **A wrong piece is noticed** in `Writer.write` if a peer has sent it, and in `BlobFile.read` if the
-disk has changed it. The digest is computed once, while the pieces arrive.
+disk has changed it. The digest is computed once, while the pieces arrive. It proves what all
+readers get, because a piece's hash is **final** once the piece has been written or read.
 
 A blob that gets less space than its size passes through a **window**: sources stay a little ahead
 of the cursors, and pieces behind them are punched out of the file.
@@ -14,16 +15,17 @@ of the cursors, and pieces behind them are punched out of the file.
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import hashlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Self, TypeVar
 
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
 from eagle_node.cache.hashes import PieceHashes, count_equal, hash_pieces, root_of, slots_of
-from eagle_node.common.errors import DigestMismatch, EagleError, NoSpace, Unavailable
+from eagle_node.common.errors import DigestMismatch, DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.layout import Layout
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, IntervalSet
@@ -34,7 +36,7 @@ from eagle_node.common.values import Digest, Origin
 T = TypeVar("T")
 MIN_WINDOW = 2 << 20
 """Bytes of the smallest window."""
-_WAIT_FOR_PEERS_S = 3.0
+PEER_WAIT_S = 3.0
 """How long a full window waits for an upload that lags, and for the first one to begin."""
 _CATCH_UP = 4
 """If the digest lags, each write hashes so many times its own length."""
@@ -96,6 +98,7 @@ class BlobFile:
         max_bytes: int,
         reserve: Callable[[int], Awaitable[bool]],
         on_damage: Callable[[BlobFile, int], None],
+        peer_wait_s: float = PEER_WAIT_S,
     ) -> None:
         self.digest = digest
         self.layout = layout
@@ -107,13 +110,17 @@ class BlobFile:
         """Where they come from at this moment."""
         self.changed = Signal()
         """Follows finished writers, cursors, damage and the outcome; in a window also each read."""
-        self._files = files
+        self._disk = files.disk
+        self._open_files: BlobFiles | None = files
         self._hashes = hashes
         self._reserve = reserve
         self._on_damage = on_damage
         self._lock = threading.Condition()
         self._have = hashes.known.copy()
+        self._final = hashes.known.copy() if is_verified else IntervalSet()
+        """The bytes whose hashes cannot change. Those of an earlier download may be damaged."""
         self._claimed = IntervalSet()
+        self._claiming = asyncio.Lock()
         self._cursors: list[Cursor] = []
         self._downloads = 0
         self._is_all_wanted = False
@@ -130,6 +137,7 @@ class BlobFile:
         self._allotted = allotted
         self._max_bytes = max_bytes
         self._uploaded = IntervalSet()
+        self._peer_wait_s = peer_wait_s
         self._opened_at = monotonic()
         self._blocked_at: float | None = None
 
@@ -220,11 +228,29 @@ class BlobFile:
     def check_disk(self) -> None:
         """Raise the file's error, or `DiskFailure` while its disk stalls."""
         self._raise_error()
-        self._files.disk.check()
+        self._disk.check()
 
     async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """The result of a blocking method. Raises `DiskFailure` if the disk stalls meanwhile."""
-        return await self._files.disk.run(work, *arguments)
+        return await self._disk.run(work, *arguments)
+
+    def close(self, *, keeps_pieces: bool) -> None:
+        """Close the files, and first save the hashes for a later download if it ``keeps_pieces``.
+
+        It blocks. A thread that is in a system call keeps its file until that returns.
+        """
+        with suppress(DiskFailure):
+            if keeps_pieces:
+                for run in self.have():
+                    self._save_hashes(run)
+        self._open_files = None
+
+    @property
+    def _files(self) -> BlobFiles:
+        if (files := self._open_files) is None:
+            self._raise_error()
+            raise Unavailable(f"{self.digest} is closed")
+        return files
 
     def _raise_error(self) -> None:
         if self._error is not None:
@@ -294,7 +320,7 @@ class BlobFile:
     def needed(self, run: ByteRange) -> list[ByteRange]:
         """The pieces of ``run`` that a source should `claim` now."""
         with self._lock:
-            wanted = IntervalSet(self._zones()) if self.is_windowed else self._wanted_bytes()
+            wanted = self._zones() if self.is_windowed else self._wanted_bytes()
             missing = self._missing_of(wanted, run)
             return [part for each in missing for part in self._claimed.gaps(each)]
 
@@ -343,7 +369,13 @@ class BlobFile:
         return self._downloads > 0
 
     def _fetching(self) -> list[Cursor]:
-        return [each for each in self._cursors if each.kind is not Reading.UPLOAD]
+        """The cursors whose bytes are fetched. The digest has one if clients have passed it."""
+        cursors = [each for each in self._cursors if each.kind is not Reading.UPLOAD]
+        if self.is_windowed and not self._is_verified:
+            gap = self._have.end_of(self._digested)
+            if any(c.kind is Reading.CLIENT and c.is_whole and c.offset > gap for c in cursors):
+                cursors.append(Cursor(self, Reading.CLIENT, ByteRange(gap, self.size), True))
+        return cursors
 
     def _wanted_bytes(self) -> IntervalSet:
         unread = (each.unread for each in self._fetching() if each.unread.length)
@@ -426,16 +458,17 @@ class BlobFile:
     def _read_verified(self, run: ByteRange, buffer: memoryview) -> int:
         """Read the start of ``run``. Returns the number of right bytes, and drops wrong pieces."""
         piece_size = self.layout.piece_size
-        data = buffer[
-            : min(run.length, max(len(buffer) - len(buffer) % piece_size, 0) or run.length)
-        ]
-        run = ByteRange(run.start, run.start + len(data))
-        with self._lock:
-            expected = self._hashes.get(run)
+        if run.length > len(buffer):
+            run = ByteRange(run.start, run.start + len(buffer) - len(buffer) % piece_size)
+        data = buffer[: run.length]
         count = self._files.read(data, run.start)
         found = hash_pieces(data[:count], piece_size)
-        if found == expected:
-            return len(data)
+        with self._lock:
+            expected = self._hashes.get(run)
+            good = min(run.length, count_equal(found, expected) * piece_size)
+            self._final.add(ByteRange(run.start, run.start + good))
+        if good == run.length:
+            return good
         wrong = []
         for start in range(run.start, run.stop, piece_size):
             piece = ByteRange(start, min(start + piece_size, run.stop))
@@ -445,7 +478,7 @@ class BlobFile:
         if count < len(data) and (length := self._files.length()) < self.size:
             wrong.append(self.layout.aligned(ByteRange(length, self.size)))  # the file is cut
         self.drop_damaged(wrong)
-        return wrong[0].start - run.start
+        return good
 
     def drop_damaged(self, runs: list[ByteRange], *, is_new: bool = True) -> None:
         """Make damaged pieces missing. They are reported if the damage ``is_new``."""
@@ -454,8 +487,8 @@ class BlobFile:
             here = [part for run in IntervalSet(runs) for part in gone.gaps(run)]
             for run in here:
                 self._have.discard(run)
-                if not self._is_verified:
-                    self._hashes.known.discard(run)
+                for part in self._final.gaps(run):
+                    self._hashes.known.discard(part)
         self.changed.notify()
         if here and is_new:
             self._on_damage(self, sum(-(-run.length // self.layout.piece_size) for run in here))
@@ -463,16 +496,21 @@ class BlobFile:
     # Writing
 
     def expect(self, span: ByteRange, hashes: bytes) -> None:
-        """Record piece hashes that match a root. `DigestMismatch` if the pieces here differ."""
+        """Record piece hashes that match a root. `DigestMismatch` if final ones differ."""
         with self._lock:
-            gaps = [] if self._is_verified else self._have.gaps(span)
-            for part in IntervalSet(gaps).gaps(span):
-                if self._hashes.get(part) != hashes[self._hashes.slots_within(part, span)]:
-                    raise DigestMismatch(f"two sources of {self.digest} differ after {part.start}")
+            if self._differs(span, hashes):
+                raise DigestMismatch(f"two sources of {self.digest} differ after {span.start}")
             self._hashes.set(span, hashes)
             self._lock.notify_all()
         if any(each.kind is Reading.FETCH for each in self._cursors):
             self.changed.notify()
+
+    def _differs(self, run: ByteRange, hashes: bytes) -> bool:
+        """Whether a final hash in ``run`` is not the one in ``hashes``."""
+        final = IntervalSet(self._final.gaps(run)).gaps(run)
+        return any(
+            self._hashes.get(part) != hashes[self._hashes.slots_within(part, run)] for part in final
+        )
 
     def wait_hashes(self, span: ByteRange, timeout_s: float) -> bytes | None:
         """`hashes`, as soon as a running download has them; blocks."""
@@ -487,6 +525,10 @@ class BlobFile:
         None if the first piece is here or claimed, or if the window has no room yet: try again
         after a change. Space is taken from other blobs now. Raises `DiskFailure`.
         """
+        async with self._claiming:  # or several would take space for the same bytes
+            return await self._claim(wanted)
+
+    async def _claim(self, wanted: ByteRange) -> Writer | None:
         while (run := self._unclaimed(wanted)) is not None:
             self._raise_error()
             if self.is_windowed and (run := self._within_window(run)) is None:
@@ -504,19 +546,21 @@ class BlobFile:
         return None
 
     def store(self, writer: Writer, data: memoryview, hashes: bytes) -> None:
-        """Write verified pieces at ``writer``'s offset, for `Writer.write`; blocks."""
+        """Write pieces with these hashes at ``writer``'s offset, for `Writer.write`; blocks."""
         run = ByteRange(writer.offset, writer.offset + len(data))
-        self._files.write(data, run.start)
-        with self._lock:
-            self._raise_error()
-            if not writer.is_open:
-                raise Unavailable(f"the download of {self.digest} has moved on")
-            self._hashes.set(run, hashes)
-            self._claimed.discard(run)
-            self._have.add(run)
-            self._received += run.length
-            writer.offset = run.stop
-            self._lock.notify_all()
+        with self._changing(writer):
+            self._files.write(data, run.start)
+            with self._lock:
+                self._raise_error()
+                if self._differs(run, hashes):
+                    raise WrongPiece(f"the bytes of {self.digest} after {run.start} have changed")
+                self._hashes.set(run, hashes)
+                self._final.add(run)
+                self._claimed.discard(run)
+                self._have.add(run)
+                self._received += run.length
+                writer.offset = run.stop
+                self._lock.notify_all()
         if run.stop == writer.run.stop:
             self.changed.notify()
             self._save_hashes(writer.run)
@@ -525,15 +569,27 @@ class BlobFile:
     def release(self, writer: Writer) -> None:
         """End the claim of ``writer``, for `Writer.close`."""
         with self._lock:
-            if writer.is_open and writer.offset < writer.run.stop:
+            if writer.is_open and not writer.is_busy:
                 self._claimed.discard(ByteRange(writer.offset, writer.run.stop))
             writer.is_open = False
         self.changed.notify()
 
-    def save(self) -> None:
-        """Write the hashes of all pieces that are here, for a later download; blocks."""
-        for run in self.have():
-            self._save_hashes(run)
+    @contextmanager
+    def _changing(self, writer: Writer) -> Iterator[None]:
+        """The block changes the file within ``writer``'s claim, so no other writer gets that."""
+        with self._lock:
+            self._raise_error()
+            if not writer.is_open:
+                raise Unavailable(f"the download of {self.digest} has moved on")
+            writer.is_busy = True
+        try:
+            yield
+        finally:
+            with self._lock:
+                writer.is_busy = False
+                if not writer.is_open:
+                    self._claimed.discard(ByteRange(writer.offset, writer.run.stop))
+                    self.changed.notify()
 
     def _save_hashes(self, run: ByteRange) -> None:
         if self._is_trusted and not self._is_verified and (hashes := self.hashes(run)):
@@ -602,10 +658,8 @@ class BlobFile:
             )
         self._raise_error()
         if not self.is_windowed:
-            hashes = self.hashes(ByteRange(0, self.size)) if self.size else b""
-            if hashes is None:  # a piece was found damaged after it was hashed
-                return
-            self._files.save_verified(self.size, self.origin, hashes)
+            with suppress(DiskFailure):  # the next `files.load` computes them again
+                self._files.save_verified(self.size, self.origin, self._hashes.get(self.range))
         with self._lock:
             self._is_verified = True
             self._lock.notify_all()
@@ -613,38 +667,40 @@ class BlobFile:
 
     # The window
 
-    def _zones(self) -> list[ByteRange]:
-        """The bytes just ahead of the cursors. They are fetched, and not punched."""
+    def _zones(self) -> IntervalSet:
+        """The bytes just ahead of the cursors. They are fetched, and not punched.
+
+        They leave a quarter of the window free, so readers that stall hold up no other.
+        """
         cursors = [each for each in self._fetching() if each.unread.length]
-        places = {each.offset * 2 // self._max_bytes for each in cursors}
-        ahead = self._max_bytes // (2 * max(1, len(places)))
-        zones = []
-        for cursor in cursors:
-            stop = cursor.offset + ahead
-            if cursor.kind is Reading.FETCH:  # its root needs the whole segment
-                stop = max(stop, self.layout.at(cursor.offset).stop)
-            zones.append(self.layout.aligned(ByteRange(cursor.offset, min(stop, cursor.stop))))
-        return zones
+        ahead = self._max_bytes // 2
+        while True:
+            zones = IntervalSet(self._zone(each, ahead) for each in cursors)
+            if 4 * zones.total <= 3 * self._max_bytes or ahead <= self.layout.piece_size:
+                return zones
+            ahead //= 2
+
+    def _zone(self, cursor: Cursor, ahead: int) -> ByteRange:
+        stop = cursor.offset + ahead
+        if cursor.kind is Reading.FETCH:  # its root needs the whole segment
+            stop = max(stop, self.layout.at(cursor.offset).stop)
+        return self.layout.aligned(ByteRange(cursor.offset, min(stop, cursor.stop)))
 
     def _within_window(self, run: ByteRange) -> ByteRange | None:
         """The start of ``run`` if a zone has it."""
         with self._lock:
-            stop = IntervalSet(self._zones()).end_of(run.start)
+            stop = self._zones().end_of(run.start)
         return ByteRange(run.start, min(run.stop, stop)) if stop > run.start else None
 
     async def _punch(self, count: int) -> bool:
         """Free up to ``count`` bytes outside of the zones. Returns whether any were freed."""
         now = monotonic()
         self._blocked_at = self._blocked_at or now
-        if now - self._opened_at < _WAIT_FOR_PEERS_S:
+        if now - self._opened_at < self._peer_wait_s:
             return False
         await self.run(self.verify)
         with self._lock:
-            kept = IntervalSet(self._zones())
-            if now - self._blocked_at < _WAIT_FOR_PEERS_S:
-                for each in self._cursors:
-                    if each.kind is Reading.UPLOAD and each.offset < self.size:
-                        kept.add(self.layout.aligned(ByteRange(each.offset, self.size)))
+            kept = self._kept(waits_for_uploads=now - self._blocked_at < self._peer_wait_s)
             run = next((gap for here in self._have for gap in kept.gaps(here)), None)
             if run is None:
                 return False
@@ -652,9 +708,25 @@ class BlobFile:
             self._have.discard(run)
             self._uploaded.discard(run)
             self._claimed.add(run)
-        with Writer(self, run):  # nobody may write there meanwhile
-            await self.run(self._files.punch, run)
+        with Writer(self, run) as writer:
+            await self.run(self._punch_hole, writer)
         return True
+
+    def _kept(self, *, waits_for_uploads: bool) -> IntervalSet:
+        """The bytes that are not punched. An upload that has lost a piece is not waited for."""
+        kept = self._zones()
+        if not self._is_verified:
+            digested = self._digested
+            kept.add(ByteRange(digested, self._have.end_of(digested)))
+        if waits_for_uploads:
+            for each in self._cursors:
+                if each.kind is Reading.UPLOAD and self._have.end_of(each.offset) > each.offset:
+                    kept.add(self.layout.aligned(ByteRange(each.offset, self.size)))
+        return kept
+
+    def _punch_hole(self, writer: Writer) -> None:
+        with self._changing(writer):
+            self._files.punch(writer.run)
 
     def _follow_uploads(self) -> None:
         for cursor in self._cursors:
@@ -671,6 +743,8 @@ class Writer:
         self.offset = run.start
         """Where the next piece goes."""
         self.is_open = True
+        self.is_busy = False
+        """Whether a thread changes its part of the file. The claim outlasts `close` meanwhile."""
 
     def __enter__(self) -> Self:
         return self
@@ -687,7 +761,7 @@ class Writer:
         """Verify and write whole pieces; blocks. Readers get them at once.
 
         A peer's pieces must have the hashes of `BlobFile.expect`. The origin's define the hashes,
-        unless the digest has proved others. Raises `DigestMismatch` at the first wrong piece,
+        unless these are final. Raises `WrongPiece` at the first wrong piece, the file's error,
         `DiskFailure`, or `Unavailable` after `close`.
         """
         file = self.file

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -21,8 +22,8 @@ from typing import Any, Self
 from msgspec import Struct
 
 from eagle_node.cache import files
-from eagle_node.cache.blob_file import MIN_WINDOW, BlobFile
-from eagle_node.cache.disk import Disk
+from eagle_node.cache.blob_file import MIN_WINDOW, PEER_WAIT_S, BlobFile
+from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.hashes import PieceHashes
@@ -31,7 +32,7 @@ from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore
-from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short_digest
@@ -43,6 +44,8 @@ _WATCH_S = 3.0
 _USAGE_S = 0.25
 """Free space is asked for again after this time."""
 _MIN_FREE_INODES = 100
+_INODES = 3
+"""Of one blob: its directory and two files."""
 _MAX_WINDOW = 512 << 20
 """Bytes of the cache that a blob takes which is larger than the cache."""
 _MEMORY_WINDOW = 16 << 20
@@ -79,9 +82,18 @@ class BlobCache:
     Who gets a `BlobFile` from `open`, `create` or `acquire` calls `release`.
     """
 
-    def __init__(self, config: Config, root: Path, metrics: Metrics) -> None:
+    def __init__(
+        self,
+        config: Config,
+        root: Path,
+        metrics: Metrics,
+        *,
+        stall_s: float = STALL_S,
+        peer_wait_s: float = PEER_WAIT_S,
+    ) -> None:
         self._root = root
-        self._disk = Disk(root)
+        self._disk = Disk(root, stall_s=stall_s)
+        self._peer_wait_s = peer_wait_s
         self._metrics = metrics
         self._tasks = TaskSet()
         self._index = CacheIndex(root / "index.sqlite")
@@ -97,6 +109,8 @@ class BlobCache:
         self._external: dict[Digest, ExternalBlob] = {}
         self._store: ExternalStore | None = None
         self._open: dict[Digest, dict[BlobFile, _Use]] = {}
+        self._retired: dict[BlobFile, _Use] = {}
+        """The files of evicted blobs, until their uploads end."""
         self._busy: dict[Digest, asyncio.Future[Any]] = {}
         """The last work on each blob's files. The next waits for it."""
         self._pins: set[Digest] = set()
@@ -111,9 +125,11 @@ class BlobCache:
         self._scrub_rate = config.scrub_rate
         self._temporary_bytes = 0
         self._manifest_bytes = 0
-        self._free_bytes = 0
-        self._lacks_inodes = False
-        self._usage_at = -_USAGE_S
+        self._free_bytes = config.cache_reserve
+        """The disk's last answer, and what has been taken and deleted since."""
+        self._free_inodes = math.inf
+        self._usage_at = -math.inf
+        self._deletions = 0
 
         self.version = 0
         """Changes with the result of `offered`."""
@@ -156,7 +172,8 @@ class BlobCache:
 
     async def __aexit__(self, *_: object) -> None:
         async with self._stack:
-            saving = start_thread(files.save_uses, self._disk, self._root, self._unsaved_uses)
+            used_ns = dict(self._unsaved_uses)
+            saving = start_thread(files.save_uses, self._disk, self._root, used_ns)
             await asyncio.wait([saving, *self._busy.values()], timeout=_CLOSE_S)
             await self._tasks.cancel()
 
@@ -270,6 +287,8 @@ class BlobCache:
         try:
             while (file := find()) is None and digest in self._busy:
                 await self._wait_until_idle(digest)
+            if file is None and not self.has_any(digest):
+                return None
             if file is None:
                 loading = self._load(digest, origins or (), is_allowed=is_allowed)
                 return await self._exclusively(digest, loading)
@@ -323,7 +342,7 @@ class BlobCache:
 
     def release(self, file: BlobFile, *, is_upload: bool = False) -> None:
         """End one use. After the last one, a partial blob stays for a later download."""
-        use = self._open.get(file.digest, {}).get(file)
+        use = self._open.get(file.digest, {}).get(file) or self._retired.get(file)
         if use is None:
             return
         if is_upload:
@@ -390,10 +409,9 @@ class BlobCache:
             return None  # it was evicted meanwhile
         if was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
-        known = PieceHashes(layout_of(stored.size), hashes, is_complete=stored.is_verified)
         file = self._add(
             *(digest, stored.size, stored.origin, opened, _Place.CACHE, stored.stored_bytes),
-            hashes=known,
+            hashes=hashes,
             is_verified=stored.is_verified,
         )
         file.drop_damaged(self._damaged.get(digest, []), is_new=False)
@@ -420,21 +438,29 @@ class BlobCache:
         first = min(size, MIN_WINDOW)
         if self._disk.problem or not await self._make_room(first):
             return None
-        fits = not self.limit or size <= self.limit - self._manifest_bytes
+        room = self.limit - self._manifest_bytes - self._pinned_bytes()
+        fits = not self.limit or size <= room
         self._temporary_bytes += first
         try:
             if fits and digest not in self and self._kept_file(digest) is None:
-                self._suspended.pop(digest, None)
-                header = Header(size=size, origin=origin)
-                made = await self._disk.run(
-                    files.create, self._disk, self.directory(digest), header
-                )
+                made = await self._create_files(digest, Header(size=size, origin=origin))
                 return self._add(digest, size, origin, made, _Place.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
-            max_bytes = size if fits else max(first, min(self.limit // 2, _MAX_WINDOW))
+            max_bytes = size if fits else max(first, min(room // 2, _MAX_WINDOW))
             return self._add(digest, size, origin, made, _Place.UNNAMED, first, max_bytes=max_bytes)
         finally:
             self._temporary_bytes -= first
+
+    async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
+        self._suspended.pop(digest, None)
+        if self._free_inodes < _MIN_FREE_INODES:
+            self._evict_bytes(1)
+        self._free_inodes -= _INODES
+        try:
+            return await self._disk.run(files.create, self._disk, self.directory(digest), header)
+        except DiskFailure:
+            self._delete(digest, 0)
+            raise
 
     def _add(
         self,
@@ -458,27 +484,35 @@ class BlobCache:
             max_bytes=size if max_bytes is None else max_bytes,
             reserve=self._make_room,
             on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._found_damage),
+            peer_wait_s=self._peer_wait_s,
         )
         self._open.setdefault(digest, {})[file] = _Use(place)
         self.acquire(file)
         return file
 
     def _close(self, file: BlobFile) -> None:
+        """Give ``file`` to nobody any more. It is closed, unless uploads still read it."""
         digest = file.digest
         was_kept = self.is_kept(file)
-        place = self._open[digest].pop(file).place
-        if not self._open[digest]:
-            del self._open[digest]
-        if place is not _Place.CACHE or digest in self._blobs:
-            return
-        stored = file.have().total
-        if was_kept and stored and file.is_trusted and file.error is None:
-            self._suspended[digest] = StoredBlob(
-                digest, file.size, file.origin, False, file.allotted
-            )
-            self._in_background(digest, file.save)
+        use = self._retired.pop(file, None)
+        if use is None:
+            use = self._open[digest].pop(file)
+            if not self._open[digest]:
+                del self._open[digest]
+            if use.place is _Place.CACHE and digest not in self._blobs:
+                if was_kept and file.have() and file.is_trusted and file.error is None:
+                    return self._suspend(file)
+                self._delete(digest, file.allotted)
+        if use.uploads and file.error is None:
+            self._retired[file] = use
         else:
-            self._delete(digest, file.allotted)
+            start_thread(partial(file.close, keeps_pieces=False))
+        return None
+
+    def _suspend(self, file: BlobFile) -> None:
+        digest = file.digest
+        self._suspended[digest] = StoredBlob(digest, file.size, file.origin, False, file.allotted)
+        self._in_background(digest, partial(file.close, keeps_pieces=True))
 
     def _kept_file(self, digest: Digest) -> BlobFile | None:
         found = self._open.get(digest, {}).items()
@@ -488,23 +522,31 @@ class BlobCache:
 
     async def _wait_until_idle(self, digest: Digest) -> None:
         while (busy := self._busy.get(digest)) is not None:
-            with suppress(Unavailable):
-                await self._disk.wait(busy)
-            if not busy.done():
-                self._disk.check()
-            elif self._busy.get(digest) is busy:
+            await self._disk.wait(busy)
+            if self._busy.get(digest) is busy:
                 del self._busy[digest]
 
     async def _exclusively(
         self, digest: Digest, opening: Awaitable[BlobFile | None]
     ) -> BlobFile | None:
-        """Await ``opening``. Other work on the blob's files waits for it."""
+        """Await ``opening``. Other work on the blob's files waits for it.
+
+        A cancellation does not stop it, since its thread would go on. The file is then released.
+        """
         done = asyncio.get_running_loop().create_future()
         self._busy_with(digest, done)
+        running = asyncio.ensure_future(opening)
+        running.add_done_callback(retrieve_error)
+        running.add_done_callback(lambda _: done.set_result(None))
         try:
-            return await opening
-        finally:
-            done.set_result(None)
+            return await asyncio.shield(running)
+        except asyncio.CancelledError:
+            running.add_done_callback(self._release_unwanted)
+            raise
+
+    def _release_unwanted(self, opening: asyncio.Future[BlobFile | None]) -> None:
+        if not opening.cancelled() and not opening.exception() and (file := opening.result()):
+            self.release(file)
 
     def _in_background(self, digest: Digest, work: Callable[[], None]) -> None:
         """Run ``work`` in a thread, after the earlier work on the blob's files."""
@@ -536,12 +578,10 @@ class BlobCache:
         size = self.size(digest)
         opened = await self.open_for_upload(digest, size)
         try:
-            for file in (each for each in opened if each.is_verified):
-                step = BUFFER_SIZE if rate else 64 * BUFFER_SIZE
-                for start in range(0, size, step):
-                    await file.run(file.scrub, ByteRange(start, min(start + step, size)))
-                    await asyncio.sleep(min(step, size - start) / rate if rate else 0)
-                return not file.missing(ByteRange(0, size))
+            for file in opened:
+                is_stored = self.is_kept(file) or self._open[digest][file].place is _Place.EXTERNAL
+                if file.is_verified and is_stored:
+                    return await _scrub(file, rate)
             self._disk.check()
             return False
         finally:
@@ -630,6 +670,9 @@ class BlobCache:
             await self._wait_until_idle(digest)
         return True
 
+    def _pinned_bytes(self) -> int:
+        return sum(self._blobs.get(digest, 0) for digest in self._pins)
+
     def _has_users(self, digest: Digest) -> bool:
         return any(use.users for use in self._open.get(digest, {}).values())
 
@@ -657,6 +700,8 @@ class BlobCache:
 
     def _delete(self, digest: Digest, size: int) -> None:
         self._free_bytes += size
+        self._free_inodes += _INODES
+        self._deletions += 1
         self._in_background(digest, partial(files.remove, self._disk, self.directory(digest)))
 
     # Space
@@ -664,21 +709,25 @@ class BlobCache:
     @property
     def used(self) -> int:
         """Bytes of verified blobs, of running downloads and of temporary files."""
-        downloads = sum(
-            file.allotted
+        downloads = sum(file.allotted for file in self._downloads())
+        return self._blob_bytes + downloads + self._temporary_bytes
+
+    def _downloads(self) -> list[BlobFile]:
+        """The open files on the cache's disk that are not verified blobs."""
+        return [
+            file
             for digest, found in self._open.items()
             for file, use in found.items()
             if use.place is _Place.UNNAMED
             or (use.place is _Place.CACHE and digest not in self._blobs)
-        )
-        return self._blob_bytes + downloads + self._temporary_bytes
+        ]
 
     @property
     def problem(self) -> str:
         """Why the disk takes no new blobs; empty if it does."""
         if problem := self._disk.problem:
             return problem
-        if self._lacks_inodes and not self._evictable(1):
+        if self._free_inodes < _MIN_FREE_INODES and not self._evictable(1):
             return f"the disk of {self._root} has hardly any free inodes (df -i)"
         if self._free_bytes < self._disk_reserve + MIN_WINDOW and not self._evictable(1):
             free = format_size(max(0, self._free_bytes))
@@ -691,7 +740,7 @@ class BlobCache:
 
         Blobs above the limit are evicted now, or when they are released.
         """
-        pinned = sum(self._blobs.get(digest, 0) for digest in self._pins)
+        pinned = self._pinned_bytes()
         if 0 < size < pinned:
             raise NoSpace(
                 f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "
@@ -721,12 +770,12 @@ class BlobCache:
         if monotonic() - self._usage_at > _USAGE_S:
             await self._refresh_usage()
         shortfall = self._shortfall(needed)
-        if shortfall > 0 or self._lacks_inodes:
+        if shortfall > 0:
             spare = sum(each.stored_bytes for each in self._suspended.values())
             chosen = self._evictable(shortfall - spare)
             if spare + sum(self._blobs[digest] for digest in chosen) < shortfall:
                 return False
-            self._evict_bytes(max(shortfall, 1))
+            self._evict_bytes(shortfall)
         self._free_bytes -= needed
         return True
 
@@ -768,10 +817,14 @@ class BlobCache:
         """Ask the disk once evicted blobs are deleted: else their space would be freed twice."""
         if any(isinstance(each, asyncio.Task) for each in self._busy.values()):
             return
+        deletions = self._deletions
         usage = await self._disk.usage()
+        if self._deletions != deletions:
+            return
+        unwritten = sum(max(0, each.allotted - each.have().total) for each in self._downloads())
         self._usage_at = monotonic()
-        self._free_bytes = usage.f_bavail * usage.f_frsize
-        self._lacks_inodes = usage.f_files > 0 and usage.f_favail < _MIN_FREE_INODES
+        self._free_bytes = usage.f_bavail * usage.f_frsize - unwritten
+        self._free_inodes = usage.f_favail if usage.f_files else math.inf
 
     async def _watch_disk(self) -> None:
         while True:
@@ -783,6 +836,20 @@ class BlobCache:
                 if used_ns := self._unsaved_uses:
                     self._unsaved_uses = {}
                     await self._disk.run(files.save_uses, self._disk, self._root, used_ns)
+
+
+async def _scrub(file: BlobFile, rate: int) -> bool:
+    """Whether each piece is right. Raises `DiskFailure` at a stall."""
+    step = BUFFER_SIZE if rate else 64 * BUFFER_SIZE
+    try:
+        for start in range(0, file.size, step):
+            run = ByteRange(start, min(start + step, file.size))
+            await file.run(file.scrub, run)
+            await asyncio.sleep(run.length / rate if rate else 0)
+    except EagleError:
+        if file.error is None:
+            raise
+    return file.error is None and not file.missing(file.range)
 
 
 def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:

@@ -22,7 +22,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 STALL_S = 5.0
 """One system call may take so long."""
-_POLL_S = 0.5
+_POLLS = 10
+"""A waiting task looks for a stall so many times in `STALL_S`."""
 _PROBE_BYTES = 1 << 20
 
 
@@ -73,16 +74,17 @@ class Disk:
     async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall."""
         self.check()
-        return await self.wait(start_thread(work, *arguments))
+        running = start_thread(work, *arguments)
+        await self.wait(running)
+        return running.result()
 
-    async def wait(self, running: asyncio.Future[T]) -> T:
-        """The result of ``running``. Raises `DiskFailure` at a stall."""
+    async def wait(self, running: asyncio.Future[Any]) -> None:
+        """Wait until ``running`` is done. Raises `DiskFailure` at a stall."""
         is_late = False
-        while not (await asyncio.wait([running], timeout=_POLL_S))[0]:
+        while not (await asyncio.wait([running], timeout=self._stall_s / _POLLS))[0]:
             if is_late:  # only the second time: the whole process may have been paused
                 self.check()
             is_late = bool(self._stall())
-        return running.result()
 
     async def probe(self) -> None:
         """Take the disk into use again if a write succeeds. Raises `DiskFailure`."""

@@ -4,8 +4,8 @@
     CACHE/ab/<hex>/hashes   a header, then 32 bytes for each piece; its mtime is the last use
     CACHE/index.sqlite      pins and origins
 
-The header is a line of JSON. A verified blob has the checksum of its hashes there. In a partial one
-a missing piece has zeros for its hash.
+The header is a line: a CRC-32, and JSON. A verified blob has the checksum of its hashes there. In a
+partial one a missing piece has zeros for its hash.
 
 Nothing is ever flushed. Each piece is verified when it is read, so what a power loss has taken is a
 miss like any other damage.
@@ -14,24 +14,27 @@ miss like any other damage.
 from __future__ import annotations
 
 import ctypes
+import errno
 import hashlib
 import logging
 import os
 import shutil
 import sqlite3
 import tempfile
+import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Self
 
 import msgspec
 from msgspec import Meta, Struct
 
 from eagle_node.cache.disk import Disk
-from eagle_node.cache.hashes import hash_pieces, root_of, slots_of
+from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
+from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure
-from eagle_node.common.layout import MAX_SIZE, piece_size_of
+from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
@@ -48,6 +51,8 @@ _HASHES = "hashes"
 _HEADER_SIZE = 512
 _PUNCH_HOLE = 3
 """``FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`` (fallocate(2))."""
+_PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""Errors that say nothing about a file."""
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -58,6 +63,20 @@ class Header(Struct, frozen=True, kw_only=True):
     checksum: bytes | None = None
     """None until the digest is verified."""
     format: int = FORMAT
+
+    def encode(self) -> bytes:
+        """Its line, which has the same length for all blobs."""
+        text = msgspec.json.encode(self)
+        return (b"%08x %b" % (zlib.crc32(text), text)).ljust(_HEADER_SIZE - 1) + b"\n"
+
+    @classmethod
+    def decode(cls, line: bytes) -> Self | None:
+        """The header in ``line``; None if that is damaged."""
+        crc, _, text = line.rstrip().partition(b" ")
+        with suppress(ValueError):
+            if int(crc, 16) == zlib.crc32(text):
+                return json.decode(text, cls)
+        return None
 
 
 class Descriptor:
@@ -118,9 +137,8 @@ class BlobFiles(Struct, frozen=True):
     def save_header(self, header: Header) -> None:
         """Replace the header."""
         if self.hashes is not None:
-            line = msgspec.json.encode(header).ljust(_HEADER_SIZE - 1) + b"\n"
             with self.disk.writing():
-                _write(self.hashes, memoryview(line), 0)
+                _write(self.hashes, memoryview(header.encode()), 0)
 
 
 def _write(file: Descriptor, data: memoryview, offset: int) -> None:
@@ -162,19 +180,24 @@ def create_in_memory() -> BlobFiles:
 
 def load(
     disk: Disk, directory: Path, digest: Digest, size: int, *, is_verified: bool
-) -> tuple[BlobFiles, bytes, bool]:
+) -> tuple[BlobFiles, PieceHashes, bool]:
     """A stored blob's files, its hashes, and whether these were damaged and are computed again.
 
-    Raises `OSError` if the blob is lost.
+    Raises `OSError` if the blob is lost, and `DiskFailure` if it cannot be opened now.
     """
-    with disk.reading():
-        data = _open_existing(directory / DATA)
-        header, hashes = _read_hashes(directory, size)
+    try:
+        with disk.reading():
+            data = _open_existing(directory / DATA)
+            header, hashes = _read_hashes(directory, size)
+    except OSError as error:
+        if error.errno in _PROCESS_LIMITS:
+            raise DiskFailure(f"cannot open {directory}: {error.strerror}") from error
+        raise
     files = BlobFiles(disk, data)
     with suppress(OSError), disk.reading():
         files = BlobFiles(disk, data, _open(directory / _HASHES, os.O_RDWR | os.O_CREAT))
     if not is_verified or (header is not None and header.checksum == root_of(hashes)):
-        return files, hashes, False
+        return files, PieceHashes(layout_of(size), hashes, is_complete=is_verified), False
     hasher = FileHasher(files, size)
     while hasher.step():
         pass
@@ -182,7 +205,7 @@ def load(
         raise OSError(0, "its bytes and its hashes are damaged")
     with suppress(DiskFailure):
         files.save_verified(size, header.origin if header else UNKNOWN, hasher.hashes)
-    return files, hasher.hashes, True
+    return files, PieceHashes(layout_of(size), hasher.hashes, is_complete=True), True
 
 
 class FileHasher:
@@ -218,9 +241,16 @@ class FileHasher:
 
 
 def remove(disk: Disk, directory: Path) -> None:
-    """Delete a blob's files, as far as that is possible."""
+    """Delete a blob's files, as far as that is possible.
+
+    Freeing the blocks of a large file takes seconds. It happens at the close, which is no stall.
+    """
+    data = None
     with disk.reading():
+        with suppress(OSError):
+            data = _open(directory / DATA, os.O_PATH)
         shutil.rmtree(directory, ignore_errors=True)
+    del data
 
 
 def _open(path: Path, flags: int) -> Descriptor:
@@ -238,11 +268,13 @@ def _open_existing(path: Path) -> Descriptor:
 def _read_hashes(directory: Path, size: int) -> tuple[Header | None, bytes]:
     """The header, unless it is damaged, and the hashes of the first ``size`` bytes."""
     count = slots_of(ByteRange(0, size), piece_size_of(size)).stop
-    with suppress(OSError), (directory / _HASHES).open("rb") as file:
-        line = file.read(_HEADER_SIZE)
-        with suppress(msgspec.MsgspecError, RecursionError):
-            return msgspec.json.decode(line, type=Header), file.read(count)
-    return None, b""
+    try:
+        with (directory / _HASHES).open("rb") as file:
+            return Header.decode(file.read(_HEADER_SIZE)), file.read(count)
+    except OSError as error:
+        if error.errno in _PROCESS_LIMITS:
+            raise
+        return None, b""
 
 
 class StoredBlob(Struct, frozen=True):
@@ -281,8 +313,8 @@ def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
     data = (directory / DATA).stat()
     header, _ = _read_hashes(directory, 0)
     if header is None:
-        if data.st_size > MAX_SIZE:
-            raise ValueError("too large")
+        if not 0 < data.st_size <= MAX_SIZE:
+            raise ValueError("no data")
         return data.st_mtime_ns, StoredBlob(digest, data.st_size, UNKNOWN, True, data.st_size)
     if header.format != FORMAT:
         raise ValueError("another format")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+import traceback
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
@@ -61,7 +62,10 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
     def run() -> None:
         try:
             settle(future, work(*arguments))
+        except StopIteration as error:  # no future takes it
+            settle(future, RuntimeError(f"{work} has raised {error!r}"))
         except Exception as error:  # noqa: BLE001 - the future's waiter gets it
+            traceback.clear_frames(error.__traceback__)  # or they keep files open, and buffers
             settle(future, error)
 
     _pool.submit(run)

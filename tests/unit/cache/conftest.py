@@ -1,4 +1,4 @@
-"""A cache whose invariants are checked after each test."""
+"""A cache that must have no open file after each test."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.cache import BlobCache
-from tests.unit.cache.builders import make_cache
+from eagle_node.common.metrics import Metrics
+from tests.support.waiting import until
+from tests.unit.cache.builders import make_cache, open_files
 
 
 @pytest.fixture
@@ -15,7 +17,13 @@ def root(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def cache(root: Path) -> AsyncIterator[BlobCache]:
-    async with make_cache(root) as cache:
+def metrics() -> Metrics:
+    return Metrics()
+
+
+@pytest.fixture
+async def cache(root: Path, metrics: Metrics) -> AsyncIterator[BlobCache]:
+    async with make_cache(root, metrics=metrics) as cache:
         yield cache
-        cache.check()
+        await until(lambda: not open_files(root), what="all files to be closed", timeout=10)
+        assert cache.used == sum(cache.blobs().values())

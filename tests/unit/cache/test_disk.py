@@ -1,0 +1,117 @@
+"""A disk that is full, read-only or stalled takes no blob, and fails no reader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from eagle_node.cache.cache import BlobCache
+from eagle_node.common.errors import DiskFailure
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import digest_of
+from tests.support.process import run
+from tests.support.waiting import until
+from tests.unit.cache.builders import (
+    MIB,
+    content,
+    creating,
+    feeding,
+    fill,
+    flip_bit,
+    ingest,
+    make_cache,
+    open_files,
+    opened,
+    read_back,
+    read_now,
+    stalling,
+    suspend,
+)
+
+DATA = content(3 * MIB)
+DIGEST = digest_of(DATA)
+OTHER = content(MIB, 1)
+
+
+@asynccontextmanager
+async def small_disk(path: Path, options: str) -> AsyncIterator[None]:
+    """A tmpfs(5) at ``path``."""
+    await run(["mount", "-t", "tmpfs", "-o", f"X-mount.mkdir,{options}", "tmpfs", str(path)])
+    try:
+        yield
+    finally:
+        await run(["umount", "--lazy", str(path)])
+
+
+async def passes_through(cache: BlobCache, data: bytes) -> bool:
+    """Whether a client gets ``data``, and the cache does not keep it."""
+    async with creating(cache, data) as file, feeding(file, data):
+        return await file.run(read_now, file, None, 30) == data and not cache.is_kept(file)
+
+
+async def test_blobs_are_evicted_for_the_reserve_of_the_disk(root: Path) -> None:
+    async with small_disk(root, "size=8m"), make_cache(root, reserve=3 * MIB) as cache:
+        blobs = [await ingest(cache, content(MIB, seed)) for seed in range(12)]
+        assert list(cache.blobs()) == blobs[-4:]
+
+
+async def test_blobs_are_evicted_for_inodes_too(root: Path) -> None:
+    """A disk full of small files has bytes left, and takes no other file."""
+    async with small_disk(root, "nr_inodes=200"), make_cache(root) as cache:
+        await suspend(cache, DATA, ByteRange(0, MIB))
+        blobs = [await ingest(cache, content(1000, seed)) for seed in range(70)]
+        assert not cache.has_any(DIGEST)
+        assert blobs[0] not in cache
+        assert all(each in cache for each in blobs[-5:])
+
+
+async def test_a_disk_that_fills_up_is_out_of_use_until_it_has_room(root: Path) -> None:
+    async with small_disk(root, "size=8m"), make_cache(root) as cache:
+        await ingest(cache, OTHER)
+        async with creating(cache, DATA) as file:
+            with pytest.raises(OSError, match="No space"):
+                (root / "log").write_bytes(bytes(8 * MIB))
+            with pytest.raises(DiskFailure, match="No space left"):
+                await fill(file, DATA)
+        assert "No space left" in cache.problem
+        assert await passes_through(cache, DATA)
+        assert await read_back(cache, digest_of(OTHER)) == OTHER
+        (root / "log").unlink()
+        await until(lambda: not cache.problem, what="the disk to be used again")
+        assert await ingest(cache, DATA) in cache
+
+
+async def test_a_read_only_disk_serves_its_intact_blobs(root: Path) -> None:
+    """A damaged one cannot be repaired there, so it is a miss."""
+    async with make_cache(root) as cache:
+        intact = await ingest(cache, OTHER)
+        flip_bit(cache.directory(await ingest(cache, DATA)) / "data", 0)
+        await run(["mount", "--bind", "-o", "ro", str(root), str(root)])
+        try:
+            assert await read_back(cache, intact) == OTHER
+            assert await passes_through(cache, content(MIB, 2))
+            assert "Read-only" in cache.problem
+            assert not await cache.verify(DIGEST)
+            assert await cache.open(DIGEST) is None
+            assert await passes_through(cache, DATA)
+        finally:
+            await run(["umount", "--lazy", str(root)])
+
+
+async def test_nobody_waits_for_a_disk_that_stalls(root: Path) -> None:
+    """It is used again when it answers, and has lost nothing."""
+    async with make_cache(root, stall_s=0.5) as cache:
+        hashes = cache.directory(await ingest(cache, DATA)) / "hashes"
+        async with opened(cache, await ingest(cache, OTHER)) as file:
+            with stalling(hashes):
+                assert await asyncio.gather(cache.open(DIGEST), cache.open(DIGEST)) == [None] * 2
+                assert "has not answered" in cache.problem
+                with pytest.raises(DiskFailure, match="has not answered"):
+                    await file.run(read_now, file)
+                assert await passes_through(cache, DATA)
+        await until(lambda: not cache.problem and not open_files(root), what="the stall to end")
+        assert await read_back(cache, DIGEST) == DATA

@@ -1,0 +1,158 @@
+"""Blobs that are larger than the space that they get."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from eagle_node.cache.blob_file import BlobFile, Reading, WrongPiece
+from eagle_node.cache.cache import BlobCache
+from eagle_node.common.errors import DigestMismatch, NoSpace
+from eagle_node.common.metrics import Metrics, total
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import monotonic
+from tests.support.waiting import until
+from tests.unit.cache.builders import (
+    MIB,
+    content,
+    creating,
+    feeding,
+    fill,
+    ingest,
+    make_cache,
+    open_files,
+    opened,
+    read_now,
+    read_on,
+)
+
+DATA = content(12 * MIB + 5)
+LIMIT = 4 * MIB
+WINDOW = LIMIT // 2
+PATIENCE_S = 20
+
+
+@pytest.fixture
+async def file(cache: BlobCache) -> AsyncIterator[BlobFile]:
+    """A blob of three times the cache."""
+    cache.resize(LIMIT)
+    async with creating(cache, DATA) as file:
+        yield file
+
+
+async def read(file: BlobFile, wanted: ByteRange | None = None) -> bytes:
+    """All that a client gets, in a thread."""
+    return await file.run(read_now, file, wanted, PATIENCE_S)
+
+
+async def test_a_blob_of_three_times_the_cache_arrives_verified_and_is_fetched_once(
+    cache: BlobCache, root: Path, metrics: Metrics, file: BlobFile
+) -> None:
+    kept = await ingest(cache, content(MIB))
+    async with feeding(file, DATA):
+        assert await read(file) == DATA
+    await cache.commit(file)
+    assert file.is_verified
+    assert file.received == len(DATA)
+    assert list(cache.blobs()) == [kept]
+    assert max(each.stat().st_blocks * 512 for each in open_files(root)) <= WINDOW + (64 << 10)
+    assert total(metrics.cache_damaged_pieces) == 0
+
+
+async def test_wrong_bytes_in_a_window_never_end_cleanly(file: BlobFile) -> None:
+    with file.cursor(Reading.CLIENT, file.range, is_whole=True) as cursor:
+        with pytest.raises(DigestMismatch):
+            async with feeding(file, b"x" + DATA[1:]):
+                await file.run(read_on, file, cursor, PATIENCE_S)
+        assert cursor.offset < file.size
+
+
+async def test_readers_at_several_places_all_get_their_bytes(file: BlobFile) -> None:
+    """One of them begins when the others have finished."""
+    footer = ByteRange(file.size - 100_000, file.size)
+    async with feeding(file, DATA):
+        found = await asyncio.gather(read(file), read(file), read(file, footer))
+        assert list(found) == [DATA, DATA, DATA[footer.start :]]
+        assert await read(file) == DATA
+
+
+async def test_readers_that_stall_hold_up_no_other(file: BlobFile) -> None:
+    with ExitStack() as stalled:
+        for start in range(4 * MIB, 7 * MIB, WINDOW // 8):
+            stalled.enter_context(file.cursor(Reading.CLIENT, ByteRange(start, file.size)))
+        async with feeding(file, DATA):
+            await until(lambda: not file.needed(file.range), what="their bytes")
+            assert await read(file, ByteRange(0, MIB)) == DATA[:MIB]
+
+
+async def test_bytes_that_a_whole_reader_has_skipped_are_fetched_for_the_digest(
+    file: BlobFile,
+) -> None:
+    """It has got them from another file, before this one became a window."""
+    with file.cursor(Reading.CLIENT, ByteRange(6 * MIB, file.size), is_whole=True) as cursor:
+        async with feeding(file, DATA):
+            assert await file.run(read_on, file, cursor, PATIENCE_S) == DATA[6 * MIB :]
+
+
+async def test_a_later_reader_gets_no_other_bytes_than_the_digest_has_seen(file: BlobFile) -> None:
+    async with feeding(file, DATA):
+        await read(file, ByteRange(0, 3 * WINDOW))
+    with file.cursor(Reading.CLIENT, file.range, is_whole=True), pytest.raises(WrongPiece):
+        await fill(file, b"x" + DATA[1:])
+
+
+async def test_a_window_waits_once_for_an_upload_that_stalls(root: Path) -> None:
+    wait_s = 0.5
+    cache = make_cache(root, limit=LIMIT, peer_wait_s=wait_s)
+    began = monotonic()
+    async with cache, creating(cache, DATA) as file, feeding(file, DATA):
+        with file.cursor(Reading.UPLOAD, ByteRange(0, MIB)):
+            assert await read(file) == DATA
+    assert wait_s <= monotonic() - began < 12 * wait_s
+
+
+async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: BlobFile) -> None:
+    with (
+        file.cursor(Reading.FETCH, file.range, is_whole=True),
+        file.cursor(Reading.UPLOAD, file.range) as upload,
+    ):
+        async with feeding(file, DATA):
+            assert await file.run(read_on, file, upload, PATIENCE_S) == DATA
+    assert file.received == len(DATA)
+
+
+async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: BlobCache) -> None:
+    cache.resize(13 * MIB)
+    async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
+        assert not file.is_windowed
+        async with feeding(file, DATA):
+            assert await read(file) == DATA
+        assert file.is_windowed
+        assert cache.used <= cache.limit
+        await cache.commit(file)
+    assert not cache.has_any(file.digest)
+
+
+async def test_untrusted_bytes_get_no_window(cache: BlobCache) -> None:
+    """No client may read them before the digest, so the window would never move."""
+    async with creating(cache, DATA) as file:
+        file.distrust()
+        cache.resize(LIMIT)
+        with pytest.raises(NoSpace, match="--cache-size"):
+            await fill(file, DATA)
+
+
+async def test_without_room_on_disk_a_blob_passes_through_a_window_in_memory(
+    cache: BlobCache,
+) -> None:
+    data = content(20 * MIB)
+    cache.resize(1)
+    async with creating(cache, data) as file, feeding(file, data):
+        assert await read(file) == data
+        assert cache.used == 0
+        assert max(each.stat().st_blocks * 512 for each in open_files("/memfd:blob")) <= 16 * MIB
+    await until(lambda: not open_files("/memfd:blob"), what="the memory to be freed")
