@@ -36,7 +36,8 @@ _FLUSH_TIMEOUT_S = 3.0
 async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator[Tracer]:
     """Record spans for the collector at the base URL ``endpoint`` while the block lasts.
 
-    ``about`` holds the resource attributes.
+    ``about`` holds the resource attributes. Raises `UsageError` if a variable ``OTEL_…`` is
+    invalid.
     """
     try:
         exporter = _Exporter(endpoint)
@@ -45,7 +46,8 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
     except ValueError as error:
         raise UsageError(f"OpenTelemetry's variables (OTEL_…) are wrong: {error}") from error
     library = logging.getLogger("opentelemetry")  # it logs every failure; `_Exporter` only changes
-    library.propagate, library.handlers = False, [logging.NullHandler()]
+    library.propagate = False
+    library.handlers = [logging.NullHandler()]
     try:
         yield tracer
     finally:
@@ -75,12 +77,12 @@ class Tracer:
 
 
 class Span:
-    """An operation that is recorded until ``recorded.end()``."""
+    """A `tracing.Span` that OpenTelemetry's SDK records."""
 
     def __init__(self, tracer: trace.Tracer, recorded: trace.Span) -> None:
         self._tracer = tracer
         self._context = trace.set_span_in_context(recorded, Context())
-        self.recorded = recorded
+        self._recorded = recorded
 
     def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span:
         """A span below this one, which may have ended."""
@@ -88,20 +90,28 @@ class Span:
         made = self._tracer.start_span(name, self._context, otel_kind, attributes)
         return Span(self._tracer, made)
 
+    def note(self, attributes: Attributes) -> None:
+        """Add attributes, or replace those of the same names."""
+        self._recorded.set_attributes(attributes)
+
     def fail(self, error: BaseException) -> None:
         """Only an `EagleError` is recorded with its message, which has no secrets."""
         if isinstance(error, asyncio.CancelledError):
-            self.recorded.set_attribute("eagle.cancelled", True)
+            self._recorded.set_attribute("eagle.cancelled", True)
             return
-        self.recorded.set_attribute("error.type", type(error).__name__)
+        self._recorded.set_attribute("error.type", type(error).__name__)
         description = str(error) if isinstance(error, EagleError) else None
-        self.recorded.set_status(trace.StatusCode.ERROR, description)
+        self._recorded.set_status(trace.StatusCode.ERROR, description)
 
     def headers(self) -> Mapping[str, str]:
         """``traceparent``, and ``tracestate`` if there is one."""
         carrier: dict[str, str] = {}
         _W3C.inject(carrier, self._context)
         return carrier
+
+    def end(self) -> None:
+        """Stop the span's clock, and hand it to the exporter."""
+        self._recorded.end()
 
 
 class _Exporter(SpanExporter):

@@ -11,12 +11,9 @@ import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Literal
+from typing import Literal, Protocol
 
 from eagle_node.common.net import Address
-
-if TYPE_CHECKING:
-    from eagle_node.common.otel import Span, Tracer
 
 REQUEST_ID_HEADER = "X-Request-Id"
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:@/+=-]{1,64}\Z")
@@ -34,6 +31,32 @@ Attributes = Mapping[str, str | int]
 """Span attributes. They must not contain credentials or URL queries."""
 TRACE_HEADERS = ("traceparent", "tracestate")
 """W3C Trace Context."""
+
+
+class Span(Protocol):
+    """An operation that is recorded until `end`."""
+
+    def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span:
+        """A span below this one, which may have ended."""
+
+    def note(self, attributes: Attributes) -> None:
+        """Add attributes, or replace those of the same names."""
+
+    def fail(self, error: BaseException) -> None:
+        """Record the error or the cancellation that the operation has met."""
+
+    def headers(self) -> Mapping[str, str]:
+        """The headers that make another server's span a child of this one."""
+
+    def end(self) -> None:
+        """Stop the span's clock, and hand it to the exporter."""
+
+
+class Tracer(Protocol):
+    """Starts root spans. `otel` implements it, so that only that module needs OpenTelemetry."""
+
+    def serve(self, name: str, headers: Mapping[str, str], attributes: Attributes) -> Span:
+        """A span for a request with these headers."""
 
 
 _current: ContextVar[Span | None] = ContextVar("span", default=None)
@@ -58,7 +81,7 @@ def span(name: str, kind: SpanKind, attributes: Attributes) -> AbstractContextMa
 def note(attributes: Attributes) -> None:
     """Set attributes on the current span."""
     if (current := _current.get()) is not None:
-        current.recorded.set_attributes(attributes)
+        current.note(attributes)
 
 
 def note_failure(error: BaseException) -> None:
@@ -87,4 +110,4 @@ def _within(made: Span) -> Iterator[None]:
         raise
     finally:
         _current.reset(token)
-        made.recorded.end()
+        made.end()
