@@ -97,7 +97,9 @@ class Resolver:
             ]
         now = self._clock()
         self._expire(now)
-        lookup = self._lookups.get(host) or self._start(host, now)
+        lookup = self._lookups.get(host)
+        if lookup is None:
+            lookup = self._start(host, now)
         left_s = max(lookup.started_at + self._timeout_s - now, min(_MIN_WAIT_S, self._timeout_s))
         try:
             await asyncio.wait([lookup.outcome], timeout=left_s)
@@ -112,6 +114,7 @@ class Resolver:
         return found
 
     def is_resolving(self, host: str) -> bool:
+        """Whether a look-up of ``host`` still runs, even if its callers have timed out."""
         return host in self._lookups and not self._lookups[host].outcome.done()
 
     def _start(self, host: str, now: float) -> _Lookup:
@@ -142,6 +145,7 @@ class Resolver:
 
 
 def dns_timeout_text(host: str) -> str:
+    """The message for a look-up without an answer. It reads the servers from ``resolv.conf``."""
     return f"host name {host} cannot be looked up: no answer from {_dns_servers()}"
 
 
@@ -190,8 +194,9 @@ def _restricted_ranges() -> dict[int, list[tuple[int, int]]]:
         for networks in (_RESTRICTED_IPV4, _RESTRICTED_IPV6)
     )
     for prefix, shift in _EMBEDDING:
-        base, rest = int(ipaddress.IPv6Address(prefix)), (1 << shift) - 1
-        ipv6 += [(base | first << shift, base | last << shift | rest) for first, last in ipv4]
+        base = int(ipaddress.IPv6Address(prefix))
+        rest = (1 << shift) - 1
+        ipv6 += [(base | (first << shift), base | (last << shift) | rest) for first, last in ipv4]
     return {4: sorted(ipv4), 6: sorted(ipv6)}
 
 
@@ -284,7 +289,8 @@ def numeric_address(host: str) -> str | None:
 def is_restricted(address: str) -> bool:
     """Whether an IP address is a loopback, link-local, multicast or metadata address."""
     ip = ipaddress.ip_address(address)
-    ranges, number = _RANGES[ip.version], int(ip)
+    ranges = _RANGES[ip.version]
+    number = int(ip)
     before = bisect_right(ranges, (number, math.inf))
     return before > 0 and number <= ranges[before - 1][1]
 
@@ -297,7 +303,8 @@ async def dial(
     Raises `Unavailable`, `ConnectTimeout`, or `RefusedAddress` if none of its addresses is allowed.
     """
     failure = f"cannot connect to {target}"
-    allowed, error = [], Unavailable(f"{failure}: no address")
+    allowed = []
+    error = Unavailable(f"{failure}: no address")
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             for family, (host, _, *scope) in await resolver.addresses(target.host):

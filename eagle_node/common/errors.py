@@ -118,12 +118,15 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 
 def ok(subject: str, text: str) -> Finding:
+    """The finding of a check that has passed; it needs no remedy."""
     return Finding(level=Level.OK, subject=subject, text=text)
 
 
 def warning(subject: str, text: str, remedy: str) -> Finding:
+    """The finding that ``subject`` works, but needs attention."""
     return Finding(level=Level.WARNING, subject=subject, text=text, remedy=remedy)
 
 
 def error(subject: str, text: str, remedy: str) -> Finding:
+    """The finding that ``subject`` does not work."""
     return Finding(level=Level.ERROR, subject=subject, text=text, remedy=remedy)

@@ -159,6 +159,7 @@ class HttpServer(web.Server):
         self._abort_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """Count a new connection for its client's address; aiohttp calls this."""
         super().connection_made(handler, transport)
         peer = transport.get_extra_info("peername")
         self._open.opened(handler, str(peer[0]) if peer else "", transport.abort)
@@ -166,6 +167,7 @@ class HttpServer(web.Server):
     def connection_lost(
         self, handler: web.RequestHandler, exc: BaseException | None = None
     ) -> None:
+        """Stop counting a connection, and cancel its abort timer; aiohttp calls this."""
         super().connection_lost(handler, exc)
         self._open.closed(handler)
         # asyncio raises AttributeError if a transport is aborted after it has flushed and closed.

@@ -128,7 +128,10 @@ def segment_count(size: int) -> int:
 
 
 def segment_runs(size: int) -> Iterator[tuple[int, int]]:
-    """The layout as runs of equal segments, length and count: forty at most, for any size."""
+    """The layout as runs of equal segments, length and count: forty at most, for any size.
+
+    Raises `ValueError` for a size below 0 or above `MAX_SIZE`.
+    """
     if not 0 <= size <= MAX_SIZE:
         raise ValueError(f"no blob has {size} bytes")
     smallest, largest = _FULL_SIZES

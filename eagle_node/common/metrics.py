@@ -186,7 +186,8 @@ _MAX_OFFERS = 32
 
 def choose_format(accept: str) -> Format:
     """The format that ``accept`` prefers, by default text."""
-    text = openmetrics = 0.0
+    text = 0.0
+    openmetrics = 0.0
     for name, weight, version in _offers(accept):
         if name == "application/openmetrics-text" and version in (None, "1.0.0"):
             openmetrics = max(openmetrics, weight)

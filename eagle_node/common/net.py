@@ -273,8 +273,10 @@ async def stop_accepting(server: asyncio.Server) -> None:
     server.close()
 
 
-_SIOCGIFFLAGS, _SIOCGIFADDR = 0x8913, 0x8915
-_IFF_UP, _IFF_LOOPBACK = 0x1, 0x8
+_SIOCGIFFLAGS = 0x8913
+_SIOCGIFADDR = 0x8915
+_IFF_UP = 0x1
+_IFF_LOOPBACK = 0x8
 """netdevice(7); numbers of ``linux/sockios.h`` and ``linux/if.h``."""
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 """RTMGRP_LINK, and _IFADDR and _ROUTE of IPv4 and of IPv6 (``linux/rtnetlink.h``)."""

@@ -65,6 +65,7 @@ def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | Non
 
 
 def content_range(part: ByteRange, size: int) -> str:
+    """The ``Content-Range`` of a part of ``size`` bytes in all (RFC 9110 section 14.4)."""
     return f"bytes {part.start}-{part.stop - 1}/{size}"
 
 
@@ -123,8 +124,10 @@ class IntervalSet:
         return bool(self._starts)
 
     def copy(self) -> IntervalSet:
+        """An equal set that later changes of this one do not affect."""
         made = IntervalSet()
-        made._starts, made._stops = self._starts.copy(), self._stops.copy()
+        made._starts = self._starts.copy()
+        made._stops = self._stops.copy()
         return made
 
     @property

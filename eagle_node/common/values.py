@@ -41,10 +41,12 @@ def is_of_other_algorithm(text: str) -> bool:
 
 
 def digest_hex(digest: Digest) -> str:
+    """The 64 hex digits after ``sha256:``."""
     return digest[7:]
 
 
 def digest_of(data: bytes) -> Digest:
+    """The SHA-256 of ``data`` in OCI's form, ``sha256:`` and hex digits."""
     return Digest("sha256:" + hashlib.sha256(data).hexdigest())
 
 
@@ -60,6 +62,7 @@ UNKNOWN = Origin("")
 
 
 def new_node_id() -> NodeId:
+    """A random id of 128 bits; the caller stores it."""
     return NodeId(secrets.token_hex(16))
 
 
@@ -99,5 +102,5 @@ class BoundedDict(OrderedDict[T, V]):
 
 
 def short_digest(digest: Digest) -> str:
-    """The first twelve hex digits, for the names of tasks."""
+    """The first twelve hex digits, for messages and the names of tasks."""
     return digest_hex(digest)[:12]
