@@ -43,6 +43,7 @@ class Option(Struct, frozen=True):
 
     @property
     def flag(self) -> str:
+        """The option as it is written on the command line: ``--name``."""
         return f"--{self.name}"
 
     @property
@@ -427,6 +428,7 @@ def groups() -> dict[str, list[Option]]:
     found: dict[str, list[Option]] = {}
     for each in OPTIONS.values():
         if each.heading:
-            group = found[each.heading] = []
+            group: list[Option] = []
+            found[each.heading] = group
         group.append(each)
     return found

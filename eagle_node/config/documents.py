@@ -43,7 +43,8 @@ def options_page() -> str:
     for heading, group in groups().items():
         lines += [f"## {heading[:1].upper()}{heading[1:]}", "", "| option | meaning |", "|---|---|"]
         for each in group:
-            usage, meaning = f"{each.flag} {each.kind.metavar}", each.help
+            usage = f"{each.flag} {each.kind.metavar}"
+            meaning = each.help
             usage, meaning = (cell.replace("|", r"\|") for cell in (usage, meaning))
             lines.append(f"| `{usage}` | {meaning} |")
         lines.append("")

@@ -127,7 +127,10 @@ def read_file(path: Path) -> str:
 
 
 def parse_toml(text: str, path: Path) -> dict[str, object]:
-    """The values of ``text`` by option name; relative paths start at the directory of ``path``."""
+    """The values of ``text`` by option name; relative paths start at the directory of ``path``.
+
+    Raises `UsageError` for invalid TOML, an unknown key or an invalid value.
+    """
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -146,9 +149,11 @@ def _from_key(name: str, value: object, text: str, path: Path) -> object:
             return tuple(_registry(table, text, path, where) for table in value)
         shown = _format_value(value)
         raise UsageError(f"{where}: {shown} is not a [[registry]] table: use double brackets")
-    kind, many = OPTIONS[name].kind, OPTIONS[name].many
+    kind = OPTIONS[name].kind
+    many = OPTIONS[name].many
     parsed = []
-    for each in value if many and isinstance(value, list) else [value]:
+    values = value if many and isinstance(value, list) else [value]
+    for each in values:
         _check_type(kind, each, where, " or a list of such" if many else "")
         parsed.append(_parse_scalar(kind, each, path, where))
     return tuple(parsed) if many else parsed[0]

@@ -288,7 +288,8 @@ def _parse_any_ip(text: str) -> str:
 
 
 def _parse_reachable_ip(text: str) -> str:
-    if not _is_unicast(ip := _parse_any_ip(text)):
+    ip = _parse_any_ip(text)
+    if not _is_unicast(ip):
         raise ValueError(f"{text!r} is not a unicast address; write the IP address of an interface")
     return ip
 
@@ -384,7 +385,8 @@ def _parse_vip(text: str) -> VipAddress:
         parsed = ipaddress.ip_interface(f"{host}/{length[:4]}")
     except ValueError:
         raise ValueError(f"{text!r} is not a virtual IP; {forms}") from None
-    ip, network = ipaddress.ip_address(host), parsed.network
+    ip = ipaddress.ip_address(host)
+    network = parsed.network
     is_local = ip.is_link_local or is_loopback(host) or "%" in host
     if is_local or not _is_unicast(host) or getattr(ip, "ipv4_mapped", None):
         raise ValueError(f"{text!r} cannot move between hosts; write a unicast address of a LAN")
@@ -420,11 +422,12 @@ def _parse_otlp_url(text: str) -> str:
 
 
 def parse_registry_url(text: str) -> str:
+    """A registry's base URL, which may have a path, without a last slash. Raises `ValueError`."""
     return parse_http_url(text, "https://host[:port][/path] or http://host[:port][/path]")
 
 
 def parse_registry_name(text: str) -> str:
-    """The ``host[:port]`` of image references, in lower case."""
+    """The ``host[:port]`` of image references, in lower case. Raises `ValueError`."""
     if not _REGISTRY.match(text.lower()):
         raise ValueError(f"{text!r} is not a registry name; write host or host:port")
     return text.lower()
