@@ -38,8 +38,9 @@ _SCALAR_BYTES = 40
 """64 bits more than the order has, so that the remainder is uniform (FIPS 186-5, A.2.1)."""
 _SERIAL_BYTES = 15
 """Within the 20 octets of RFC 5280 4.1.2.2, and positive."""
-SERVER_AUTH, _CLIENT_AUTH = "1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"
-"""Extended key usages (RFC 5280 4.2.1.12)."""
+SERVER_AUTH = "1.3.6.1.5.5.7.3.1"
+"""The extended key usage of a TLS server (RFC 5280 4.2.1.12)."""
+_CLIENT_AUTH = "1.3.6.1.5.5.7.3.2"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,9 +59,11 @@ class KeyPair:
 
     @property
     def key_pem(self) -> bytes:
+        """The private key as PKCS #8 in PEM, not encrypted."""
         from cryptography.hazmat.primitives import serialization
 
-        encoding, layout = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+        encoding = serialization.Encoding.PEM
+        layout = serialization.PrivateFormat.PKCS8
         return self.private_key.private_bytes(encoding, layout, serialization.NoEncryption())
 
 
@@ -84,7 +87,8 @@ def issue(
     from cryptography.hazmat.primitives.hashes import SHA256
 
     private_key = private_key or ec.generate_private_key(ec.SECP256R1())
-    is_ca, own_name = issuer is None, x509.Name.from_rfc4514_string(subject)
+    is_ca = issuer is None
+    own_name = x509.Name.from_rfc4514_string(subject)
     key_usage = x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,
@@ -123,7 +127,7 @@ def issue(
 
 
 def authority_of(key: KeyRing) -> KeyPair:
-    """The CA of ``key``'s primary."""
+    """The CA of ``key``'s primary. Raises `StartError` if OpenSSL cannot sign deterministically."""
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric import ec
 

@@ -63,6 +63,7 @@ class LocalCa(KeyPair):
 
     @property
     def expires(self) -> datetime.datetime:
+        """The end of the certificate's validity, in UTC."""
         return self.certificate.not_valid_after_utc
 
     @property
@@ -229,7 +230,8 @@ class HostCertificates:
         if context is None or now >= renew_at:
             end = min(now + HOST_VALID_FOR, self.ca.expires)
             start = max(now - CLOCK_SKEW, self.ca.certificate.not_valid_before_utc)
-            context, renew_at = self._make(host, (start, end)), end - _RENEW_BEFORE
+            context = self._make(host, (start, end))
+            renew_at = end - _RENEW_BEFORE
         self._contexts[host] = context, renew_at
         return context
 
@@ -245,7 +247,8 @@ class HostCertificates:
 
         name = x509.IPAddress(ipaddress.ip_address(host)) if parse_ip(host) else x509.DNSName(host)
         # There is no common name, because verifiers may apply DNS name constraints to it.
-        subject, usages = "O=eagle-node proxy", [SERVER_AUTH]
+        subject = "O=eagle-node proxy"
+        usages = [SERVER_AUTH]
         own = issue(subject, valid, issuer=self.ca, private_key=self._key, usages=usages, name=name)
         self._key = own.private_key
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -311,7 +314,8 @@ class LocalCaFile:
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
         if ca.expires - datetime.datetime.now(datetime.UTC) < EXPIRES_SOON:
-            day, remedy = ca.expires.date(), self._command("init")
+            day = ca.expires.date()
+            remedy = self._command("init")
             log.warning("the local CA expires on %s; make a new one in time: %s", day, remedy)
         return HostCertificates(ca)
 
