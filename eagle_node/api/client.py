@@ -56,7 +56,7 @@ class ApiRefused(Unavailable):
 class ApiClient:
     """A client of the control API at ``url``; an async context manager. `routes` has the details.
 
-    Every call raises `Unavailable` when no node answers within ``timeout_s``, and `ApiRefused` when
+    Every call raises `NoAnswer` when no node answers within ``timeout_s``, and `ApiRefused` when
     it answers an error. With ``read_only``, what would change something raises `UsageError`.
     """
 
@@ -82,21 +82,27 @@ class ApiClient:
         await self._session.close()
 
     async def status(self) -> schema.Status:
+        """The node's identity, cluster, traffic, cache and problems."""
         return await self._request("/v1/status", schema.Status)
 
     async def ready(self) -> schema.Readiness:
+        """Whether the node is ready. The 503 of a node that is not is an answer, not an error."""
         return await self._request("/readyz", schema.Readiness, also=503)
 
     async def members(self) -> schema.Members:
+        """The members of the cluster, as this node sees them."""
         return await self._request("/v1/members", schema.Members)
 
     async def cluster(self) -> schema.ClusterSummary:
+        """The summaries of the cluster's nodes."""
         return await self._request("/v1/cluster", schema.ClusterSummary)
 
     async def transfers(self) -> schema.Transfers:
+        """The node's active transfers, with their rates and peers."""
         return await self._request("/v1/transfers", schema.Transfers)
 
     async def history(self) -> schema.History:
+        """The node's rates of the last minutes."""
         return await self._request("/v1/history", schema.History)
 
     async def blobs(self, *, text: str = "", **query: str | int) -> schema.Blobs:
@@ -117,23 +123,32 @@ class ApiClient:
         return await self._post(f"/v1/images/{action}", request, schema.ImageAction, waits=True)
 
     async def settings(self) -> schema.Settings:
+        """The settings of the node and the cluster, with their current values."""
         return await self._request("/v1/settings", schema.Settings)
 
     async def change(self, key: str, value: str) -> schema.Settings:
+        """Change one setting and return all of them; waits without a timeout."""
         change = schema.SettingChange(key=key, value=value)
         return await self._post("/v1/settings", change, schema.Settings, waits=True)
 
     async def preheat(self, image: str, *, nodes: str = "all", platform: str = "") -> PreheatJob:
+        """Start a job that brings ``image`` to ``nodes``; returns before the job ends.
+
+        An empty ``platform`` means that of the node.
+        """
         request = schema.PreheatRequest(image=image, nodes=nodes, platform=platform)
         return await self._post("/v1/preheat", request, PreheatJob)
 
     async def preheat_jobs(self) -> schema.PreheatJobs:
+        """The preheat jobs that were started at this node, the newest first."""
         return await self._request("/v1/preheat", schema.PreheatJobs)
 
     async def preheat_job(self, number: int) -> PreheatJob:
+        """The current state of one job; `ApiRefused` with 404 if the node does not know it."""
         return await self._request(f"/v1/preheat/{number}", PreheatJob)
 
     async def cancel_preheat(self, number: int) -> PreheatJob:
+        """Cancel a job and return its last state; `ApiRefused` with 409 if it has ended."""
         return await self._post(f"/v1/preheat/{number}/cancel", {}, PreheatJob)
 
     async def act_on_image_everywhere(self, image: str, action: str) -> schema.ImageAction:
@@ -156,8 +171,10 @@ class ApiClient:
     ) -> tuple[Mapping[str, D], Mapping[str, str]]:
         """Ask all live nodes. Returns answers and errors by node name; 404 is ignored."""
         members = [each for each in (await self.members()).members if each.state == "alive"]
-        names, slots = labels(members), asyncio.Semaphore(_MAX_PARALLEL_NODES)
-        answers, failed = dict[str, D](), dict[str, str]()
+        names = labels(members)
+        slots = asyncio.Semaphore(_MAX_PARALLEL_NODES)
+        answers: dict[str, D] = {}
+        failed: dict[str, str] = {}
 
         async def ask_one(node: str) -> None:
             try:
@@ -183,7 +200,8 @@ class ApiClient:
         ``events-missed`` marks lost events. The stream starts after the id ``after``, or else with
         ``replay`` at the oldest event. ``on_connection`` runs when a connection opens or fails.
         """
-        query, attempt = {"kinds": ",".join(kinds), "replay": str(replay).lower()}, 0
+        query = {"kinds": ",".join(kinds), "replay": str(replay).lower()}
+        attempt = 0
         while True:
             with suppress(aiohttp.ClientError, TimeoutError, ValueError):
                 async with self._session.get(
@@ -198,7 +216,8 @@ class ApiClient:
                     async for line in response.content:
                         if line.startswith(b"data: "):
                             event = schema.decode(line.removeprefix(b"data: "), schema.Event)
-                            after, attempt = event.id or after, 0
+                            after = event.id or after
+                            attempt = 0
                             yield event
             on_connection()
             await asyncio.sleep(_BACKOFF_S[min(attempt, len(_BACKOFF_S) - 1)])
@@ -248,7 +267,7 @@ class ApiClient:
 
 def _reasons(failed: Mapping[str, str]) -> str:
     """Each reason once, after the nodes that gave it."""
-    nodes = defaultdict[str, list[str]](list)
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
     for name, reason in failed.items():
         nodes[reason].append(name)
     failures = []

@@ -50,11 +50,13 @@ class EventLog:
 
     def publish(self, event: Event, *, keep: bool = True) -> None:
         """Set ``id`` and ``time``, mask secrets, and send. ``keep`` also buffers the event."""
-        subject, text = without_secrets(event.subject), without_secrets(event.text)
+        subject = without_secrets(event.subject)
+        text = without_secrets(event.text)
         event = replace(event, time=self._clock(), subject=subject, text=text)
         if keep:
             self._last += 1
-            self._ring.append(event := replace(event, id=f"{self._boot}-{self._last}"))
+            event = replace(event, id=f"{self._boot}-{self._last}")
+            self._ring.append(event)
         for queue in self._subscriptions:
             if queue.qsize() < MAX_EVENTS:
                 queue.put_nowait(event)
@@ -66,9 +68,11 @@ class EventLog:
     @contextmanager
     def subscribed(self, *, after: str = "", replay: bool = False) -> Iterator[Subscription]:
         """Subscribe, resuming after the id ``after``, or with ``replay`` from the oldest event."""
-        queue, buffered = Subscription(), self._ring if replay else ()
-        for event in self._since(after) if after else buffered:
-            queue.put_nowait(event)
+        queue = Subscription()
+        if after or replay:
+            earlier = self._since(after) if after else self._ring
+            for event in earlier:
+                queue.put_nowait(event)
         self._subscriptions.add(queue)
         if self._closed:
             self.close()
@@ -92,7 +96,8 @@ class EventLog:
         return list(self._ring)[int(number) - oldest :]
 
     def _missed(self) -> Event:
-        last, text = f"{self._boot}-{self._last}", "some events were missed"
+        last = f"{self._boot}-{self._last}"
+        text = "some events were missed"
         return Event(id=last, time=self._clock(), kind="events-missed", subject="", text=text)
 
 
@@ -105,7 +110,8 @@ def log_events(events: EventLog) -> Iterator[None]:
         def emit(self, record: logging.LogRecord) -> None:
             if getattr(record, "has_event", False):
                 return
-            text, name = record.getMessage(), record.name.removeprefix("eagle_node.")
+            text = record.getMessage()
+            name = record.name.removeprefix("eagle_node.")
             if record.exc_info and (error := record.exc_info[1]) is not None:
                 text = f"{text}: {type(error).__name__}: {error}"
             line = LogLine(level=record.levelname.lower(), logger=name, request=request_id.get())
@@ -113,7 +119,8 @@ def log_events(events: EventLog) -> Iterator[None]:
             with suppress(RuntimeError):  # the loop has ended
                 loop.call_soon_threadsafe(events.publish, event)
 
-    logging.root.addHandler(handler := Publisher())
+    handler = Publisher()
+    logging.root.addHandler(handler)
     try:
         yield
     finally:

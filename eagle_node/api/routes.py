@@ -231,7 +231,8 @@ def _forwarded(route: Route) -> Route:
 
 
 def _operation(route: Route) -> dict[str, Any]:
-    is_public, is_post = route.path in PUBLIC_PATHS, route.method == "POST"
+    is_public = route.path in PUBLIC_PATHS
+    is_post = route.method == "POST"
     summary = route.summary or str(route.answer.__doc__)
     responses = {str(route.status): _response(summary, route.answer, *route.media_types)}
     errors = [403, 503, *route.errors, *([] if is_public else [401]), *([415] if is_post else [])]

@@ -164,6 +164,7 @@ class ServedFrom(Struct, frozen=True, kw_only=True):
 
     @property
     def total(self) -> int:
+        """The bytes from all three sources."""
         return self.saved + self.registry
 
     @property

@@ -50,8 +50,9 @@ Token = Callable[[], str | None]
 _EVENT_STREAM = "text/event-stream"
 _PROBLEM = "application/problem+json"
 _MAX_BODY_BYTES = 64 * 1024
-_KEEPALIVE, _KEEPALIVE_S = b": beat\n\n", 10.0
-"""An idle event stream gets this comment at this interval."""
+_KEEPALIVE = b": beat\n\n"
+_KEEPALIVE_S = 10.0
+"""An idle event stream gets the comment `_KEEPALIVE` at this interval."""
 _GZIP_LEVEL = 1
 """A scrape of 20 KB shrinks to a tenth within a millisecond."""
 
@@ -332,8 +333,12 @@ _TIMEOUTS_S = {hdrs.METH_GET: 10.0, hdrs.METH_POST: 600.0}
 _CONNECT_S = 5.0
 _REQUEST_HEADERS = ("Accept", "Accept-Encoding", "Authorization", "Content-Type", "Last-Event-ID")
 _RESPONSE_HEADERS = (
-    *(hdrs.CONTENT_TYPE, hdrs.CONTENT_ENCODING, hdrs.CACHE_CONTROL, hdrs.VARY),
-    *(hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER),
+    hdrs.CONTENT_TYPE,
+    hdrs.CONTENT_ENCODING,
+    hdrs.CACHE_CONTROL,
+    hdrs.VARY,
+    hdrs.WWW_AUTHENTICATE,
+    hdrs.RETRY_AFTER,
 )
 
 
