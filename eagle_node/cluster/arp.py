@@ -20,17 +20,21 @@ from eagle_node.config.values import VipAddress
 _PROBES = 3
 _PROBE_INTERVAL_S = 0.1
 """A host on a LAN answers within milliseconds. RFC 5227 waits seconds, too long for a failover."""
-_ETHERTYPE_ARP, _ETHERTYPE_IPV6 = b"\x08\x06", b"\x86\xdd"
+_ETHERTYPE_ARP = b"\x08\x06"
+_ETHERTYPE_IPV6 = b"\x86\xdd"
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
 _ARP_ETHERNET_IPV4 = (1, 0x0800, 6, 4)
 """Hardware type, protocol type and the lengths of their addresses."""
-_ARP_REQUEST, _ARP_REPLY = 1, 2
-_BROADCAST, _NO_MAC = b"\xff" * 6, bytes(6)
+_ARP_REQUEST = 1
+_ARP_REPLY = 2
+_BROADCAST = b"\xff" * 6
+_NO_MAC = bytes(6)
 _NO_IPV4 = IPv4Address(0)
 _ICMPV6 = 58
 _HOP_LIMIT = 255
 """This hop limit proves that no router has forwarded the packet (RFC 4861 section 7.1)."""
-_SOLICITATION, _ADVERTISEMENT = 135, 136
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
 _OVERRIDE = 0x20000000
 """Neighbours replace the link-layer address that they have cached (RFC 4861 section 4.4)."""
 _TARGET_LINK_LAYER_ADDRESS = 2
@@ -38,9 +42,10 @@ _ALL_NODES = IPv6Address("ff02::1")
 _SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
 """Multicast prefix that the last 24 bits of an address complete (RFC 4291 section 2.7.1)."""
 _ICMP6_FILTER = 1
+_FILTER_WORD, _FILTER_BIT = divmod(_ADVERTISEMENT, 32)
 _PASS_ADVERTISEMENTS = struct.pack(
     "=8I",
-    *(0xFFFFFFFF & ~(1 << (136 - 32 * word) if word == 136 // 32 else 0) for word in range(8)),
+    *(0xFFFFFFFF ^ (1 << _FILTER_BIT) if word == _FILTER_WORD else 0xFFFFFFFF for word in range(8)),
 )
 """A bit for each ICMPv6 type, set for those that are not wanted (RFC 3542 section 3.2)."""
 _RAW = socket.SOCK_RAW | socket.SOCK_NONBLOCK
@@ -141,7 +146,10 @@ def announce(interface: str, ip: IPv4Address | IPv6Address) -> None:
 
 
 async def find_holder(interface: str, ip: IPv4Address | IPv6Address) -> bytes | None:
-    """The MAC of the neighbour that answers for ``ip``; None: nobody does within 0.3 s."""
+    """The MAC of the neighbour that answers for ``ip``; None: nobody does within 0.3 s.
+
+    Raises `Unavailable` if the interface cannot be used for probes.
+    """
     try:
         with _sender(interface) as (sender, mac), _listener(interface, ip) as listener:
             for _ in range(_PROBES):

@@ -84,15 +84,17 @@ def role_holders(
     If there are none, those of ``advertisers`` count that advertise the role. If there are none
     either, all nodes with the same member list choose the same fallback holders.
     """
-    holders, addresses = {}, {}
+    holders = {}
+    addresses = {}
     for role, count in ROLE_COUNTS.items():
         able = {n: each.meta for n, each in members.items() if role not in each.meta.excluded_roles}
         leased = {each.holder for each in leases if role_of(each.name) == role}
-        holders[role] = asked = (
-            {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
-            or {node for node in advertisers if node in able and role in able[node].roles}
-            or set(rendezvous(cluster, able)[:count])
-        )
+        asked = {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
+        if not asked:
+            asked = {node for node in advertisers if node in able and role in able[node].roles}
+        if not asked:
+            asked = set(rendezvous(cluster, able)[:count])
+        holders[role] = asked
         if role is Role.TRACKER:
             asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}
         addresses[role] = frozenset(members[node].address for node in asked)
@@ -176,8 +178,10 @@ def why_alone(
             if why and address.host != vip and not may_be_stale:
                 silent[why].add(str(address))
     for why, names in silent.items():
-        listed, more = ", ".join(sorted(names)[:_MAX_LISTED]), len(names) - _MAX_LISTED
-        listed += f" and {more} more" if more > 0 else ""
+        listed = ", ".join(sorted(names)[:_MAX_LISTED])
+        more = len(names) - _MAX_LISTED
+        if more > 0:
+            listed += f" and {more} more"
         text = f"this node is alone: no other answers at {listed} ({why.reason})"
         findings.append(warning("cluster", text, why.remedy))
     return findings[:_MAX_FINDINGS]
@@ -241,7 +245,7 @@ class Cluster:
         async with AsyncExitStack() as stack:
             if config.vip is not None:
                 self._vip = await stack.enter_async_context(VirtualIp(config.vip))
-            self._membership = membership = Membership(
+            membership = Membership(
                 node_id=self._node_id,
                 host=self._host,
                 listener=self._listener,
@@ -251,6 +255,7 @@ class Cluster:
                 metrics=self._metrics,
                 incarnation=next_incarnation(config.data_dir / "incarnation"),
             )
+            self._membership = membership
             await stack.enter_async_context(membership)
             stack.push_async_callback(membership.leave)
             membership.on_change.append(self._member_changed)
@@ -328,7 +333,9 @@ class Cluster:
 
     def problems(self) -> Sequence[Finding]:
         """Problems between this node and the cluster. The unfinished join counts as an error."""
-        config, leases, discovery = self._config, self._leases, self._discovery
+        config = self._config
+        leases = self._leases
+        discovery = self._discovery
         if leases is None or not self._is_ready:
             remedy = (
                 "wait some seconds; if it stays so, correct --join, or let the peer port "
@@ -404,12 +411,17 @@ class Cluster:
                 tasks.spawn(self._vip.follow(leases), name="virtual IP", essential=True)
             await leases.wait_for(lambda s: s.is_available or s.last_error, _LEADER_TIMEOUT_S)
             await leases.wait_for(_has_all_roles, _GRANTS_S)
-            self._is_moving, self._is_ready = False, True
+            self._is_moving = False
+            self._is_ready = True
             self._update_roles()
             await asyncio.Event().wait()
 
     def _build_lease_store(self) -> LeaseStore:
-        config, members = self._config, lambda: self._candidates
+        config = self._config
+
+        def members() -> tuple[Candidate, ...]:
+            return self._candidates
+
         if (option := config.lease_store) is not None:
             return EtcdLeases(self._node_id, members, cluster=config.cluster, option=option)
         return RaftLeases(
@@ -451,7 +463,8 @@ class Cluster:
         """Compute the role holders from the members and the leases."""
         if self._is_moving:
             return
-        members, before = self.members(), self.holders
+        members = self.members()
+        before = self.holders
         self.holders = role_holders(
             members,
             self._leases.state.leases if self._leases is not None else (),

@@ -66,6 +66,7 @@ class Dns:
         self._resolver = DNSResolver(nameservers=servers, timeout=_DNS_TIMEOUT_S, tries=2)
 
     async def aclose(self) -> None:
+        """Close the resolver; no look-up may follow."""
         await self._resolver.close()
 
     async def find(self, target: Address | DnsTarget) -> dict[Address, float]:
@@ -164,7 +165,8 @@ class Mdns:
         from zeroconf import NonUniqueNameException
         from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-        node_id, host = self._own.node_id, self._own.address.host
+        node_id = self._own.node_id
+        host = self._own.address.host
         info = AsyncServiceInfo(
             MDNS_SERVICE,
             f"{node_id}.{MDNS_SERVICE}",
@@ -304,7 +306,9 @@ class Discovery:
 
     async def _follow_name(self, target: Address | DnsTarget) -> None:
         """Resolve a name again when its TTL expires. An error keeps the last addresses."""
-        dns = self._dns = self._dns or Dns(self._dns_server)
+        if self._dns is None:
+            self._dns = Dns(self._dns_server)
+        dns = self._dns
         while True:
             try:
                 ttls = await dns.find(target)
@@ -330,7 +334,8 @@ class Discovery:
 
     def _record(self, target: JoinTarget, error: str) -> None:
         """Record the outcome of a lookup. Log when a target starts or stops failing."""
-        before, self.errors[target] = self.errors.get(target), error
+        before = self.errors.get(target)
+        self.errors[target] = error
         if error and not before:
             log.warning("--join %s: %s; trying again", target, error)
         elif before and not error:

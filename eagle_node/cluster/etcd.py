@@ -52,8 +52,11 @@ _LOGIN_S = 5.0
 _RESERVED_S = 3.0
 """A free lease is reserved this long for its planned holder. Then any node may take it."""
 _LOG_IN = "auth/authenticate"
-_DEADLINE_EXCEEDED, _INTERNAL, _UNAVAILABLE, _UNAUTHENTICATED = 4, 13, 14, 16
-"""gRPC status codes."""
+# gRPC status codes
+_DEADLINE_EXCEEDED = 4
+_INTERNAL = 13
+_UNAVAILABLE = 14
+_UNAUTHENTICATED = 16
 
 
 class _KeyValue(Struct, frozen=True):
@@ -131,7 +134,8 @@ class _EtcdClient:
         raise Unavailable(failure)
 
     async def _authorization(self) -> dict[str, str]:
-        user, password = self._option.user, self._option.password
+        user = self._option.user
+        password = self._option.password
         if user and not self._token:
             self._token = (await self.call(_LOG_IN, name=user, password=password)).token
         return {"Authorization": self._token} if user else {}
@@ -201,6 +205,7 @@ class EtcdLeases(LeaseStore):
         self._tasks.spawn(self._run(), name="leases in etcd", essential=True)
 
     def why_unavailable(self) -> Finding:
+        """A warning with the last failure of a call to etcd."""
         text = f"roles cannot move: {self._failure or 'etcd was not asked yet'}"
         return warning("cluster", text, "start etcd, or correct --lease-store")
 
@@ -215,7 +220,8 @@ class EtcdLeases(LeaseStore):
 
     async def _run(self) -> None:
         while True:
-            members, pause_s = self._members(), _RENEW_S
+            members = self._members()
+            pause_s = _RENEW_S
             try:
                 await self._read()
                 for name in self._due(members):
@@ -224,20 +230,23 @@ class EtcdLeases(LeaseStore):
                 if not self._failure:
                     log.warning("%s; roles stay where they are until it answers", error)
                 # The last known holders and settings stay in use.
-                self._failure, state = str(error), replace(self.state, is_available=False)
+                self._failure = str(error)
+                state = replace(self.state, is_available=False)
                 if isinstance(error, _LoginRefused):
                     pause_s = _LOGIN_S
             else:
                 if not self.state.is_available:
                     log.info("etcd answers: roles can move")
-                self._failure, leases = "", self._cluster().leases
+                self._failure = ""
+                leases = self._cluster().leases
                 state = LeaseStatus(is_available=True, leases=leases, settings=self._settings)
             self._publish(replace(state, held=self._held_epochs()))
             await asyncio.sleep(max(pause_s, 0 if self._held else len(members) / _READS_PER_S))
 
     async def _release(self) -> None:
         """Release this node's leases, so that other nodes can take them at once."""
-        held, self._held = self.held(), {}
+        held = self.held()
+        self._held = {}
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 for name in held:
@@ -250,7 +259,8 @@ class EtcdLeases(LeaseStore):
         found = (await self._etcd.call("kv/range", key=start, range_end=end)).kvs
         settings = _below(f"{self._prefix}setting/", found)
         self._settings = {name: _text(each.value) for name, each in settings.items()}
-        leases, now = _below(f"{self._prefix}lease/", found), uptime()
+        leases = _below(f"{self._prefix}lease/", found)
+        now = uptime()
         for name in {*self._leases, *leases}:
             key = leases.get(name, _KeyValue())
             before = self._leases.setdefault(name, _LeaseKey(now))
@@ -269,7 +279,8 @@ class EtcdLeases(LeaseStore):
 
     def _due(self, members: tuple[Candidate, ...]) -> list[str]:
         """The leases to write: this node's own, and the free ones that are planned for it."""
-        now, cluster = uptime(), self._cluster()
+        now = uptime()
+        cluster = self._cluster()
         plan = plan_leases(cluster, members)
         for name in plan:
             self._leases.setdefault(name, _LeaseKey(now))
@@ -286,7 +297,8 @@ class EtcdLeases(LeaseStore):
 
     async def _write(self, name: str, holder: NodeId | None) -> None:
         """Renew, take or give up a lease, unless another node has written it meanwhile."""
-        before, key = self._leases[name], f"{self._prefix}lease/{name}".encode()
+        before = self._leases[name]
+        key = f"{self._prefix}lease/{name}".encode()
         epoch = before.value.epoch + (before.value.process != self._process)
         value = _LeaseValue(holder, epoch, self._process)
         unchanged = {"key": key, "target": "MOD", "mod_revision": before.revision}

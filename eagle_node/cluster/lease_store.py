@@ -59,6 +59,8 @@ class Candidate(Struct, frozen=True):
 
 
 class HeldLease(Struct, frozen=True):
+    """A lease that this node was granted, and may act on until it expires."""
+
     epoch: int
     """The fencing token. A higher epoch of the same lease invalidates this holder."""
     until: float
@@ -127,6 +129,7 @@ class LeaseStore(ABC):
         """Set a cluster setting; an empty value removes it.
 
         The text of `Unavailable` says whether the write may have succeeded. It is not retried.
+        Raises `UsageError` for an empty key, or for text that is too long or not printable.
         """
         if not key or max(len(key.encode()), len(value.encode())) > MAX_TEXT:
             raise UsageError(f"a setting's name and value have at most {MAX_TEXT} bytes each")

@@ -45,7 +45,9 @@ _RENEW_S = 0.2
 """Interval at which the lifetime is extended. It is shorter than that of the lease renewals."""
 _RETRY_S = 2.0
 """Delay before the next attempt to add the address."""
-_NODAD, _NOPREFIXROUTE = 0x02, 0x200
+_NODAD = 0x02
+_NOPREFIXROUTE = 0x200
+"""Address flags, ``IFA_F_…`` of ``linux/if_addr.h``."""
 _ARPHRD_ETHER = 1
 _FOREVER = 0xFFFFFFFF
 _NO_INTERFACE = 0x7FFFFFFF
@@ -151,7 +153,8 @@ class VirtualIp:
                 except Unavailable as error:
                     if not is_failing:
                         log.error("cannot add the virtual IP: %s", error)
-                    is_failing, pause_s = True, _RETRY_S
+                    is_failing = True
+                    pause_s = _RETRY_S
                 else:
                     if is_failing:
                         log.info("added the virtual IP after a retry")
@@ -184,7 +187,10 @@ class VirtualIp:
                 await self._put()
 
     async def release(self) -> None:
-        """Remove the address now; nothing happens when it is not here. Finishes when cancelled."""
+        """Remove the address now; nothing happens when it is not here. Finishes when cancelled.
+
+        Raises `Unavailable` if the kernel does not remove it.
+        """
         self._valid_until = 0.0
         await run_to_end(self._release(), name=f"release of {self._vip.ip}")
 
@@ -195,7 +201,8 @@ class VirtualIp:
 
     async def _take(self, epoch: int) -> None:
         """Raise `Unavailable` if another host still has the address after `CONFLICT_GRACE_S`."""
-        ip, name = self._vip.ip, self._interface.name
+        ip = self._vip.ip
+        name = self._interface.name
         deadline = uptime() + CONFLICT_GRACE_S
         while uptime() < self._valid_until and (mac := await arp.find_holder(name, ip)):
             if uptime() >= deadline:
@@ -211,7 +218,9 @@ class VirtualIp:
 
     async def _put(self) -> None:
         """Add the address or renew its lifetime: whole seconds, never beyond the lease."""
-        vip, interface, now = self._vip, self._interface, uptime()
+        vip = self._vip
+        interface = self._interface
+        now = uptime()
         if (lifetime_s := int(self._valid_until - now)) < 1:
             raise Unavailable(f"the lease of {vip.ip} is over, or ends in less than a second")
         # An existing prefix route must not be removed with the virtual IP.
@@ -219,7 +228,8 @@ class VirtualIp:
         options: dict[str, object] = {"flags": flags, "preferred": 0, "valid": lifetime_s}
         if vip.ip.version == 4:
             options["label"] = interface.name[: _MAX_LABEL - len(_LABEL_SUFFIX)] + _LABEL_SUFFIX
-        before, self._kernel_until = self._kernel_until, now + lifetime_s
+        before = self._kernel_until
+        self._kernel_until = now + lifetime_s
         if code := await self._change("replace", interface.index, vip.length, **options):
             self._kernel_until = before
             reason = os.strerror(code)
@@ -263,7 +273,8 @@ class VirtualIp:
 
     async def _withdraw(self) -> None:
         """Take the address off the interface if it may be there."""
-        was_taken, self._is_taken = self._is_taken, False
+        was_taken = self._is_taken
+        self._is_taken = False
         if self._kernel_until:
             await self._remove(self._interface.index, self._vip.length)
             self._kernel_until = 0.0

@@ -156,9 +156,11 @@ class Dials:
         return node in self._answered or in_progress < MAX_DIALS
 
     def answered(self, node: NodeId) -> None:
+        """Record that ``node`` exists: `MAX_DIALS` and the back-off no longer apply to it."""
         self._answered[node] = None
 
     def failed(self, node: NodeId, now: float) -> None:
+        """Pause the dials to ``node``. The pause doubles up to a limit if it has never answered."""
         _, before_s = self._failed.get(node, (0.0, _REDIAL_S / 2))
         pause_s = _REDIAL_S if node in self._answered else min(2 * before_s, _MAX_REDIAL_S)
         self._failed[node] = (now, pause_s)

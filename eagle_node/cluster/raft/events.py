@@ -18,11 +18,15 @@ class Ticked(Struct, frozen=True):
 
 
 class Received(Struct, frozen=True):
+    """A message has arrived from a node."""
+
     sender: NodeId
     message: Message
 
 
 class MembersChanged(Struct, frozen=True):
+    """Gossip has a new list of members, which replaces the former one."""
+
     members: tuple[Candidate, ...]
     """The live members that gossip reports, including this node."""
 
@@ -47,6 +51,8 @@ class SendMessage(Struct, frozen=True):
 
 
 class LogMessage(Struct, frozen=True):
+    """A line for the node's log. It is an effect, because the logic does no I/O."""
+
     text: str
 
 
@@ -68,9 +74,11 @@ class Outbox:
         """Messages of this node to itself."""
 
     def others(self) -> list[NodeId]:
+        """The live members without this node."""
         return [node for node in self.members if node != self.node_id]
 
     def log(self, text: str) -> None:
+        """Add a `LogMessage` to the effects."""
         self.effects.append(LogMessage(text))
 
     def send(self, target: NodeId, message: Message, address: Address | None = None) -> None:

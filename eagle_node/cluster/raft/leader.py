@@ -93,7 +93,9 @@ class Leader:
 
     def reconcile(self, now: float) -> None:
         """Plan leases and voters, and probe the members that do not follow."""
-        raft, planner, members = self._raft, self._planner, self._outbox.members
+        raft = self._raft
+        planner = self._planner
+        members = self._outbox.members
         self.plan_at = min(self.leadership.heartbeat_at, planner.next_expiry(raft.state, now))
         planner.forget_gone(members, now)
         for command in planner.lease_commands(raft.state, members, now):
@@ -107,7 +109,8 @@ class Leader:
                 raft.propose(ChangeVoters(step), now)
         if now >= self._probe_at:
             self._probe_at = now + self._timing.probe_s
-            probe, active = LeaderProbe(raft.cluster_id, self._me), planner.active(members, now)
+            probe = LeaderProbe(raft.cluster_id, self._me)
+            active = planner.active(members, now)
             missing = [node for node in self._outbox.others() if node not in active]
             for node in self._rng.sample(missing, min(len(missing), _MAX_PROBES)):
                 self._outbox.send(node, probe)
@@ -135,7 +138,8 @@ class Leader:
 
     def _renew(self, heartbeat: Heartbeat, now: float) -> HeartbeatReply:
         """The node's leases, and the view if it has an older one."""
-        sender, follows = heartbeat.me.node, self._is_of_this_cluster(heartbeat)
+        sender = heartbeat.me.node
+        follows = self._is_of_this_cluster(heartbeat)
         holds = follows and not heartbeat.leaving
         return HeartbeatReply(
             session=heartbeat.session,

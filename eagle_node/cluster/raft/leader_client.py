@@ -57,6 +57,7 @@ class LeaderClient:
         return {name: each for name, each in self._held.items() if now < each.until}
 
     def follows(self, cluster_id: ClusterId) -> bool:
+        """Whether this node follows that cluster. Its rank, which changes, is not compared."""
         return self.following is not None and self.following.cluster == cluster_id.cluster
 
     def live_leader(self, now: float) -> Voter | None:
@@ -65,6 +66,7 @@ class LeaderClient:
         return self.leader if now - self.last_answer_at < timeout_s else None
 
     def idle_interval_s(self) -> float:
+        """The time between heartbeats of a node without a lease, for the current members."""
         return self._timing.idle_interval_s(len(self._outbox.members))
 
     def due(self, now: float, poll_at: float, *, has_log: bool) -> float:
@@ -87,13 +89,16 @@ class LeaderClient:
     def follow(self, cluster_id: ClusterId | None, now: float) -> None:
         """Follow another cluster or none, and release all leases."""
         self._release()
-        self.following, self.view, self.last_answer_at = cluster_id, None, now
+        self.following = cluster_id
+        self.view = None
+        self.last_answer_at = now
         self.set_leader(None, now)
 
     def leave(self, now: float) -> None:
         """Release all leases, and tell the leader at once."""
         self._release()
-        self.is_leaving, self._heartbeat_at = True, now
+        self.is_leaving = True
+        self._heartbeat_at = now
 
     def _release(self) -> None:
         self._held.clear()
@@ -102,20 +107,25 @@ class LeaderClient:
     def set_leader(self, leader: Voter | None, now: float) -> None:
         """A new leader gets a heartbeat at once."""
         if leader != self.leader:
-            self.leader, self._heartbeat_at, self._reply_due = leader, now, math.inf
+            self.leader = leader
+            self._heartbeat_at = now
+            self._reply_due = math.inf
 
     def update_view(self, view: ClusterView, now: float) -> None:
         """Store a view if it is newer. A new grant for this node makes a heartbeat due."""
-        self.following, before = view.cluster_id, self.view
+        self.following = view.cluster_id
+        before = self.view
         if before is not None and (view.term, view.version) <= (before.term, before.version):
             return
         self.view = view
         self.set_leader(view.leader, now)
-        known_epoch, me = before.state.epoch if before else 0, self._outbox.node_id
+        known_epoch = before.state.epoch if before else 0
+        me = self._outbox.node_id
         if any(each.holder == me and each.epoch > known_epoch for each in view.state.leases):
             self._heartbeat_at = now
 
     def disconnected(self, node: NodeId, now: float) -> None:
+        """Fail the requests that wait for ``node``, and forget it if it is the leader."""
         if self.leader is not None and self.leader.node == node:
             self.set_leader(None, now)
         self.fail_requests(now, lost=node)
@@ -181,6 +191,7 @@ class LeaderClient:
             self._outbox.send(self.leader.node, request)
 
     def handle_response(self, response: Response) -> None:
+        """Emit ``response`` as an effect, unless its request has already ended."""
         if self._requests.pop(response.number, None) is not None:
             self._outbox.effects.append(response)
 

@@ -45,7 +45,8 @@ class Log:
         self._set(snapshot, entries)
 
     def _set(self, snapshot: Snapshot, entries: tuple[Entry, ...]) -> None:
-        self.snapshot, self.entries = snapshot, entries
+        self.snapshot = snapshot
+        self.entries = entries
         self.last_index = snapshot.index + len(entries)
         self.last_term = entries[-1].term if entries else snapshot.term
         self.configured_at, self.configuration = self._configuration_at(self.last_index)
@@ -65,10 +66,12 @@ class Log:
         return None
 
     def indices_of_term(self, term: int) -> list[int]:
+        """The indices that have this term, ascending. The snapshot's own index counts."""
         indices = range(self.snapshot.index, self.last_index + 1)
         return [index for index in indices if self.term_at(index) == term]
 
     def after(self, index: int) -> tuple[Entry, ...]:
+        """The entries that follow ``index``, which must not lie before the snapshot's."""
         assert index >= self.snapshot.index
         return self.entries[index - self.snapshot.index :]
 
@@ -157,7 +160,8 @@ class Leadership:
         progress.round = max(progress.round, min(reply.round, self.round))
         if reply.success:
             progress.match = max(progress.match, min(reply.index, self.log.last_index))
-            before, progress.next = progress.next, max(progress.next, progress.match + 1)
+            before = progress.next
+            progress.next = max(progress.next, progress.match + 1)
             return before < progress.next <= self.log.last_index
         # Continue after this log's last entry of the conflicting term, else before that term (5.3).
         own = self.log.indices_of_term(reply.conflict_term) if reply.conflict_term else []
@@ -166,6 +170,7 @@ class Leadership:
         return True
 
     def is_up_to_date(self, member: MemberId) -> bool:
+        """Whether another member is known to have every entry of the leader's log."""
         return self.progress[member].match == self.log.last_index
 
     def committed(self) -> int:
@@ -186,6 +191,7 @@ class Leadership:
         return self._of_majority(self.round, lambda each: each.round)
 
     def majority_heard_at(self, now: float) -> float:
+        """Since when a majority of the voters has been heard; `quorum_timer_start` at least."""
         return max(self._of_majority(now, lambda each: each.heard_at), self.quorum_timer_start)
 
     def check(self) -> None:

@@ -44,10 +44,12 @@ class Tagged(Record, frozen=True, tag=True):
 
 
 def new_member(node: NodeId, rng: Random) -> MemberId:
+    """A fresh member id, for a node that starts with an empty log."""
     return MemberId(f"{node}-{rng.getrandbits(32):08x}")
 
 
 def node_of(member: MemberId) -> NodeId:
+    """The node id in a member id: the part before the dash."""
     return NodeId(member.rpartition("-")[0])
 
 
@@ -60,10 +62,12 @@ class Voter(Record, frozen=True):
 
     @property
     def node(self) -> NodeId:
+        """The node that runs this member."""
         return node_of(self.member)
 
     @property
     def address(self) -> Address:
+        """The address of its peer port."""
         return Address(self.host, self.port)
 
 
@@ -75,6 +79,7 @@ class Configuration(Record, frozen=True):
 
     @property
     def voting(self) -> frozenset[MemberId]:
+        """The ids of the voters; learners are left out."""
         return frozenset(voter.member for voter in self.voters)
 
     def find(self, member: MemberId | None) -> Voter | None:
@@ -118,6 +123,8 @@ Command = Noop | ChangeVoters | GrantLease | RevokeLease | SetSetting
 
 
 class Entry(Record, frozen=True):
+    """A command in the log, with the term of the leader that appended it (Raft, section 5.3)."""
+
     index: Count
     term: Count
     command: Command
@@ -199,6 +206,8 @@ class RequestVote(Tagged, frozen=True):
 
 
 class VoteReply(Tagged, frozen=True):
+    """The answer to a request for a vote, or with ``pre`` for a pre-vote (thesis, 9.6)."""
+
     term: Count
     granted: bool
     pre: bool
@@ -353,7 +362,10 @@ class Hello(Record, frozen=True):
 
 
 def frame(message: Message | Hello) -> bytes:
-    """``message`` with its length before it."""
+    """``message`` with its length before it.
+
+    Raises `Malformed` if it is longer than `MAX_FRAME`.
+    """
     body = msgspec.msgpack.encode(message)
     if len(body) > MAX_FRAME:
         raise Malformed(f"a {type(message).__name__} of {len(body)} bytes is too long to send")

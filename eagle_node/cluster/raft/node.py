@@ -109,7 +109,9 @@ class RaftNode:
         """When the leaders of other clusters were asked whether they lead."""
         self._heard_at = now
         """When this node last heard of a cluster, or began to look for one."""
-        self._searching_since = self._ticked_at = self._runs_since = now
+        self._searching_since = now
+        self._ticked_at = now
+        self._runs_since = now
 
     @property
     def cluster_id(self) -> ClusterId | None:
@@ -133,7 +135,9 @@ class RaftNode:
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """The effects of ``event``, to be performed in order."""
-        raft, client, outbox = self.raft, self.client, self._outbox
+        raft = self.raft
+        client = self.client
+        outbox = self._outbox
         if now - self.due > self._timing.election_min_s:
             self._runs_since = now
         if raft is not None:
@@ -162,7 +166,8 @@ class RaftNode:
             self._receive(outbox.node_id, outbox.local.popleft(), now)
             self._advance(now)
         self.due = max(now, self._next_tick(now))
-        effects, outbox.effects = outbox.effects, []
+        effects = outbox.effects
+        outbox.effects = []
         return effects
 
     def _learn_leader_from_raft(self, now: float) -> None:
@@ -180,7 +185,8 @@ class RaftNode:
 
     def _advance(self, now: float) -> None:
         """Turn the pending work of raft into effects, and start or end the `Leader`."""
-        raft, outbox = self.raft, self._outbox
+        raft = self.raft
+        outbox = self._outbox
         if raft is None:
             return
         ready = raft.ready(now)
@@ -209,7 +215,8 @@ class RaftNode:
             self._leading = None
 
     def _tick(self, now: float) -> None:
-        raft, client = self.raft, self.client
+        raft = self.raft
+        client = self.client
         self._ticked_at = now
         client.fail_requests(now)
         if raft is not None:
@@ -263,7 +270,8 @@ class RaftNode:
                     client.set_leader(leader, now)
 
     def _handle_envelope(self, envelope: Envelope, now: float) -> None:
-        if not self.client.follows(cluster_id := envelope.cluster_id):
+        cluster_id = envelope.cluster_id
+        if not self.client.follows(cluster_id):
             return
         if self.raft is None and isinstance(envelope.body, Append | InstallSnapshot):
             # The leader has made this node a learner.
@@ -352,7 +360,8 @@ class RaftNode:
         kept = Snapshot(state=ClusterState(settings=self._settings))
         self._restart_with(PersistentState(new_member(self.me.node, self._rng), snapshot=kept), now)
         self.client.follow(None, now)
-        self._searching_since = self._heard_at = now
+        self._searching_since = now
+        self._heard_at = now
 
     def _leaderless_s(self, now: float) -> float:
         """Seconds without a reply from a leader, since this process last stalled."""

@@ -93,6 +93,10 @@ class Planner:
     # Followers
 
     def record(self, heartbeat: Heartbeat, state: ClusterState, now: float) -> None:
+        """Keep a follower's heartbeat.
+
+        The leases of a leaving node expire now, if its session has been known for ``lease_s``.
+        """
         node = heartbeat.me.node
         known = self.followers.get(node)
         since = known.since if known and known.heartbeat.session == heartbeat.session else now
@@ -200,7 +204,8 @@ class Planner:
         removed.
         """
         current = leadership.log.configuration
-        voters, learners = current.voters, current.learners
+        voters = current.voters
+        learners = current.learners
         able = {node: members[node] for node in self.active(members, now) if node in members}
         kept = self._kept_voters(leadership, members, able.values(), now)
         able |= {node: members.get(node) or Candidate(node, kept[node].address) for node in kept}

@@ -104,6 +104,7 @@ class Raft:
         return replace(self._stored.cluster_id, rank=self.commit.bit_length())
 
     def is_voter(self, member: MemberId) -> bool:
+        """Whether ``member`` votes in the log's latest configuration, committed or not."""
         return member in self.log.configuration.voting
 
     def ready(self, now: float) -> Ready:
@@ -124,7 +125,8 @@ class Raft:
         )
         persist = self._stored if self._stored != before else None
         ready = Ready(persist, self._messages, self._applied)
-        self._messages, self._applied = [], []
+        self._messages = []
+        self._applied = []
         return ready
 
     def check(self) -> None:
@@ -238,7 +240,8 @@ class Raft:
         log = self.log
         request = RequestVote(self.term + 1, log.last_index, log.last_term, pre, transfer)
         if not pre:
-            self.term, self.vote = request.term, self.me
+            self.term = request.term
+            self.vote = self.me
         self._messages += [(each, request) for each in sorted(log.configuration.voting - {self.me})]
         self._count_votes(now)
 
@@ -249,17 +252,21 @@ class Raft:
         if self.role is RaftRole.PRE_CANDIDATE:
             self._campaign(now, pre=False)
         elif self.role is RaftRole.CANDIDATE:
-            self.role, self.leader = RaftRole.LEADER, self.me
+            self.role = RaftRole.LEADER
+            self.leader = self.me
             self.leadership = Leadership(self.me, self.term, self.log, self._voters_contact_at, now)
             self.leadership.append(Noop(), now)
             self._broadcast(self.leadership, now)
 
     def _become_follower(self, term: int, leader: MemberId | None, now: float) -> None:
         if self.leadership is not None:
-            self.leadership, self.contact_at = None, now
+            self.leadership = None
+            self.contact_at = now
         if term > self.term:
-            self.term, self.vote = term, None
-        self.role, self.leader = RaftRole.FOLLOWER, leader
+            self.term = term
+            self.vote = None
+        self.role = RaftRole.FOLLOWER
+        self.leader = leader
         self._reset_election_timer(now)
 
     def _grants_vote(self, sender: MemberId, request: RequestVote, now: float) -> bool:
@@ -309,12 +316,15 @@ class Raft:
         snapshot = message.snapshot
         if snapshot.index > self.commit:
             self.log.install(snapshot)
-            self.commit, self.state = snapshot.index, snapshot.state
+            self.commit = snapshot.index
+            self.state = snapshot.state
         return AppendReply(self.term, message.round, success=True, index=snapshot.index)
 
     def _append_entries(self, message: Append) -> AppendReply:
         log = self.log
-        entries, previous, previous_term = message.entries, message.prev_index, message.prev_term
+        entries = message.entries
+        previous = message.prev_index
+        previous_term = message.prev_term
         if previous < log.snapshot.index:
             entries = entries[log.snapshot.index - previous :]
             previous, previous_term = log.snapshot.index, log.snapshot.term
@@ -336,7 +346,8 @@ class Raft:
     def _commit_to(self, index: int) -> None:
         if index > self.commit:
             for entry in self.log.after(self.commit)[: index - self.commit]:
-                self.commit, self.state = entry.index, applied(self.state, entry.command)
+                self.commit = entry.index
+                self.state = applied(self.state, entry.command)
                 self._applied.append((entry, self.state))
 
     # Leading
@@ -370,10 +381,15 @@ class Raft:
 
     def transfer(self, candidates: Iterable[MemberId], now: float) -> None:
         """Transfer leadership to the voter among ``candidates`` with the longest matching log."""
-        leadership, voters = self.leadership, self.log.configuration.voting - {self.me}
-        if leadership is None or not (able := sorted(voters.intersection(candidates))):
+        leadership = self.leadership
+        if leadership is None:
             return
-        leadership.successor = target = max(able, key=lambda each: leadership.progress[each].match)
+        voters = self.log.configuration.voting - {self.me}
+        able = sorted(voters.intersection(candidates))
+        if not able:
+            return
+        target = max(able, key=lambda each: leadership.progress[each].match)
+        leadership.successor = target
         leadership.transfer_until = now + self._timing.election_max_s
         self._replicate(leadership, [target])
         if leadership.is_up_to_date(target):

@@ -112,6 +112,7 @@ class RaftLeases(LeaseStore):
                 future.cancel()
 
     def why_unavailable(self) -> Finding:
+        """A warning that the cluster has no leader."""
         text = "the cluster has no leader, so roles cannot move"
         remedy = "start a majority of its voters, and let the peer port through between them"
         return warning("cluster", text, remedy)
@@ -136,7 +137,8 @@ class RaftLeases(LeaseStore):
     async def _ask(self, key: str, value: str, deadline: float) -> str:
         """Send one request; returns the status of its `Response`."""
         number = next(self._numbers)
-        self._responses[number] = future = asyncio.get_running_loop().create_future()
+        future = asyncio.get_running_loop().create_future()
+        self._responses[number] = future
         self._put(Request(number, key, value))
         try:
             async with asyncio.timeout(deadline - uptime()):
@@ -228,7 +230,9 @@ class RaftLeases(LeaseStore):
         assert self._node is not None
         client = self._node.client
         self._held = client.held(uptime())
-        view, leader, held = client.view, client.leader, self._held_epochs()
+        view = client.view
+        leader = client.leader
+        held = self._held_epochs()
         if self._published == (view, leader, held):
             return
         self._published = (view, leader, held)
@@ -256,7 +260,8 @@ class RaftLeases(LeaseStore):
         else:
             log.error("consensus failed; it starts again", exc_info=error)
             self._failures.append(uptime())
-        self._node, self._held = None, {}
+        self._node = None
+        self._held = {}
         self._publish(LeaseStatus(last_error=str(error) or type(error).__name__))
         for number in self._responses:
             self._perform(Response(number, "unknown"))
@@ -289,4 +294,5 @@ class RaftLeases(LeaseStore):
             now=uptime(),
             has_settings=self._has_settings,
         )
-        self._known_members, self._published = (), None
+        self._known_members = ()
+        self._published = None

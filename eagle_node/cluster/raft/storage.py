@@ -46,6 +46,7 @@ class RaftStorage:
             await self._connect()
 
     async def aclose(self) -> None:
+        """Close the file if it is open; `open` may follow."""
         await self._stack.aclose()
 
     async def set_aside(self, reason: str) -> None:
@@ -63,6 +64,7 @@ class RaftStorage:
         return await self._database.read(self._load)
 
     async def persist(self, state: PersistentState) -> None:
+        """Replace the stored state. It is on disk when this returns."""
         await self._put("raft", msgspec.msgpack.encode(state))
 
     async def probe(self) -> None:

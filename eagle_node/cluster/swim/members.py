@@ -81,7 +81,8 @@ class MemberList:
 
     def apply(self, update: Update, now: float) -> Update | None:
         """Apply an update; returns the update to gossip, or None if it is nothing new."""
-        known, precedence = self.by_id.get(update.id), (update.incarnation, update.state)
+        known = self.by_id.get(update.id)
+        precedence = (update.incarnation, update.state)
         if known is None:
             if not isinstance(update, Alive) or not self._make_room():
                 return None
@@ -121,7 +122,9 @@ class MemberList:
             return None
         if member.state is MemberState.SUSPECT:
             return Suspect(node_id, member.incarnation, self.suspicions[node_id].accusers)
-        return (Dead if member.state is MemberState.DEAD else Left)(node_id, member.incarnation)
+        if member.state is MemberState.DEAD:
+            return Dead(node_id, member.incarnation)
+        return Left(node_id, member.incarnation)
 
     def next_target(self) -> Member:
         """The next member to probe. Each round probes all members in a new random order (4.3)."""
@@ -168,7 +171,8 @@ class MemberList:
         assert list(self._departed.values()) == sorted(self._departed.values())
 
     def _put(self, member: Member, now: float) -> None:
-        known, self.by_id[member.id] = self.by_id.get(member.id), member
+        known = self.by_id.get(member.id)
+        self.by_id[member.id] = member
         if known is not None:
             _toggle(self._checksums, known)
         _toggle(self._checksums, member)
@@ -232,7 +236,8 @@ class BroadcastQueue:
 
         An update is dropped after it has been selected ``transmissions`` times.
         """
-        taken, skipped = [], 0
+        taken = []
+        skipped = 0
         queued = (each for level in self._levels.values() for each in reversed(level.values()))
         for update, size in queued:
             if size <= free_bytes:

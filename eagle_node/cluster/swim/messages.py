@@ -158,10 +158,12 @@ class Alive(Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def id(self) -> RawId:
+        """The member that this update is about, as in the other updates."""
         return self.member.id
 
     @property
     def incarnation(self) -> int:
+        """That member's incarnation, as in the other updates."""
         return self.member.incarnation
 
 

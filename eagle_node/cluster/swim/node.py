@@ -63,6 +63,8 @@ _MAX_PAYLOAD = MAX_DATAGRAM - OVERHEAD - 2
 
 
 class SendDatagram(Struct, frozen=True):
+    """An effect: send ``packet`` over UDP. It may get lost."""
+
     to: Address
     packet: Packet
 
@@ -184,7 +186,8 @@ class SwimNode:
 
     def receive(self, packet: Packet, source: Address, now: float) -> list[Effect]:
         """Handle a datagram of this cluster."""
-        self._now, sender = now, packet.sender
+        self._now = now
+        sender = packet.sender
         if sender == self.own.id:
             self._on_own_id(packet.message, source)
             return self._take_effects()
@@ -215,7 +218,8 @@ class SwimNode:
         ``dialled`` is None if the other side dialled. ``is_joining``: this node was alone before
         the first batch. It does not gossip the members then: the cluster knows them already.
         """
-        self._now, is_joining = now, is_joining or not self.others.live
+        self._now = now
+        is_joining = is_joining or not self.others.live
         if push_pull.sender != self.own.id:
             for member in push_pull.members:
                 self._merge_member(member, push_pull.sender)
@@ -231,7 +235,8 @@ class SwimNode:
 
     def connection_refused(self, member: Member, now: float) -> list[Effect]:
         """A member's process has ended. It is dead, unless it has a newer incarnation."""
-        self._now, known = now, self.others.by_id.get(member.id)
+        self._now = now
+        known = self.others.by_id.get(member.id)
         if known is not None and known.state.live and known.address == member.address:
             self._apply(Dead(member.id, member.incarnation))
             self._timers.set(_Periodic.GOSSIP, now)  # each member checks before it passes this on
@@ -239,7 +244,8 @@ class SwimNode:
 
     def tick(self, now: float) -> list[Effect]:
         """Handle the timers that are due."""
-        self._now, late_s = now, now - self._timers.next
+        self._now = now
+        late_s = now - self._timers.next
         if late_s > self._timing.stall_s:
             self._extend_deadlines(late_s)
         for timer in self._timers.pop_due(now):
@@ -297,8 +303,10 @@ class SwimNode:
 
     def _apply(self, update: Update) -> None:
         """Apply an update, and gossip it if it is new."""
-        node_id, others = update.id, self.others
-        before, was_alone = self.member(node_id), not others.live
+        node_id = update.id
+        others = self.others
+        before = self.member(node_id)
+        was_alone = not others.live
         if update.incarnation > (before.incarnation if before else 0) + _MAX_AHEAD:
             return
         if before is self.own:
@@ -330,7 +338,8 @@ class SwimNode:
 
     def _merge_member(self, member: Member, sender: RawId) -> None:
         """Apply a member of a push-pull as the updates that lead to its state."""
-        is_known, state = self.member(member.id) is not None, member.state
+        is_known = self.member(member.id) is not None
+        state = member.state
         if state is MemberState.ALIVE:
             self._apply(Alive(member))
         elif state is MemberState.SUSPECT:
@@ -383,7 +392,8 @@ class SwimNode:
 
     def _probe(self) -> None:
         """Ping the next member of the round."""
-        timing, factor = self._timing, self.health + 1
+        timing = self._timing
+        factor = self.health + 1
         self._timers.set(_Periodic.PROBE, self._now + timing.probe_interval_s * factor)
         if self.own.state.live and self.others.live:
             target = self.others.next_target()
@@ -432,7 +442,8 @@ class SwimNode:
 
         A TCP connection also checks whether the process has ended.
         """
-        probe.is_indirect, timing = True, self._timing
+        probe.is_indirect = True
+        timing = self._timing
         rest_s = (timing.probe_timeout_s - timing.ack_timeout_s) * (self.health + 1)
         self._timers.set(nonce, self._now + rest_s)
         target = self.others.by_id.get(probe.target)
@@ -512,11 +523,13 @@ class SwimNode:
 
     def _schedule_reconnect(self) -> None:
         """A node that is alone starts with a short delay, and doubles it each time."""
-        delay_s = usual_s = self._timing.reconnect_interval_s
+        delay_s = self._timing.reconnect_interval_s
+        usual_s = delay_s
         if self.others.live:
             self._join_delay_s = self._timing.first_join_delay_s
         else:
-            delay_s, self._join_delay_s = self._join_delay_s, min(2 * self._join_delay_s, usual_s)
+            delay_s = self._join_delay_s
+            self._join_delay_s = min(2 * self._join_delay_s, usual_s)
         self._set_jittered(_Periodic.RECONNECT, delay_s)
 
     def _set_jittered(self, timer: _Periodic, delay_s: float) -> None:
@@ -559,5 +572,6 @@ class SwimNode:
             self._effects.append(effect)
 
     def _take_effects(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects

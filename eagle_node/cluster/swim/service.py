@@ -116,7 +116,8 @@ def next_incarnation(path: Path) -> int:
     """The first incarnation of this process. It is greater than any of an earlier process.
 
     The start counter is written before it is used. A damaged file counts as zero; the node then
-    learns its old incarnation from other members and refutes it.
+    learns its old incarnation from other members and refutes it. Raises `StartError` if the file
+    cannot be read or written.
     """
     try:
         text = path.read_text(encoding="ascii").strip()
@@ -255,7 +256,8 @@ class Membership:
 
     def _perform(self, effects: Iterable[Effect] = (), level: int = logging.INFO) -> None:
         """Follow a change of the node. ``level`` applies to the log lines about joins."""
-        swim, self._members = self._swim, None
+        swim = self._swim
+        self._members = None
         for effect in effects:
             match effect:
                 case SendDatagram(to, packet):
@@ -284,7 +286,8 @@ class Membership:
                     self._log_change(change, level)
                     for callback in tuple(self.on_change):
                         callback(change)
-        suspects, live = len(swim.others.suspicions), len(swim.others.live) + swim.own.state.live
+        suspects = len(swim.others.suspicions)
+        live = len(swim.others.live) + swim.own.state.live
         if self._gauges != (swim.health, suspects, live):
             self._gauges = swim.health, suspects, live
             self.metrics.gossip_health.set(swim.health)
@@ -392,7 +395,8 @@ class Membership:
 
     async def _merge(self, push_pull: PushPull, dialled: Address | None) -> None:
         """Merge a push-pull in batches, and yield to the event loop between them."""
-        is_joining, members = self.is_alone, push_pull.members
+        is_joining = self.is_alone
+        members = push_pull.members
         is_quiet = is_joining and len(members) > _MAX_LOGGED_JOINS
         for start in range(0, max(1, len(members)), _MERGE_BATCH):
             some = members[start : start + _MERGE_BATCH]

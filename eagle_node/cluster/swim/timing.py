@@ -124,7 +124,8 @@ class Timers(Generic[K]):
 
     def set(self, key: K, due: float) -> None:
         """Set or replace the deadline of ``key``."""
-        self._entries[key] = entry = due, next(self._sequence), key
+        entry = due, next(self._sequence), key
+        self._entries[key] = entry
         heapq.heappush(self._heap, entry)
 
     def cancel(self, key: K) -> None:

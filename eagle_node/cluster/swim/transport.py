@@ -51,8 +51,12 @@ if TYPE_CHECKING:
 VERSION = 3
 OVERHEAD = 1 + 1 + 4 + 4 + 12 + 6 + 16
 """The maximum number of bytes that `PacketCipher.seal` adds."""
-_CLEAR, _SEALED = 0, 1
-_CLEAR_HEAD, _SEALED_HEAD = 6, 28
+_CLEAR = 0
+_SEALED = 1
+_CLEAR_HEAD = 6
+"""Bytes of version, mode and cluster."""
+_SEALED_HEAD = 28
+"""Bytes of the clear head, key id, salt and counter."""
 _TAG = 16
 _CIPHERS = 4096
 """Cached derived keys of other processes. A larger cluster derives some of them again."""
@@ -120,7 +124,8 @@ class PacketCipher:
         key = self._keys.get(data[6:10])
         if key is None:
             raise RejectedPacket("key")
-        head, content = data[:_SEALED_HEAD], data[_SEALED_HEAD:]
+        head = data[:_SEALED_HEAD]
+        content = data[_SEALED_HEAD:]
         try:
             return _cipher(key, data[10:22]).decrypt(
                 _nonce(head), content, self._associated(head, use)
@@ -209,7 +214,9 @@ class Endpoint:
 
 
 _CHALLENGE = 16
-_ASK, _ANSWER, _REFUSAL = b"push-pull ask", b"push-pull answer", b"push-pull refusal"
+_ASK = b"push-pull ask"
+_ANSWER = b"push-pull answer"
+_REFUSAL = b"push-pull refusal"
 _TIMEOUT_S = 10.0
 """Timeout of a push-pull. It normally takes a fraction of a second."""
 _LARGE = 256 << 10
