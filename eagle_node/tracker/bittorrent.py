@@ -83,13 +83,15 @@ class ExternalClients:
             announce = parse_announce(query, remote)
         except Malformed as error:
             return self._failure(str(error))
-        client, swarm = announce.client, self._swarms.get(announce.info_hash)
+        client = announce.client
+        swarm = self._swarms.get(announce.info_hash)
         if swarm is None:
             if (client.host, client.port) not in self._listeners:
                 return self._failure("unknown torrent")
             if len(self._swarms) >= MAX_TORRENTS:
                 return self._reply(announce, [], _ClientSwarm())
-            swarm = self._swarms[announce.info_hash] = _ClientSwarm()
+            swarm = _ClientSwarm()
+            self._swarms[announce.info_hash] = swarm
         _record(swarm, announce, now)
         peers = [
             other
@@ -143,7 +145,8 @@ class ExternalClients:
 
 
 def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:
-    client, clients = announce.client, swarm.clients
+    client = announce.client
+    clients = swarm.clients
     address = client.host, client.port
     if address not in clients and client.key:  # It may have changed its address.
         for old, (other, _) in list(clients.items()):
@@ -153,7 +156,8 @@ def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:
         clients.pop(address, None)
     elif address in clients or len(clients) < MAX_CLIENTS:
         clients[address] = client, now
-    swarm.downloaded += announce.event == b"completed"
+    if announce.event == b"completed":
+        swarm.downloaded += 1
 
 
 def parse_announce(query: str, remote: str) -> Announce:
@@ -169,7 +173,8 @@ def parse_announce(query: str, remote: str) -> Announce:
     except ValueError as error:
         raise Malformed("ip: not an IP address") from error
     numwant = _integer("numwant", given.get(b"numwant", b"-1"), low=-1)
-    info_hash, peer_id = _info_hash(given.get(b"info_hash", b"")), given.get(b"peer_id", b"")
+    info_hash = _info_hash(given.get(b"info_hash", b""))
+    peer_id = given.get(b"peer_id", b"")
     if len(peer_id) != 20:
         raise Malformed("peer_id: expected 20 percent-encoded bytes")
     client = ExternalClient(

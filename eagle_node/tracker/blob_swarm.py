@@ -35,12 +35,14 @@ class BlobSwarm:
     """
 
     def __init__(self, key: SwarmKey, changed: set[tuple[SwarmKey, NodeId]], now: float) -> None:
-        self._key, self._size = key, key[2]
+        self._key = key
+        self._size = key[2]
         self._changed = changed
         self.used = now
         """When somebody last asked for it."""
         self._groups = GroupScheduler(key, changed)
-        self.members, self._holders = self._groups.members, self._groups.holders
+        self.members = self._groups.members
+        self._holders = self._groups.holders
         self._rates: list[int] = []
         """The known rates of the members, ascending."""
         self._compared_rate = DEFAULT_RATE
@@ -48,6 +50,7 @@ class BlobSwarm:
 
     @property
     def has_downloaders(self) -> bool:
+        """Whether any member still downloads the blob. It looks at each member."""
         return any(member.is_downloading for member in self.members.values())
 
     def has_seeder_for(self, joiner: NodeId) -> bool:
@@ -67,10 +70,13 @@ class BlobSwarm:
         if member.segments != segments:
             member.progressed = now
         becomes_seeder = from_registry and not member.from_registry
-        member.segments, member.from_registry = segments, from_registry
+        member.segments = segments
+        member.from_registry = from_registry
         if segments is None:
             member.segments_done = segment_count(self._size)
-            member.throughput, member.required_rate, member.slowed_down = None, 0.0, frozenset()
+            member.throughput = None
+            member.required_rate = 0.0
+            member.slowed_down = frozenset()
             if member.group is not None:
                 member.group.is_closed = True
             self._groups.stop(member)
@@ -83,7 +89,8 @@ class BlobSwarm:
         if becomes_seeder:
             self._groups.reassign(None)
         if segments is not None and (member.is_downloading or from_registry):
-            member.throughput = member.throughput or ThroughputHistory(self._size)
+            if member.throughput is None:
+                member.throughput = ThroughputHistory(self._size)
             member.throughput.add(segments, member.parents, now)
             if member.is_downloading:
                 self._check_throughput(member, member.throughput, now)
@@ -126,9 +133,11 @@ class BlobSwarm:
             self._compare_all()
             self._groups.leave(member)
             if member.segments is None:
-                member.segments, member.segments_done = b"", 0
+                member.segments = b""
+                member.segments_done = 0
             member.segments_done = max(member.segments_done, request.segments_done)
-            member.has_joined = member.is_downloading = True
+            member.has_joined = True
+            member.is_downloading = True
             member.from_registry = False
             member.progressed = now
             self._holders.place(member)
@@ -152,8 +161,11 @@ class BlobSwarm:
 
         Ancestors come first, because they never wait for their descendants.
         """
-        member, holders, stripes = self.members[node_id], self._holders, []
-        node, failed = member.record.info, member.failed
+        member = self.members[node_id]
+        holders = self._holders
+        stripes = []
+        node = member.record.info
+        failed = member.failed
         others = [*islice(holders.near(node), 2), *islice(holders.far(node), 1)]
         others = [each for each in others if len(each.record.complaints) < _BAN_COMPLAINTS]
         others = [
@@ -181,7 +193,8 @@ class BlobSwarm:
     def _member(self, record: NodeRecord) -> SwarmMember:
         node_id = record.info.node_id
         if node_id not in self.members:
-            self.members[node_id], record.swarms[self._key] = SwarmMember(node_id, record), None
+            self.members[node_id] = SwarmMember(node_id, record)
+            record.swarms[self._key] = None
             self._count_rate(self.members[node_id], record.rate)
         return self.members[node_id]
 
@@ -222,7 +235,8 @@ class BlobSwarm:
 
     def _compare(self, member: SwarmMember) -> None:
         """Move a slow downloader to a slow group, and a fast one back."""
-        group, is_slow = member.group, self._is_slow(member)
+        group = member.group
+        is_slow = self._is_slow(member)
         if is_slow and member.segments is None and member.children:
             self._groups.reassign(member.node_id)
         if member.is_downloading and group and not group.ranges_only and group.is_slow != is_slow:

@@ -128,7 +128,8 @@ class TrackerClient:
         """The plan for a blob.
 
         With ``known_revision`` it waits up to `LONG_POLL_S` for a change, and may move to another
-        tracker. That one orders the swarm by the current ``segments_done``.
+        tracker. That one orders the swarm by the current ``segments_done``. Raises `Unavailable` if
+        no tracker answers.
         """
         errors: dict[str, Unavailable] = {}
         for url in self._planners(request.digest):
@@ -150,8 +151,10 @@ class TrackerClient:
 
         Returns whether to send a full announcement next: a tracker has missed something, or is
         new. Trackers in back-off are left out; the checksum shows later what they have missed.
+        Raises `Unavailable` if no tracker takes it.
         """
-        body, urls = encode(announcement), self._urls()
+        body = encode(announcement)
+        urls = self._urls()
         available = [url for url in urls if not self._is_backing_off(url)]
         # Trackers may disagree on their list: that must not cause endless full announcements.
         may_add = not (announcement.replaces_all and any(self._listed.values()))
@@ -168,7 +171,8 @@ class TrackerClient:
 
     def take_unreachable(self) -> tuple[UnreachablePeer, ...]:
         """The peers that were reported since the last call."""
-        now, reported = self._clock(), list(self._unreachable.items())
+        now = self._clock()
+        reported = list(self._unreachable.items())
         self._unreachable.clear()
         return tuple(UnreachablePeer(node_id=node, ago_s=now - at) for node, at in reported)
 
@@ -185,26 +189,32 @@ class TrackerClient:
         return list({peer: None for r in self._replies().values() for peer in r.probe_targets})
 
     async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
-        """The nearest holders of a blob. Trackers in back-off are not asked."""
+        """The nearest holders of a blob. Trackers in back-off are not asked.
+
+        Raises `Unavailable` if no tracker answers.
+        """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
         found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
         return tuple(each for each in found if is_peer(each.peer.host, node.host))
 
     async def nodes(self) -> list[NodeInfo]:
-        """The live nodes."""
+        """The live nodes. Raises `Unavailable` if no tracker answers."""
         return await self._ask_first("/v1/nodes", list[NodeInfo])
 
     async def summaries(self) -> list[Summary]:
-        """The summaries of the live nodes."""
+        """The summaries of the live nodes. Raises `Unavailable` if no tracker answers."""
         return await self._ask_first("/v1/summaries", list[Summary])
 
     async def count_holders(self, digests: Iterable[Digest]) -> int:
-        """How many nodes have all of these blobs."""
+        """How many nodes have all of these blobs. Raises `Unavailable` if no tracker answers."""
         body = encode(CountRequest(digests=frozenset(digests)))
         return (await self._ask_first("/v1/holders/count", CountReply, body)).nodes
 
     async def add_task(self, task: PreheatTask) -> dict[NodeId, TaskReport]:
-        """Add or renew a preheat task; returns the reports of its targets."""
+        """Add or renew a preheat task; returns the reports of its targets.
+
+        Raises `Unavailable` if no tracker answers.
+        """
         kind = dict[CheckedNodeId, TaskReport]
         return await self._ask_first("/v1/preheat-tasks", kind, encode(task), key=task.id)
 
@@ -255,7 +265,8 @@ class TrackerClient:
 
     def _planners(self, digest: Digest) -> list[str]:
         """The trackers to ask for a plan, in order."""
-        now, order = self._clock(), self.order(digest)
+        now = self._clock()
+        order = self.order(digest)
         last, planned_at = self._planned_by.get(digest, ("", 0.0))
         if (
             last in order
@@ -268,7 +279,8 @@ class TrackerClient:
 
     async def _announce(self, url: str, announcement: Announcement, body: bytes) -> str:
         """Send an announcement to one tracker; returns the error, if any."""
-        status, node = self._status(url), announcement.node
+        status = self._status(url)
+        node = announcement.node
         try:
             reply = await self._call(url, "/v1/announce", AnnounceReply, body)
         except Unavailable as error:
@@ -309,7 +321,8 @@ class TrackerClient:
             if response.status == 200:
                 if status.failures:
                     log.info("tracker %s answers again", url)
-                status.failures, status.retry_at = 0, 0.0
+                status.failures = 0
+                status.retry_at = 0.0
                 return self._trust.accept(decode(answer, kind))
         except (ClientError, TimeoutError) as error:
             self._back_off(url, error_text(error))

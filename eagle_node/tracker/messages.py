@@ -331,21 +331,36 @@ def address_of(node: NodeInfo) -> PeerAddress:
 
 
 def pack(numbers: Iterable[int], count: int) -> bytes:
-    """The bitmap over ``count`` segments with the bits of ``numbers`` set."""
+    """The bitmap over ``count`` segments with the bits of ``numbers`` set.
+
+    Raises `ValueError` for a number that is not in ``range(count)``.
+    """
     bits = bytearray((count + 7) // 8)
     for number in numbers:
         if not 0 <= number < count:
             raise ValueError(f"segment {number} is not one of {count}")
-        bits[number >> 3] |= 0x80 >> (number & 7)
+        byte, bit = divmod(number, 8)
+        bits[byte] |= 0x80 >> bit
     return bytes(bits)
 
 
 def contains(bits: bytes, number: int) -> bool:
     """Whether the bit of ``number`` is set; numbers beyond the bitmap are not."""
-    return number >> 3 < len(bits) and bool(bits[number >> 3] & (0x80 >> (number & 7)))
+    byte, bit = divmod(number, 8)
+    return byte < len(bits) and bool(bits[byte] & (0x80 >> bit))
+
+
+def count_set(bits: bytes, start: int, stop: int) -> int:
+    """How many bits of ``range(start, stop)`` are set. The range must lie within the bitmap."""
+    before_stop = int.from_bytes(bits) >> (8 * len(bits) - stop)
+    mask = (1 << (stop - start)) - 1
+    return (before_stop & mask).bit_count()
 
 
 def fits(bits: bytes, count: int) -> bool:
     """Whether ``bits`` is a bitmap over ``count`` segments: right length, spare bits zero."""
     spare = -count % 8
-    return 8 * len(bits) == count + spare and not (spare and bits[-1] & (1 << spare) - 1)
+    if 8 * len(bits) != count + spare:
+        return False
+    spare_mask = (1 << spare) - 1
+    return spare == 0 or bits[-1] & spare_mask == 0

@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from eagle_node.common.layout import segment_runs
 from eagle_node.common.values import Digest, NodeId
-from eagle_node.tracker.messages import NodeInfo
+from eagle_node.tracker.messages import NodeInfo, count_set
 
 SLOW = 0.5
 """A node is slow if its rate is below this share of the median."""
@@ -53,12 +53,19 @@ def is_slow(rate: int, median_rate: int) -> bool:
 
 def distance(a: NodeInfo, b: NodeInfo) -> tuple[int, int]:
     """Sort key: 0 same rack, 1 same zone, 2 elsewhere; then minus the common prefix."""
-    return 2 if a.zone != b.zone else int(a.rack != b.rack), -common_prefix(a.host, b.host)
+    if a.zone != b.zone:
+        level = 2
+    elif a.rack != b.rack:
+        level = 1
+    else:
+        level = 0
+    return level, -common_prefix(a.host, b.host)
 
 
 def common_prefix(a: str, b: str) -> int:
     """Leading bits that two IP addresses share; 0 for different families."""
-    (width, left), (other_width, right) = _number(a), _number(b)
+    width, left = _number(a)
+    other_width, right = _number(b)
     return width - (left ^ right).bit_length() if width == other_width else 0
 
 
@@ -127,7 +134,8 @@ class NodeRecord(Struct, gc=False):
 
     def record_rate(self, peer: NodeId, rate: int, now: float, *, is_inbound: bool) -> bool:
         """Record the rate from ``peer`` (``is_inbound``), or to it; whether `rate` has changed."""
-        before, measured = self.rate, self.measured.items()
+        before = self.rate
+        measured = self.measured.items()
         self.measured = {key: each for key, each in measured if now - each[1] < MEASUREMENT_TTL_S}
         self.measured[peer, is_inbound] = rate, now
         return self.rate != before
@@ -156,6 +164,7 @@ class LiveNodes:
         """The time of each complaint that counts, and the node that it is about."""
 
     def add(self, record: NodeRecord) -> None:
+        """Enter a node into all indexes. It must not be there already."""
         node = record.info
         self.by_id[node.node_id] = record
         if node.torrent_port:
@@ -166,6 +175,7 @@ class LiveNodes:
         bisect.insort(self._rings.setdefault((node.group, node.zone), []), node.node_id)
 
     def remove(self, node: NodeInfo) -> None:
+        """Take a node out of all indexes. ``node`` must be the info that it was added with."""
         del self.by_id[node.node_id]
         if self.listeners.get((node.host, node.torrent_port)) == node.node_id:
             del self.listeners[node.host, node.torrent_port]
@@ -188,6 +198,7 @@ class LiveNodes:
         return True
 
     def expire_complaints(self, now: float) -> None:
+        """Drop the complaints that are `COMPLAINT_TTL_S` old from the records of their nodes."""
         while self._complaints and now - self._complaints[0][0] >= COMPLAINT_TTL_S:
             _, record = self._complaints.popleft()
             record.complaints = record.complaints[1:]
@@ -264,10 +275,7 @@ class ThroughputHistory:
         if parents != self._parents:
             self._samples.clear()
             self._parents = parents
-        size, bits, behind = 0, int.from_bytes(segments), 8 * len(segments)
-        for length, count in self._runs if segments else ():
-            behind -= count
-            size += length * (bits >> behind & (1 << count) - 1).bit_count()
+        size = self._size_of(segments)
         self._last = _Sample(size, now)
         before = self._samples[-1] if self._samples else _Sample(-self._largest, -math.inf)
         if size - before.size >= self._largest or before.at < self.shared_until:
@@ -293,6 +301,17 @@ class ThroughputHistory:
             return 0.0
         rate = parent._rate(ahead)
         return rate if self._rate(since, -self._largest) < SLOW * rate else 0.0
+
+    def _size_of(self, segments: bytes) -> int:
+        """The bytes in the segments of this bitmap; 0 for an empty one."""
+        if not segments:
+            return 0
+        size = 0
+        start = 0
+        for length, count in self._runs:
+            size += length * count_set(segments, start, start + count)
+            start += count
+        return size
 
     def _old_samples(self) -> Iterator[_Sample]:
         """The samples that are old enough, the latest first."""

@@ -103,6 +103,10 @@ class PeerGroup(Struct, eq=False, kw_only=True):
         return not (self.is_slow or self.ranges_only)
 
     def set_upstream(self, upstream: PeerGroup | NodeId | None) -> None:
+        """Change the group's source, and update `downstream` of the old and the new one.
+
+        An upstream group must be earlier in `order`, so that no circle forms.
+        """
         if isinstance(self.upstream, PeerGroup):
             self.upstream.downstream.remove(self)
         self.upstream = upstream
@@ -115,7 +119,8 @@ class PeerGroup(Struct, eq=False, kw_only=True):
 
         A root has as many stripes as the upstream group: each member there has capacity for one.
         """
-        trees, upstream = self.trees, self.upstream
+        trees = self.trees
+        upstream = self.upstream
         stripes = range(trees.shape.stripes)
         if not isinstance(upstream, PeerGroup):
             return tuple(trees.parent(member, each) or upstream for each in stripes)
@@ -189,10 +194,12 @@ class CompleteHolders:
         if member.is_seeder:
             self.seeders[member.node_id] = member
         elif member.segments is None:
-            index, node = self._busy if member.children else self._idle, member.record.info
+            index = self._busy if member.children else self._idle
+            node = member.record.info
             index.setdefault((node.zone, node.rack), {})[member.node_id] = member
 
     def remove(self, member: SwarmMember) -> None:
+        """Take a member out of all indexes; nothing happens if it is in none."""
         self.seeders.pop(member.node_id, None)
         rack = member.record.info.zone, member.record.info.rack
         for index in (self._idle, self._busy):
@@ -243,7 +250,8 @@ class GroupScheduler:
     """
 
     def __init__(self, key: SwarmKey, changed: set[tuple[SwarmKey, NodeId]]) -> None:
-        self._key, self._size = key, key[2]
+        self._key = key
+        self._size = key[2]
         self._changed = changed
         self.members: dict[NodeId, SwarmMember] = {}
         self.holders = CompleteHolders()
@@ -277,7 +285,8 @@ class GroupScheduler:
 
     def leave(self, member: SwarmMember) -> None:
         """Remove a member from its group."""
-        group, member.group = member.group, None
+        group = member.group
+        member.group = None
         if group is not None:
             self._refresh(group, group.trees.leave(member.node_id))
             self._prune(group)
@@ -305,7 +314,8 @@ class GroupScheduler:
         """Assert that groups, sources, parents and children agree."""
         self.holders.check(self.members)
         for node_id, member in self.members.items():
-            group, parents = member.group, member.parents
+            group = member.group
+            parents = member.parents
             assert group is None or group in self._groups
             assert parents == (group.parents_of(node_id) if group and member.is_downloading else ())
             assert bool(parents) == member.is_downloading
@@ -335,12 +345,14 @@ class GroupScheduler:
                 trees=StripedTrees(CHAIN),
             )
             self._groups.append(group)
-        member.group, moved = group, group.trees.join(member.node_id)
+        member.group = group
+        moved = group.trees.join(member.node_id)
         if len(group.trees) == 1:
             self._rechain(group, node)
         shape = shape_for(len(group.trees), self._size, self.median_rate)
         if shape != group.trees.shape:
-            members, group.trees = list(group.trees), StripedTrees(shape)
+            members = list(group.trees)
+            group.trees = StripedTrees(shape)
             for each in members:
                 moved |= group.trees.join(each)
         self._refresh(group, moved)
@@ -440,7 +452,8 @@ class GroupScheduler:
         )
 
     def _rank_group(self, other: PeerGroup, group: PeerGroup, first: NodeRecord) -> SourceRank:
-        load, capacity = sum(each.is_regular for each in other.downstream), SpareCapacity.FAST
+        load = sum(each.is_regular for each in other.downstream)
+        capacity = SpareCapacity.FAST
         if group.is_slow and other.is_slow:
             capacity = SpareCapacity.NONE if other.downstream else SpareCapacity.SLOW
         elif group.is_slow and (
@@ -467,7 +480,8 @@ class GroupScheduler:
     def _set_parents(self, member: SwarmMember, parents: tuple[NodeId | None, ...]) -> None:
         if parents == member.parents:
             return
-        before, member.parents = member.parents, parents
+        before = member.parents
+        member.parents = parents
         for node_id in filter(None, (*before, *parents)):
             if (parent := self.members.get(node_id)) is not None:
                 parent.children.pop(member.node_id, None)

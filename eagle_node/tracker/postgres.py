@@ -88,12 +88,18 @@ class PostgresEngine:
             connection.raw.close()
 
     async def read(self, work: Callable[[SqlConnection], T]) -> T:
+        """Run ``work``, which only reads, in a thread and outside a transaction."""
         return await self._submit(work, is_transaction=False)
 
     async def write(self, work: Callable[[SqlConnection], T]) -> T:
+        """Run ``work`` in a thread, as one transaction."""
         return await self._submit(work, is_transaction=True)
 
     async def look_up(self, blob: int, location: int) -> list[str]:
+        """`find_holders` for one blob, batched with the other look-ups that wait.
+
+        Raises `Unavailable` if the server does not answer in time.
+        """
         found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
         self._look_ups.append((blob, location, found))
         self._has_look_ups.set()
@@ -119,9 +125,11 @@ class PostgresEngine:
 
     async def _answer_look_ups(self) -> None:
         """Answer all waiting look-ups with one query."""
-        while await self._has_look_ups.wait():
+        while True:
+            await self._has_look_ups.wait()
             self._has_look_ups.clear()
-            waiting, self._look_ups = [each for each in self._look_ups if not each[2].done()], []
+            waiting = [each for each in self._look_ups if not each[2].done()]
+            self._look_ups = []
             find = partial(find_holders, look_ups=[each[:2] for each in waiting])
             try:
                 for (_, _, found), holdings in zip(waiting, await self.read(find), strict=True):
@@ -166,7 +174,8 @@ class PostgresEngine:
         import psycopg
 
         raw = psycopg.connect(self._url, autocommit=True, connect_timeout=3, options=_SETTINGS)
-        connection = self._connections[thread] = _PostgresConnection(raw)
+        connection = _PostgresConnection(raw)
+        self._connections[thread] = connection
         with raw.transaction():
             raw.execute("SELECT pg_advisory_xact_lock(hashtext('eagle-node'))")
             if raw.execute("SELECT to_regclass('node')").fetchall() == [(None,)]:

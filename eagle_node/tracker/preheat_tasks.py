@@ -62,7 +62,9 @@ class PreheatTasks:
     def cancel(self, task_id: str) -> None:
         """Remove a task, if it is here."""
         waiting = self._by_id.pop(task_id, None)
-        for node in waiting.task.targets if waiting else ():
+        if waiting is None:
+            return
+        for node in waiting.task.targets:
             del self._by_target[node][task_id]
             if not self._by_target[node]:
                 del self._by_target[node]
@@ -73,7 +75,8 @@ class PreheatTasks:
         Those that it has reported on come without their blobs, which it knows.
         """
         self._expire(now)
-        latest, tasks = {report.preheat_task: report for report in reports}, []
+        latest = {report.preheat_task: report for report in reports}
+        tasks = []
         for task_id, waiting in self._by_target.get(node, {}).items():
             if task_id in latest:
                 waiting.reports[node] = latest[task_id]

@@ -95,6 +95,7 @@ class Caller(Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, request: web.Request) -> Self:
+        """The sender of ``request`` by its connection, whatever the request says of itself."""
         tls = request.get_extra_info("ssl_object")
         shown = tls.getpeercert(binary_form=True) if isinstance(tls, ssl.SSLObject) else None
         return cls(request.remote or "", hashlib.sha256(shown).hexdigest() if shown else "")
@@ -181,14 +182,16 @@ class TrackerServer:
 
     async def plan(self, request: PlanRequest) -> Plan:
         """The plan of a downloader. With ``known_revision`` it waits `LONG_POLL_S` for a change."""
-        state, key = self._state, key_of(request)
+        state = self._state
+        key = key_of(request)
         state.check_limits(request.node)
         if not state.has_plan(request):
             state.load(key, (), self._clock())  # announcements reach the swarm during the look-up
             state.load(key, await self._look_up(request.digest, request.node), self._clock())
             if state.should_delay(request):
                 await asyncio.sleep(SLOW_NODE_DELAY_S)
-        plan, poll = state.plan(request, self._clock()), (key, request.node.node_id)
+        plan = state.plan(request, self._clock())
+        poll = (key, request.node.node_id)
         self._end_long_polls(but=poll)
         if plan.revision != request.known_revision:
             return plan
@@ -207,7 +210,8 @@ class TrackerServer:
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
         self._end_long_polls()
-        return await self._storage.apply(announcement) or resend_all
+        has_missed = await self._storage.apply(announcement)
+        return has_missed or resend_all
 
     async def expire(self) -> None:
         """Forget nodes and other clients that missed two intervals."""
@@ -224,7 +228,8 @@ class TrackerServer:
         plan = await self.plan(asked)
         stripes = (", ".join(f"{p.host}:{p.port}" for p in peers) for peers in plan.stripes)
         peers = " / ".join(stripes) or ("nobody" if plan.stripes else "it has finished")
-        peers += f", {len(asked.stalled)} stalled" if asked.stalled else ""
+        if asked.stalled:
+            peers += f", {len(asked.stalled)} stalled"
         log.debug("%s: plan for %s:%d: %s", asked.digest, asked.node.host, asked.node.port, peers)
         self._metrics.tracker_plans.inc()
         return _json(plan)
@@ -235,8 +240,11 @@ class TrackerServer:
                 await asyncio.sleep(0)
         announcement = self._with_checked_address(await _decoded(request, Announcement), request)
         resend_all = await self.announce(announcement)
-        node_id, now, interval_s = announcement.node.node_id, self._clock(), self._state.interval_s
-        caller, owner = Caller.of(request), self._caller_of(node_id)
+        node_id = announcement.node.node_id
+        now = self._clock()
+        interval_s = self._state.interval_s
+        caller = Caller.of(request)
+        owner = self._caller_of(node_id)
         if owner is None or owner.is_same(caller):
             self._callers[node_id] = caller, now + MISSED_INTERVALS * interval_s
         reply = AnnounceReply(
@@ -254,12 +262,14 @@ class TrackerServer:
     async def _holders(self, request: web.Request) -> web.Response:
         """The live holders of a blob in ``group``, nearest to the node ``near``."""
         digest = parse_digest(request.match_info["digest"])
-        group, near = request.query.get("group", ""), NodeId(request.query.get("near", ""))
+        group = request.query.get("group", "")
+        near = NodeId(request.query.get("near", ""))
         if (record := self._state.record_in(group, near)) is not None:
             node = record.info
         else:
             node = NodeInfo(node_id=near, host="0.0.0.0", port=1, group=group)
-        found, unreachable = await self._look_up(digest, node), self._nodes.unreachable
+        found = await self._look_up(digest, node)
+        unreachable = self._nodes.unreachable
         live = [h.holder for h in found if h.group == group and h.node_id not in unreachable]
         return _json(live[:_MAX_HOLDERS])
 
@@ -277,7 +287,8 @@ class TrackerServer:
 
     async def _list_summaries(self, _: web.Request) -> web.Response:
         _check_count(len(self._summaries), _MAX_SUMMARIES)
-        now, known = self._clock(), self._summaries.items()
+        now = self._clock()
+        known = self._summaries.items()
         return _json([Summary(node_id=n, text=t, age_s=round(now - at, 1)) for n, (t, at) in known])
 
     async def _add_task(self, request: web.Request) -> web.Response:
@@ -300,7 +311,8 @@ class TrackerServer:
 
     async def _bittorrent_announce(self, request: web.Request) -> web.Response:
         self._metrics.tracker_announces.inc()
-        remote, now = request.remote or "", self._clock()
+        remote = request.remote or ""
+        now = self._clock()
         reply = self._external_clients.announce(_raw_query(request), remote, now)
         return web.Response(body=reply, content_type="text/plain")
 
@@ -314,7 +326,8 @@ class TrackerServer:
         The advertised address counts for callers on loopback, and with the cluster key if a peer
         can be there. Otherwise the caller's own address counts.
         """
-        node, host = call.node, canonical_ip((request.remote or "0.0.0.0").partition("%")[0])
+        node = call.node
+        host = canonical_ip((request.remote or "0.0.0.0").partition("%")[0])
         if node.host == host or is_loopback(host) or (request.secure and is_peer(node.host, host)):
             return call
         if node.node_id not in self._logged_addresses:

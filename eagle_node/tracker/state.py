@@ -123,7 +123,8 @@ class TrackerState:
                     raise Unavailable(f"nodes ask for {MAX_SWARMS} blobs already")
                 self._remove_swarm(oldest)
             self.swarms[key] = BlobSwarm(key, self._changed, now)
-        swarm, (group, _, size) = self.swarms[key], key
+        swarm = self.swarms[key]
+        group, _, size = key
         for each in holdings:
             record = self.record_in(group, each.node_id)
             if record is None or key in record.swarms or each.node_id in self.nodes.unreachable:
@@ -151,7 +152,8 @@ class TrackerState:
 
     def plan(self, request: PlanRequest, now: float) -> Plan:
         """Add a node to a blob's swarm. A peer that it reports unreachable leaves that at once."""
-        swarm = self.load(key := key_of(request), (), now)
+        key = key_of(request)
+        swarm = self.load(key, (), now)
         record = self._register(request.node, now)
         unreachable = self._report_unreachable(record, request.unreachable, now, key)
         if not swarm.has_seeder_for(request.node.node_id):
@@ -173,7 +175,8 @@ class TrackerState:
         """Apply an announcement; whether the node should send a full one."""
         node = announcement.node
         record = self._register(node, now)
-        is_new, record.has_announced = not record.has_announced, True
+        is_new = not record.has_announced
+        record.has_announced = True
         self._report_unreachable(record, announcement.unreachable, now)
         for each in announcement.measured_rates:
             peer = self.record_in(node.group, each.node_id)
@@ -235,7 +238,8 @@ class TrackerState:
         expires = now + MISSED_INTERVALS * self.interval_s
         record = self.nodes.by_id.get(node.node_id)
         if record is None:
-            self.nodes.add(record := NodeRecord(node, expires))
+            record = NodeRecord(node, expires)
+            self.nodes.add(record)
         elif (old := record.info) != node:
             if replace(old, upload_rate=node.upload_rate, seeder=node.seeder) != node:
                 self._leave_swarms(record)
@@ -244,7 +248,8 @@ class TrackerState:
             record.info = node
             self.nodes.add(record)
             self._update_swarms(record)
-        record.expires, record.called = expires, now
+        record.expires = expires
+        record.called = now
         self.nodes.unreachable.discard(node.node_id)
         return record
 
@@ -261,7 +266,8 @@ class TrackerState:
         """
         reported = []
         for peer in peers:
-            node_id, record = peer.node_id, self.record_in(reporter.info.group, peer.node_id)
+            node_id = peer.node_id
+            record = self.record_in(reporter.info.group, peer.node_id)
             if record is None or record is reporter or record.called > now - peer.ago_s:
                 continue
             reported.append(node_id)
@@ -288,17 +294,22 @@ class TrackerState:
             for node_id in self.nodes.seeders - {request.node.node_id, *unreachable}
             if node_id not in self.nodes.unreachable and self.record_in(request.node.group, node_id)
         ]
-        named = [node_id for node_id in seeders if node_id == request.seeder]
-        for node_id in named or rendezvous(request.digest, seeders)[:1]:
-            if node_id not in swarm.members:
-                swarm.expect(self.nodes.by_id[node_id])
+        if not seeders:
+            return
+        seeder = NodeId(request.seeder)
+        if seeder not in seeders:
+            seeder = rendezvous(request.digest, seeders)[0]
+        if seeder not in swarm.members:
+            swarm.expect(self.nodes.by_id[seeder])
 
     def _drop_ended(self, record: NodeRecord, announcement: Announcement, now: float) -> None:
         """Take a node out of the swarms whose blobs it has removed, or has never begun.
 
         A full announcement removes the blobs that it omits, except for downloads that progress.
         """
-        node, interval_s, removed = record.info, self.interval_s, set(announcement.removed)
+        node = record.info
+        interval_s = self.interval_s
+        removed = set(announcement.removed)
         stalled_since = now - _STALLED_INTERVALS * interval_s
         omitted: Collection[SwarmKey] = ()
         if announcement.replaces_all:

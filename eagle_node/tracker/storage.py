@@ -104,9 +104,13 @@ class HolderStorage:
             return False
         is_stored = is_current and node.checksum and not announcement.resync
         if has_blobs and applies and not is_stored:
-            self._queue(node.info.node_id).append(update := QueuedUpdate.of(announcement))
+            queue = self._queue(node.info.node_id)
+            update = QueuedUpdate.of(announcement)
+            queue.append(update)
             self.queued += update.size
-            node.checksum, has_changed, is_current = update.checksum, True, True
+            node.checksum = update.checksum
+            has_changed = True
+            is_current = True
         if has_changed and is_short:
             await self.flush(_WRITE_WAIT_S)
         return not is_current
@@ -152,7 +156,8 @@ class HolderStorage:
         node = self._nodes.get(info.node_id)
         has_changed = node is None or node.info != info
         if node is None:
-            node = self._nodes[info.node_id] = _StoredNode(info)
+            node = _StoredNode(info)
+            self._nodes[info.node_id] = node
         elif has_changed:
             self._invalidate(node)
             if location_of(info) != location_of(node.info):
@@ -173,7 +178,8 @@ class HolderStorage:
         node = self._by_number.get(int(number))
         if node is None:
             return None
-        info, segments = node.info, bytes.fromhex(bitmap) or None
+        info = node.info
+        segments = bytes.fromhex(bitmap) or None
         holding = Holding(
             node_id=info.node_id,
             segments=segments,
@@ -205,7 +211,8 @@ class HolderStorage:
                 await asyncio.sleep(len(self._nodes) * _PAUSE_PER_NODE_S)
 
     def _take_batch(self) -> list[tuple[_StoredNode, list[QueuedUpdate]]]:
-        batch, size = [], 0
+        batch = []
+        size = 0
         for node_id, updates in self._updates.items():
             batch.append((self._nodes[node_id], updates))
             size += _size(updates) or tables.OVERHEAD
@@ -226,7 +233,8 @@ class HolderStorage:
 
     def _follow(self, node: _StoredNode, row: NodeRow) -> None:
         """Follow the database: another tracker or a restore may have changed the node there."""
-        node_id, node.version = node.info.node_id, row.version
+        node_id = node.info.node_id
+        node.version = row.version
         if self._nodes.get(node_id) is not node:
             return
         if self._by_number.get(row.number) is not node:
@@ -234,7 +242,8 @@ class HolderStorage:
                 self._invalidate(self._by_number.pop(node.number))
             if (replaced := self._by_number.get(row.number)) is not None:
                 self._invalidate(replaced)
-            node.number, self._by_number[row.number] = row.number, node
+            node.number = row.number
+            self._by_number[row.number] = node
         if not self._updates.get(node_id) and node.checksum != tables.UNKNOWN:
             node.checksum = row.checksum
 

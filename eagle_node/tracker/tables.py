@@ -150,6 +150,7 @@ class QueuedUpdate(Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, announcement: Announcement) -> Self:
+        """The compact form of an announcement. Blobs beyond `MAX_BLOBS` are dropped."""
         digests: dict[bytes | None, list[Digest]] = defaultdict(list)
         for blob in announcement.blobs[:MAX_BLOBS]:
             digests[blob.segments].append(blob.digest)
@@ -233,19 +234,22 @@ def _merge(
     """
     offers: dict[int, Offer | None] = dict.fromkeys(row.blobs)
     checksum = row.checksum if row.location in (None, location) else UNKNOWN
-    stored_at, has_changed = row.location, checksum != row.checksum
+    stored_at = row.location
+    has_changed = checksum != row.checksum
     for update in updates:
         if update.previous is None:
             if checksum and update.checksum == checksum and not update.resync:
                 continue
-            offers, stored_at = {}, location
+            offers = {}
+            stored_at = location
         elif update.previous != checksum:
             continue
         for blob in update.removed:
             offers.pop(blob, None)
         for offer, blobs in update.blobs.items():
             offers |= dict.fromkeys(blobs, offer)
-        checksum, has_changed = update.checksum, True
+        checksum = update.checksum
+        has_changed = True
     if not has_changed:
         return row, {}
     added: dict[Offer, list[int]] = defaultdict(list)
@@ -271,7 +275,9 @@ def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
 
 
 _OLD_TABLES = ("torrent", "holding", "blob", "node", "node_blobs")
-MIGRATIONS = (*[()] * 7, (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA))
+_VERSIONS_1_TO_7 = ((),) * 7
+_VERSION_8 = (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA)
+MIGRATIONS = (*_VERSIONS_1_TO_7, _VERSION_8)
 """Version 8 drops the tables of all earlier ones: nodes announce their blobs again."""
 _READ_CACHE_KIB = 32 << 10
 """Holds the inner pages of 20 million holdings."""
@@ -304,9 +310,11 @@ class SqliteEngine:
         await self._stack.aclose()
 
     async def read(self, work: Callable[[SqlConnection], T]) -> T:
+        """Run ``work``, which only reads. A database in a file has its own connection for that."""
         return await self._reader.read(lambda connection: work(_SqliteConnection(connection)))
 
     async def write(self, work: Callable[[SqlConnection], T]) -> T:
+        """Run ``work`` in the writer's thread, as one transaction."""
         return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
 
     async def look_up(self, blob: int, location: int) -> list[str]:

@@ -66,7 +66,8 @@ class _Tree:
         return self.heap[(position - 1) // self.arity % self.forwarders]
 
     def put(self, position: int, member: NodeId, changed: set[NodeId]) -> None:
-        self.heap[position], self.positions[member] = member, position
+        self.heap[position] = member
+        self.positions[member] = position
         first_child = position * self.arity + 1
         changed.add(member)
         changed.update(self.heap[first_child : first_child + self.arity])
@@ -83,7 +84,8 @@ class _Tree:
 
     def remove(self, member: NodeId, changed: set[NodeId]) -> None:
         """Forwarders move up into the position of a forwarder; the last leaf fills the rest."""
-        hole, last = self.positions.pop(member), self.forwarders - 1
+        hole = self.positions.pop(member)
+        last = self.forwarders - 1
         if hole <= last:
             while hole != last:
                 filler = min(hole * self.arity + 1, last)
@@ -123,6 +125,7 @@ class StripedTrees:
         return iter(self._trees[0].heap)
 
     def join(self, member: NodeId) -> set[NodeId]:
+        """Add a member. It forwards the stripe with the fewest forwarders, and no other."""
         changed = {member}
         for tree in self._trees:
             tree.positions[member] = len(tree.heap)
@@ -141,6 +144,7 @@ class StripedTrees:
         return changed
 
     def leave(self, member: NodeId) -> set[NodeId]:
+        """Remove a member. A forwarder of another stripe may take its place, to keep balance."""
         changed: set[NodeId] = set()
         own = self._forwarded_by(member)
         for tree in self._trees:
@@ -170,7 +174,8 @@ class StripedTrees:
         Free positions are at the end of the heaps. If this stripe has none, the last forwarder of
         another stripe has two.
         """
-        tree, position = self._trees[stripe % len(self._trees)], len(self) + index
+        tree = self._trees[stripe % len(self._trees)]
+        position = len(self) + index
         if position <= tree.forwarders * tree.arity:
             return tree.parent_at(position)
         largest = max(self._trees, key=_forwarders)
