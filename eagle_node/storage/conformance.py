@@ -46,6 +46,7 @@ class StorageConformance:
         assert await _download(storage, start=start, stop=stop) == LARGE[start:stop]
 
     async def test_ranges_are_slices(self, storage: Storage) -> None:
+        """A range yields what a Python slice does, also if it is empty or beyond the end."""
         blob = b"0123456789"
         await _upload(storage, blob, chunk_size=3)
         ranges = [(0, None), (0, 1), (3, 7), (9, 10), (4, None), (4, 99), (5, 5), (10, None)]
@@ -53,6 +54,7 @@ class StorageConformance:
             assert await _download(storage, start=start, stop=stop) == blob[start:stop]
 
     async def test_a_missing_blob_is_not_found(self, storage: Storage) -> None:
+        """A download raises `BlobNotFound`, even for an empty range."""
         await _assert_empty(storage)
         for start, stop in ((0, None), (5, 5)):
             with _raises(BlobNotFound):
@@ -66,6 +68,7 @@ class StorageConformance:
             await _assert_empty(storage)
 
     async def test_a_failed_upload_preserves_the_old_blob(self, storage: Storage) -> None:
+        """An upload that fails after 12 MiB has not touched the blob of the same name."""
         await _upload(storage, b"old")
         with _raises(_SourceError):
             await storage.upload(NAME, _failing(12), size=20 * MIB)
@@ -79,6 +82,7 @@ class StorageConformance:
             await _assert_empty(storage)
 
     async def test_a_cancelled_upload_leaves_nothing(self, storage: Storage) -> None:
+        """The cancellation propagates, and the parts that were sent are not visible."""
         begun = asyncio.Event()
         upload = asyncio.ensure_future(storage.upload(NAME, _hanging(12, begun), size=len(LARGE)))
         await begun.wait()
@@ -95,6 +99,7 @@ class StorageConformance:
             await _assert_empty(storage)
 
     async def test_a_list_prefix_matches_whole_path_elements(self, storage: Storage) -> None:
+        """``a/b`` lists ``a/b/1``, but neither ``a/bc/3`` nor a blob named like the prefix."""
         for name in ("a/b/1", "a/b/2", "a/bc/3", "d"):
             await _upload(storage, name.encode(), name)
         assert await _names(storage) == ["a/b/1", "a/b/2", "a/bc/3", "d"]
@@ -104,12 +109,14 @@ class StorageConformance:
         assert [info async for info in storage.list("a/bc")] == [ObjectInfo(name="a/bc/3", size=6)]
 
     async def test_a_list_of_several_pages_has_each_blob_once(self, storage: Storage) -> None:
+        """A list of 150 blobs neither skips nor repeats a name."""
         names = [f"many/{number:04}" for number in range(150)]
         for name in names:
             await _upload(storage, b"x", name)
         assert await _names(storage, "many") == names
 
     async def test_invalid_names_are_refused(self, storage: Storage) -> None:
+        """``stat``, ``delete`` and ``upload`` raise `ValueError` for what `check_name` refuses."""
         paths = ("", "/a", "a/", "a//b", ".", "../a", "a/../b")
         for name in (*paths, "a\\b", "a\0", "ä", "a?b", "a%2e"):
             for attempt in (storage.stat, storage.delete, partial(_upload, storage, b"")):
@@ -117,6 +124,7 @@ class StorageConformance:
                     await attempt(name)
 
     async def test_concurrent_uploads_and_downloads_do_not_mix(self, storage: Storage) -> None:
+        """Twenty blobs that are written at once, and then read at once, keep their own bytes."""
         blobs = {f"c/{number}": bytes([number]) * (number * 1000) for number in range(20)}
         await asyncio.gather(*(_upload(storage, blobs[name], name, 999) for name in blobs))
         read = await asyncio.gather(*(_download(storage, name) for name in blobs))
@@ -131,6 +139,7 @@ class StorageConformance:
         assert await _download(storage) in blobs
 
     async def test_an_abandoned_download_does_not_affect_the_next(self, storage: Storage) -> None:
+        """A caller may stop reading after the first chunk without closing the stream."""
         await _upload(storage, LARGE)
         await anext(storage.download(NAME))
         assert await _download(storage, stop=3) == LARGE[:3]
@@ -150,6 +159,7 @@ def _raises(kind: type[Exception]) -> Iterator[None]:
 
 
 async def chunked(blob: bytes, length: int = MIB) -> AsyncIterator[bytes]:
+    """``blob`` as the source of an upload, in chunks of up to ``length`` bytes."""
     for offset in range(0, len(blob), length):
         yield blob[offset : offset + length]
 

@@ -147,12 +147,17 @@ class ObstoreStorage:
         self._abort_s = abort_s
 
     async def stat(self, name: str) -> ObjectInfo:
+        """`Storage.stat`, by one ``HEAD`` request."""
         with translated(check_name(name)):
             async with asyncio.timeout(self._stall_s):
                 meta = await obstore.head_async(self.store, name)
         return ObjectInfo(name=name, size=meta["size"])
 
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
+        """`Storage.upload`; a blob larger than one part is a multipart upload.
+
+        A missing bucket raises `Unavailable`, not `BlobNotFound`.
+        """
         source = UploadSource(check_name(name), chunks, size=size)
         try:
             if size <= _PART_SIZE:
@@ -173,6 +178,7 @@ class ObstoreStorage:
     async def download(
         self, name: str, *, start: int = 0, stop: int | None = None
     ) -> AsyncIterator[bytes]:
+        """`Storage.download`, by a `stat` and then a series of range requests."""
         size = (await self.stat(name)).size
         stop = size if stop is None else min(stop, size)
         for offset in range(start, stop, _WINDOW):
@@ -180,11 +186,13 @@ class ObstoreStorage:
                 yield chunk
 
     async def delete(self, name: str) -> None:
+        """`Storage.delete`; stores that report a missing blob as an error succeed too."""
         with suppress(BlobNotFound), translated(check_name(name)):
             async with asyncio.timeout(self._stall_s):
                 await obstore.delete_async(self.store, name)
 
     async def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
+        """`Storage.list`, which fetches one batch at a time."""
         below = check_name(prefix) if prefix else None
         with translated(f"{prefix}/"):
             batches = aiter(obstore.list(self.store, below))
@@ -231,9 +239,10 @@ class ObstoreStorage:
 
 @asynccontextmanager
 async def open_file(url: str) -> AsyncIterator[ObstoreStorage]:
-    """Open ``file:///DIRECTORY``, creating it if necessary. Raises `StartError`.
+    """Open ``file:///DIRECTORY``, creating it if necessary.
 
-    Temporary files of killed uploads are removed.
+    Temporary files of killed uploads are removed. Raises `UsageError` for an invalid URL, and
+    `StartError` if the directory cannot be used.
     """
     parts = urlsplit(url)
     directory = Path(unquote(parts.path))
@@ -287,10 +296,11 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
 
     Credentials come from the environment (``AWS_*``, ``GOOGLE_*``, ``AZURE_*``) or the machine's
     own identity. An option that is not in the URL is not passed on, since it would replace the
-    environment's.
+    environment's. Raises `UsageError` for an invalid URL or option.
     """
     parts = urlsplit(url)
-    location, settings = parts.netloc + parts.path, _options(parts)
+    location = parts.netloc + parts.path
+    settings = _options(parts)
     client: Any = {
         "allow_http": settings.pop("allow_http", "false"),
         "connect_timeout": timedelta(seconds=3),
@@ -327,7 +337,8 @@ def _options(url: SplitResult) -> dict[str, Any]:
         raise UsageError(f"--blob-store names no bucket; write {url.scheme}://BUCKET/PREFIX")
     options = dict(parse_qsl(url.query, keep_blank_values=True))
     known = _S3_OPTIONS if url.scheme == "s3" else _OPTIONS
-    for name in options.keys() - known:
+    if unknown := options.keys() - known:
+        name = next(iter(unknown))
         near = difflib.get_close_matches(name, known, n=1)
         hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(sorted(known))}"
         raise UsageError(f"--blob-store {url.scheme}://…: unknown option {name!r}; {hint}")
