@@ -72,6 +72,7 @@ class BearerChallenge(Struct, frozen=True, kw_only=True):
             raise ValueError("a challenge holds control characters")
 
     def render(self) -> str:
+        """The value of ``WWW-Authenticate``, without empty fields (RFC 6750 section 3)."""
         fields = {"realm": self.realm, "service": self.service, "scope": self.scope}
         escaped = {key: re.sub(r'(["\\])', r"\\\1", value) for key, value in fields.items()}
         return "Bearer " + ",".join(f'{key}="{value}"' for key, value in escaped.items() if value)
@@ -101,7 +102,8 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
         position = match.end()
     for scheme, fields in found:
         if scheme == "bearer" and (realm := fields.get("realm")):
-            service, scope = fields.get("service", ""), fields.get("scope", "")
+            service = fields.get("service", "")
+            scope = fields.get("scope", "")
             return BearerChallenge(realm=realm, service=service, scope=scope, named_by=sender)
     return BasicChallenge() if "basic" in dict(found) else None
 
@@ -148,7 +150,8 @@ class Authenticator:
         The challenge of a read is cached by ``protection_space``, a repository name or a path. That
         saves the 401 next time.
         """
-        endpoint, is_read = request.endpoint, request.method in READ_METHODS
+        endpoint = request.endpoint
+        is_read = request.method in READ_METHODS
         header: str | None = None
         login: RegistryLogin | None = None
         match credentials:
@@ -252,7 +255,8 @@ def _token_request(
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         return replace(get, method="POST", headers=headers, body=urlencode(form).encode())
     query = [*realm.query.items()]
-    query += [("service", challenge.service)] if challenge.service else []
+    if challenge.service:
+        query.append(("service", challenge.service))
     query += [("scope", scope) for scope in challenge.scope.split()]
     get = replace(get, url=realm.with_query(query))
     return get.authorized(login.authorization if login else None)

@@ -226,7 +226,8 @@ class AuthorizationCache:
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
-        key, decided_at = self.key(blob, credentials), self._clock() - age_s
+        key = self.key(blob, credentials)
+        decided_at = self._clock() - age_s
         known = self._decisions.get(key)
         denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
         if denied_at > decided_at or (known is not None and known.decided_at > decided_at):
@@ -340,7 +341,10 @@ class AuthorizationStore(TableStore):
             return [row for each in keys for row in connection.execute(query, each)]
 
         await self._flush()
-        for decided_at, size in await self._optional.attempt(self.read(work)) or ():
+        rows = await self._optional.attempt(self.read(work))
+        if rows is None:
+            return None
+        for decided_at, size in rows:
             age_s = self._clock() - decided_at
             if decided_at > self._failed_at and -CLOCK_SLACK_S <= age_s < self._limit_s:
                 return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
@@ -354,7 +358,8 @@ class AuthorizationStore(TableStore):
 
     async def _flush(self) -> None:
         self._wake.clear()
-        pending, self._pending = self._pending, {}
+        pending = self._pending
+        self._pending = {}
 
         def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
             for (resource, identity), (at, size) in pending.items():

@@ -125,10 +125,15 @@ class RegistryClient(RegistryApi):
         self._sizes[digest] = size
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see: a node without a login is anonymous."""
         return await self._logins.effective(registry, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """GET or HEAD a manifest. Raises `DigestMismatch` if the digest does not match."""
+        """GET or HEAD a manifest.
+
+        Raises `DigestMismatch` if the digest does not match, and `Unverifiable` for a manifest that
+        cannot be verified here, such as one above `MAX_MANIFEST`.
+        """
         subject = f"manifest {query}"
         resource = Resource(query.repository, query.path, subject, query.credentials)
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
@@ -148,6 +153,10 @@ class RegistryClient(RegistryApi):
         return replace(found, warnings=registry_warnings(reply.headers.getall("Warning", ())))
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """Ask the registry whether ``credentials`` may read ``blob``, without downloading it.
+
+        Raises `Denied` if they may not, and `Unavailable` without an answer.
+        """
         return BlobPermission(size=(await self.state(Resource.of(blob, credentials))).size)
 
     def open_blob(
@@ -182,7 +191,8 @@ class RegistryClient(RegistryApi):
         """
         endpoint = self.endpoints.of(registry)
         path, _, query = path_and_query.partition("?")
-        url, headers = endpoint.url(path, without_ns(query)), end_to_end(headers, *_NOT_FORWARDED)
+        url = endpoint.url(path, without_ns(query))
+        headers = end_to_end(headers, *_NOT_FORWARDED)
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
         async with self._send(request, credentials, protection_space=path) as reply:
             received = end_to_end(reply.headers)
@@ -234,16 +244,20 @@ class RegistryClient(RegistryApi):
     async def open(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[BlobStream]:
         """The unverified range ``wanted``, or the whole blob if the server ignores ``Range``.
 
-        Entering the context raises if the server refuses, or sends another range.
+        Entering the context raises `Denied` or `Unavailable` if the server refuses or sends another
+        range, and `RangesNotSupported` if it sends the range encoded.
         """
         subject = resource.subject
         async with self._read("GET", resource, wanted.headers()) as reply:
-            size, chunks = await self._checked_size(resource, wanted, reply), reply.chunks()
-            known, coding = self._sizes.get(resource.digest), content_coding(reply.headers)
+            size = await self._checked_size(resource, wanted, reply)
+            chunks = reply.chunks()
+            known = self._sizes.get(resource.digest)
+            coding = content_coding(reply.headers)
             if coding and (size is None or size != known):  # else the header is there by mistake
                 if reply.status == 206:
                     raise RangesNotSupported(f"{reply.name} sends ranges of {subject} encoded")
-                size, chunks = known, decoded(reply, coding, subject)
+                size = known
+                chunks = decoded(reply, coding, subject)
             elif size is None:
                 size = known if known is not None else (await self.state(resource)).size
             if size is not None:
@@ -299,7 +313,8 @@ class RegistryClient(RegistryApi):
 
         Without ``protection_space`` the request's headers already contain ``credentials``.
         """
-        registry, is_read = request.endpoint.name, request.method in READ_METHODS
+        registry = request.endpoint.name
+        is_read = request.method in READ_METHODS
         effective = await self._logins.effective(registry, credentials)
         permit = self.health.admit(registry, effective) if is_read else self.health.begin()
         request = replace(request, timeout_s=permit.timeout_s)

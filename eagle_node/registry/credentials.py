@@ -38,6 +38,8 @@ class NodeCredentials(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ClientCredentials:
+    """The credentials that a client has sent with its request. ``repr`` hides them."""
+
     authorization: str = field(repr=False)
     """The client's ``Authorization`` header; not empty."""
 
@@ -108,6 +110,7 @@ class DockerConfig(Struct):
     default_helper: str = ""
 
     def login(self, registry: str) -> RegistryLogin | None:
+        """The login stored under exactly this name, else that of the first matching pattern."""
         matching = (each for key, each in self.patterns.items() if _matches(registry, key))
         return self.logins.get(registry) or next(matching, None)
 
@@ -167,7 +170,8 @@ def parse_helper_reply(text: str) -> RegistryLogin | None:
 
 def _matches(registry: str, pattern: str) -> bool:
     """Whether each label of the host matches; ports are equal (kubelet's credentialprovider)."""
-    labels, wanted = registry.split("."), pattern.split(".")
+    labels = registry.split(".")
+    wanted = pattern.split(".")
     return len(labels) == len(wanted) and all(map(fnmatch.fnmatchcase, labels, wanted))
 
 
@@ -233,7 +237,8 @@ class DockerCredentials:
 
     async def get(self, registry: str) -> RegistryLogin | None:
         """The node's login for ``registry``, used for clients without credentials."""
-        config, login = self._current(), None
+        config = self._current()
+        login = None
         if helper := config.helpers.get(registry, config.default_helper):
             login, until = self._helper_results.get(registry, (None, -math.inf))
             if until <= self._clock():
@@ -250,7 +255,8 @@ class DockerCredentials:
         return ANONYMOUS if is_anonymous else credentials
 
     def _current(self) -> DockerConfig:
-        path, version = self._path, file_version(self._path)
+        path = self._path
+        version = file_version(self._path)
         if path is None or (version is not None and version == self._version):
             return self._config
         try:
@@ -259,7 +265,9 @@ class DockerCredentials:
             if not self._is_missing:
                 result = "clients without credentials pull anonymously"
                 log.warning("there is no %s (--docker-config): %s", path, result)
-            self._config, self._version, self._is_missing = DockerConfig(), None, True
+            self._config = DockerConfig()
+            self._version = None
+            self._is_missing = True
             return self._config
         except OSError as error:
             raise Unavailable(f"cannot read credentials {path}: {error.strerror}") from error
@@ -270,7 +278,8 @@ class DockerCredentials:
             log.warning("%s (--docker-config): %s is not used: %s", path, key, remedy)
         if self._is_missing:
             log.info("%s (--docker-config) exists now", path)
-        self._version, self._is_missing = version, False
+        self._version = version
+        self._is_missing = False
         self._helper_results.clear()
         return self._config
 

@@ -69,7 +69,10 @@ class RegistryEndpoint(Struct, frozen=True):
         return self.config is not _UNCONFIGURED
 
     def url(self, path: str, query: str = "") -> URL:
-        """The URL of a path and a query string that are encoded already."""
+        """The URL of a path and a query string that are encoded already.
+
+        Raises `ValueError` unless ``path`` starts with a slash.
+        """
         if not path.startswith("/"):
             raise ValueError(f"{path!r} is not an absolute path")
         return URL(to_registry(self.base, f"{path}?{query}" if query else path), encoded=True)
@@ -85,6 +88,7 @@ class OutboundProxy:
 
     @property
     def address(self) -> Address:
+        """Where to connect to the proxy; port 80 if its URL names none."""
         return Address(self.url.host or "", self.url.port or 80)
 
     def __str__(self) -> str:
@@ -130,7 +134,8 @@ class Endpoints:
         Localhost and restricted addresses (`common.dial`) are reached directly, because they mean
         another machine at the proxy.
         """
-        own, host = (endpoint or self.at(url)).config.proxy, url.host or ""
+        own = (endpoint or self.at(url)).config.proxy
+        host = url.host or ""
         proxy = self._proxy(own or self._by_scheme.get(url.scheme, ""))
         if proxy is None:
             return None
@@ -161,7 +166,9 @@ class Endpoints:
         """This node is ignored: ``HTTPS_PROXY`` may point to it for all programs of the host."""
         if text in ("", NO_PROXY):
             return None
-        url, headers, own = parse_url(text), {}, self._config.proxy_listen
+        url = parse_url(text)
+        headers = {}
+        own = self._config.proxy_listen
         if url.user:
             register_secret(url.password or "")
             headers["Proxy-Authorization"] = basic(url.user, url.password or "").authorization
@@ -174,7 +181,8 @@ class Endpoints:
 
 def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
     try:
-        name, base = parse_registry(config.name), URL(config.url)
+        name = parse_registry(config.name)
+        base = URL(config.url)
     except (BadName, ValueError) as error:
         raise UsageError(f"registry {config.name!r}: {error}") from error
     if base.scheme not in ("http", "https") or not base.host or base.query_string or base.user:
@@ -252,7 +260,8 @@ def with_mirror_links(headers: Mapping[str, str], *, base: URL, registry: str) -
     client resolves against this node. Other targets (blob storage) are unchanged. CORS headers are
     dropped, because the response may have been fetched with the node's login.
     """
-    origin, plain_origin = str(base.origin()), str(base.with_scheme("http").origin())
+    origin = str(base.origin())
+    plain_origin = str(base.with_scheme("http").origin())
 
     def rewrite(target: str) -> str:
         path = _from_registry(base, target.removeprefix(origin).removeprefix(plain_origin))
@@ -349,7 +358,10 @@ async def _connect(sock: socket.socket, target: Address, proxy: OutboundProxy) -
     await loop.sock_sendall(sock, f"CONNECT {target} HTTP/1.1\r\n{lines}\r\n".encode("ascii"))
     head = bytearray()
     while not head.endswith(b"\r\n\r\n"):
-        if len(head) >= _MAX_HEAD or not (byte := await loop.sock_recv(sock, 1)):
+        if len(head) >= _MAX_HEAD:
+            raise OSError("its response is not HTTP")
+        byte = await loop.sock_recv(sock, 1)
+        if not byte:
             raise OSError("its response is not HTTP")
         head += byte
     if (status := re.match(rb"HTTP/1\.[01] ([0-9]{3})[ \r]", head)) is None:

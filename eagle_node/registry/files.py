@@ -38,6 +38,7 @@ class FileRef:
 
     @property
     def path(self) -> str:
+        """The path without the query, and so without a signature."""
         return self.url_path.partition("?")[0]
 
     @property
@@ -47,6 +48,7 @@ class FileRef:
 
     @property
     def name(self) -> str:
+        """The file's identifier, which is the same for all of its signed URLs: see `file_name`."""
         return file_name(self.registry, self.url_path)
 
     def blob(self, digest: Digest) -> BlobRef:
@@ -104,6 +106,10 @@ class FileStore(TableStore):
         return convert(row, FileDigest) if is_same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
+        """Replace the last fetch of ``name``, and drop the oldest records beyond the limit.
+
+        `last_fetch` compares ``validator`` with the server's; an empty one never matches.
+        """
         row = {"name": name, "validator": validator, **asdict(found)}
 
         def record(connection: sqlite3.Connection) -> None:
@@ -118,6 +124,7 @@ class FileStore(TableStore):
         return None if row is None else convert(row, TrustedDigest)
 
     async def trust(self, name: str, trusted: TrustedDigest) -> None:
+        """Record the digest that ``name`` must have from now on, in place of an earlier one."""
         row = {"name": name, **asdict(trusted)}
         await self.write(lambda db: tables(db).table("trusted").upsert(row, pk="name"))
 

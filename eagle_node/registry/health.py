@@ -88,7 +88,8 @@ class CircuitBreaker(Struct):
         if is_concurrent or (self._timeouts > 1 and not permit.is_probe):
             return
         self._timeouts = min(self._timeouts + 1, _MAX_TIMEOUTS)
-        self._timed_out_at, self._is_probing = now, False
+        self._timed_out_at = now
+        self._is_probing = False
 
     def cancelled(self, permit: Permit) -> None:
         """The request was cancelled, so the next one may probe."""
@@ -96,9 +97,12 @@ class CircuitBreaker(Struct):
             self._is_probing = False
 
     def answered(self) -> None:
-        self._timeouts, self._is_probing = 0, False
+        """Close the breaker: a response of any status ends the series of timeouts."""
+        self._timeouts = 0
+        self._is_probing = False
 
     def check(self) -> None:
+        """Assert the invariant: only an open breaker has a probe."""
         assert self._timeouts > 1 or not self._is_probing
 
 
@@ -132,9 +136,10 @@ class RegistryHealth:
         self._answered_at = BoundedDict[str, float](_MAX_REGISTRIES)
 
     def admit(self, registry: str, credentials: Credentials) -> Permit:
-        """A permit for one request. Raises if a rate limit or the breaker blocks it.
+        """A permit for one request. The caller reports the result with `answered` or `failed`.
 
-        The caller reports the result with `answered` or `failed`.
+        Raises `Denied` or `Unavailable` during a rate limit, and `NoResponse` if the breaker is
+        open.
         """
         now = self._clock()
         until, error = self._limits.get(self._key(registry, credentials), (now, None))
@@ -158,6 +163,7 @@ class RegistryHealth:
     def answered(
         self, registry: str, credentials: Credentials, status: int, headers: Mapping[str, str]
     ) -> None:
+        """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit."""
         self._record_response(registry)
         if status < 500 and status != 429:
             self._failing.pop(registry, None)
@@ -222,8 +228,10 @@ class RegistryHealth:
     def _record_failure(self, registry: str, reason: str) -> CircuitBreaker:
         now = self._clock()
         self._forget_old(now)
-        breaker = self._failing[registry] = self._failing.get(registry) or CircuitBreaker(now)
-        breaker.reason, breaker.failed_at = reason, now
+        breaker = self._failing.get(registry) or CircuitBreaker(now)
+        self._failing[registry] = breaker
+        breaker.reason = reason
+        breaker.failed_at = now
         return breaker
 
     def _forget_old(self, now: float) -> None:

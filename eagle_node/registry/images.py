@@ -49,7 +49,8 @@ def parse_image(text: str, *, default_registry: str) -> ImageReference:
     if slash and (first == "localhost" or "." in first or ":" in first):
         registry = parse_registry(first)
     else:
-        registry, rest = parse_registry(default_registry), name
+        registry = parse_registry(default_registry)
+        rest = name
     path, _, tag = rest.partition(":")
     if registry == DOCKER_HUB and "/" not in path:
         path = f"library/{path}"
@@ -82,6 +83,8 @@ descriptor's ``urls`` only say where else a blob is."""
 
 
 class BlobDescriptor(Struct, frozen=True, kw_only=True):
+    """A config or a layer, as a manifest names it (OCI image-spec, descriptor.md)."""
+
     digest: Digest
     size: int
     """Bytes, as the manifest says."""
@@ -290,8 +293,11 @@ _MAX_INDEXES = 64
 
 
 class HasBody(Protocol):
+    """A fetched manifest, of whichever class the caller uses."""
+
     @property
-    def body(self) -> bytes: ...
+    def body(self) -> bytes:
+        """The manifest's JSON, as the registry sent it."""
 
 
 M = TypeVar("M", bound=HasBody)

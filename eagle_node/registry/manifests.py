@@ -32,6 +32,8 @@ def manifest_bytes(cache_limit: int) -> int:
 
 
 class TagResponse(Struct, frozen=True):
+    """What a registry has answered for a tag. The answer may depend on ``Accept``."""
+
     digest: Digest
     media_type: str
     """Empty if the registry sent none."""
@@ -133,7 +135,10 @@ class ManifestStore(TableStore):
         reading = self._rows(
             "SELECT digest, media_type, accepts FROM tag_answer"
             " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY used DESC LIMIT ?",
-            *(repository.registry, repository.name, tag, _MAX_RESPONSES),
+            repository.registry,
+            repository.name,
+            tag,
+            _MAX_RESPONSES,
         )
         return [
             TagResponse(digest, media_type, frozenset(accepts.split()))
@@ -178,12 +183,14 @@ class ManifestCache:
         self._written = BoundedDict[tuple[Repository, str], float](_MAX_RECENT)
 
     def invalidate(self, repository: Repository, reference: str) -> None:
+        """Bypass the cache for ``reference`` for a while, after a push or delete of it."""
         self._source.repository_changed(repository)
         self._written[repository, reference] = self._clock() + _CHANGED_S
 
     async def get(self, query: ManifestQuery) -> Manifest:
         """The manifest. Raises `Denied`, `Unavailable`, or `DigestMismatch` for a wrong digest."""
-        repository, reference = query.repository, query.reference
+        repository = query.repository
+        reference = query.reference
         credentials = await self._source.effective_credentials(
             repository.registry, query.credentials
         )
@@ -203,7 +210,9 @@ class ManifestCache:
 
     async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
         try:
-            result = await self._revalidate(query) or await self._source.manifest(query)
+            result = await self._revalidate(query)
+            if result is None:
+                result = await self._source.manifest(query)
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
                 self._put_recent(key, error.copy())
@@ -260,12 +269,17 @@ class ManifestCache:
         if permission is None:
             return None
         stored = await self._store.get(blob.digest, blob.registry)
-        return stored and replace(stored, age_s=permission.age_s)
+        if stored is None:
+            return None
+        return replace(stored, age_s=permission.age_s)
 
     async def _revoke(self, query: ManifestQuery, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
-        # The denial of the repository is recorded even if no digest is known.
-        for digest in await self._last_digests(query, any_accept=True) or [digest_of(b"")]:
+        digests = await self._last_digests(query, any_accept=True)
+        if not digests:
+            # The denial of the repository is recorded even if no digest is known.
+            digests = [digest_of(b"")]
+        for digest in digests:
             self._authorizations.revoke(_blob(query, digest), query.credentials, denial)
 
     async def _last_digests(self, query: ManifestQuery, any_accept: bool = False) -> list[Digest]:
@@ -309,7 +323,10 @@ def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:
 
 
 def verify_manifest(query: ManifestQuery, result: Manifest) -> None:
-    """Raise `DigestMismatch` unless the body matches the requested and the reported digest."""
+    """Raise `DigestMismatch` unless the body matches the requested and the reported digest.
+
+    Raises `Unavailable` if the response to a GET is empty.
+    """
     named = parse_digest(query.reference) if query.is_digest else result.digest
     found = digest_of(result.body) if result.body else result.digest
     if query.method != "HEAD" and not result.body:

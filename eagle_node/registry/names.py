@@ -74,10 +74,12 @@ class Repository:
 
     @property
     def permission_key(self) -> tuple[str, ...]:
+        """What a permission for this repository is stored under; ``named_by`` has no part in it."""
         return self.registry, self.name
 
     @property
     def attributes(self) -> Mapping[str, str]:
+        """The span attributes that name this repository."""
         return {"oci.registry": self.registry, "oci.repository": self.name}
 
     def __str__(self) -> str:
@@ -100,6 +102,7 @@ class BlobRef:
 
     @property
     def registry(self) -> str:
+        """The ``host[:port]`` of the blob's repository."""
         return self.repository.registry
 
     @property
@@ -119,6 +122,7 @@ class BlobRef:
 
     @property
     def attributes(self) -> Mapping[str, str]:
+        """The span attributes that name this blob and its repository."""
         return {**self.repository.attributes, "oci.digest": self.digest}
 
     def __str__(self) -> str:
@@ -134,10 +138,12 @@ class ImageReference(Struct, frozen=True):
 
     @property
     def is_digest(self) -> bool:
+        """Whether the reference is meant as a digest, of any algorithm, and not as a tag."""
         return looks_like_digest(self.reference)
 
     @property
     def registry(self) -> str:
+        """The ``host[:port]`` of the image's repository."""
         return self.repository.registry
 
     @property
@@ -187,6 +193,7 @@ def parse_registry(text: str) -> str:
 
 
 def authority_of(url: URL) -> str:
+    """``host[:port]`` of a URL, without user and default port; empty if it has no host."""
     return url.host_port_subcomponent or ""
 
 
@@ -203,10 +210,9 @@ def parse_repository_name(text: str) -> str:
 
 
 def parse_reference(text: str) -> Reference:
-    """Parse a tag or digest.
+    """Parse a tag or digest. Raises `BadName` or `BadDigest` for a malformed one.
 
-    A malformed tag is a 404, as the OCI conformance suite requires. A malformed digest raises
-    `BadDigest`.
+    A malformed tag is a 404, as the OCI conformance suite requires.
     """
     if looks_like_digest(text):
         return parse_digest(text)
@@ -314,7 +320,8 @@ def _route(elements: list[str], named: str | None, default: str, named_by: Named
     def repository(name: list[str]) -> Repository:
         registry = named or default
         if named is None and len(name) > 1 and (host := _host(name[0])) is not None:
-            registry, name = parse_registry(host), name[1:]
+            registry = parse_registry(host)
+            name = name[1:]
         if registry == DOCKER_HUB and len(name) == 1:
             name = ["library", *name]
         return Repository(registry, parse_repository_name("/".join(name)), named_by)

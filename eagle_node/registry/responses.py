@@ -96,6 +96,7 @@ class RequestedRange(Struct, frozen=True):
         return {"Range": f"bytes={self.start}-{'' if self.stop is None else self.stop - 1}"}
 
     def stop_in(self, size: int) -> int:
+        """The exclusive end of this range in a blob of ``size`` bytes."""
         return min(self.stop or size, size)
 
 
@@ -138,7 +139,8 @@ def whole_size(
     if not requested.headers() or match is None:
         raise Unavailable(f"{source} sent a 206 for {subject} without the requested range")
     first, last, size = map(int, match.groups())
-    length, stop = content_length(headers), requested.stop_in(size)
+    length = content_length(headers)
+    stop = requested.stop_in(size)
     if (first, last + 1) != (requested.start, stop) or length not in (None, stop - first):
         raise Unavailable(
             f"{source} sent bytes {first}-{last} of {size} of {subject} when asked for "
@@ -245,7 +247,8 @@ def manifest_response(
     Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The
     header alone is trusted only if there is no body.
     """
-    media_type, named = _media_type(headers), headers.get("Docker-Content-Digest", "").strip()
+    media_type = _media_type(headers)
+    named = headers.get("Docker-Content-Digest", "").strip()
     try:
         reported = parse_digest(named)
     except BadDigest:
@@ -293,7 +296,8 @@ class BlobStream:
         Raises `Unavailable` if the server stalls, disconnects or sends the wrong length. A download
         can resume after the bytes that were yielded.
         """
-        wanted, received = self.stop - self.start, 0
+        wanted = self.stop - self.start
+        received = 0
         total = f"{wanted} bytes of {self._subject}"
         try:
             async for chunk in self._chunks:

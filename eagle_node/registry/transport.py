@@ -89,6 +89,7 @@ class RegistryRequest(Struct, frozen=True):
 
     @property
     def is_at_registry(self) -> bool:
+        """Whether the URL has the registry's own origin, unlike that of a redirect to storage."""
         return same_origin(self.url, self.endpoint.base)
 
     @property
@@ -98,6 +99,7 @@ class RegistryRequest(Struct, frozen=True):
         return f"registry {self.endpoint.name}{via}"
 
     def authorized(self, authorization: str | None) -> RegistryRequest:
+        """A copy with this ``Authorization`` header; None removes the header."""
         headers = CIMultiDict(self.headers)
         headers.popall("Authorization", None)
         if authorization is not None:
@@ -188,7 +190,8 @@ class Transport:
 
     async def __aenter__(self) -> Self:
         for named_by in NamedBy:
-            resolver, factory = _AiohttpResolver(self._resolver), partial(self._socket, named_by)
+            resolver = _AiohttpResolver(self._resolver)
+            factory = partial(self._socket, named_by)
             self._sessions[named_by] = new_session(
                 aiohttp.TCPConnector(limit=0, resolver=resolver, socket_factory=factory),
                 auto_decompress=False,
@@ -212,8 +215,12 @@ class Transport:
             reply.close()
 
     async def open(self, request: RegistryRequest) -> Reply:
-        """Like `send`, but the caller closes the reply."""
-        seen, may_follow = [request.url], request.follow and request.method in READ_METHODS
+        """Like `send`, but the caller closes the reply.
+
+        Raises `NoResponse` if the first server times out, else `Unavailable`.
+        """
+        seen = [request.url]
+        may_follow = request.follow and request.method in READ_METHODS
         while True:
             try:
                 response = await self._exchange(request)
@@ -238,6 +245,7 @@ class Transport:
         await self._download.take(count + count * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD)
 
     def timeout_of(self, request: RegistryRequest) -> float:
+        """The timeout in seconds. A request can shorten the transport's, but not extend it."""
         return min(self._timeout_s, request.timeout_s or self._timeout_s)
 
     def _socket(self, named_by: NamedBy, info: aiohttp.AddrInfoType) -> socket.socket:
@@ -252,14 +260,18 @@ class Transport:
 
     async def _exchange(self, request: RegistryRequest) -> _RegistryResponse:
         """Send one request, directly or through the HTTP proxy."""
-        url, endpoint, timeout_s = request.url, request.endpoint, self.timeout_of(request)
+        url = request.url
+        endpoint = request.endpoint
+        timeout_s = self.timeout_of(request)
         target = Address(url.host or "", url.port or 0)
-        name, named_by = request.name, request.named_by
+        name = request.name
+        named_by = request.named_by
         if endpoint.is_configured and request.is_at_registry:
             named_by = NamedBy.THIS_HOST  # a configured registry may have any address
         if (proxy := self.endpoints.proxy_to(url, endpoint)) is not None:
             self._targets.check_named(target, named_by)
-            name, named_by = f"{name} through proxy {proxy}", NamedBy.THIS_HOST
+            name = f"{name} through proxy {proxy}"
+            named_by = NamedBy.THIS_HOST
         context = await self._tls_context(request) if url.scheme == "https" else None
         self._metrics.registry_requests.labels(request.method).inc()
         attributes: dict[str, str | int] = {
@@ -326,7 +338,9 @@ class Transport:
 
     async def _tls_context(self, request: RegistryRequest) -> ssl.SSLContext:
         """The `tls_context`, cached until one of its files changes. Open connections stay."""
-        endpoint, config, own = request.endpoint, request.endpoint.config, request.is_at_registry
+        endpoint = request.endpoint
+        config = request.endpoint.config
+        own = request.is_at_registry
         client_files = (config.client_cert_file, config.client_key_file) if own else ()
         files = (config.ca_file, *client_files)
         versions = tuple(map(file_version, files))
@@ -371,7 +385,8 @@ class _AiohttpResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
-        results, flags = [], socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+        results = []
+        flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
         for kind, where in await self._resolver.addresses(host):
             if family in (socket.AF_UNSPEC, kind):
                 scope = f"%{where[3]}" if len(where) == 4 and where[3] else ""
