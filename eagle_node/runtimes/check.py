@@ -215,7 +215,9 @@ class _RuntimeCheck:
 
     async def _check_pull(self, registry: str) -> Finding:
         """Have the runtime pull an image that only the node has, and ask the node about it."""
-        runtime, url, tag = self._runtime, self._mirror.url, f"check-{secrets.token_hex(8)}"
+        runtime = self._runtime
+        url = self._mirror.url
+        tag = f"check-{secrets.token_hex(8)}"
         images = f"images of {'any registry' if registry == PLACEHOLDER_REGISTRY else registry}"
         is_proxied = runtime is Runtime.DOCKER and registry != docker.HUB
         try:
@@ -223,12 +225,14 @@ class _RuntimeCheck:
             if tag in await _served_tags(url):
                 how = f"{tool}, HTTPS proxy" if is_proxied else tool
                 return ok(runtime, f"{images} are pulled through the node ({how})")
-            source, why = "another node", "the image came, but not from this node"
+            source = "another node"
+            why = "the image came, but not from this node"
         except NotRunning as failure:
             text = f"not tested with a pull: {failure}"
             return warning(runtime, text, f"start {runtime} and run this again")
         except PullFailed as failure:
-            source, why = "the registry itself", str(failure)
+            source = "the registry itself"
+            why = str(failure)
         if is_proxied:
             text = f"{images} are not pulled through the HTTPS proxy at {url}: {why}"
             remedy = f"{self._install} --https-proxy --registry {registry}; {RESTARTS[runtime]}"
@@ -245,7 +249,8 @@ class _RuntimeCheck:
         self, tested: Sequence[str], images: Mapping[str, str]
     ) -> list[Finding]:
         """Whether the node reaches the registries of this host's images, and the named ones."""
-        runtime, url = self._runtime, self._mirror.url
+        runtime = self._runtime
+        url = self._mirror.url
         is_podman = Runtime.PODMAN in runtime.sharing_files
         locations = registries_conf.locations(self._files) if is_podman else {}
         used = filter(self._is_mirrored, images)
@@ -280,7 +285,8 @@ class _RuntimeCheck:
         except NotRunning:
             if not self._containerd:
                 raise
-        ctr, hosts = ("ctr", "--address", str(self._socket)), (self._roots or [CERTS])[0]
+        ctr = ("ctr", "--address", str(self._socket))
+        hosts = (self._roots or [CERTS])[0]
         await _run(*ctr, "content", "fetch", "--hosts-dir", hosts, reference)
         await _run(*ctr, "images", "rm", reference)
         return f"ctr --hosts-dir {hosts}; CRI is switched off"
@@ -385,7 +391,8 @@ async def check_upstream(
 
     repository, _, tag = image.rpartition(":")
     accept = {"Accept": ", ".join(MANIFESTS)}
-    path, message = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}", ""
+    path = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}"
+    message = ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
         status, _ = await _request("HEAD", path, headers=accept)
@@ -394,7 +401,8 @@ async def check_upstream(
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
     except (NotRunning, ValueError, AttributeError) as failure:
-        status, message = 0, error_text(failure)
+        status = 0
+        message = error_text(failure)
     if status == 200:
         return ok(runtime, f"the node gets {registry}/{image} from the registry")
     if status == 401 and Runtime.PODMAN in runtime.sharing_files:
@@ -416,7 +424,8 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
     """The remedy for a failed request. Without the runtime's ``settings`` they are guessed."""
     if status == 429:
         return f"wait, or give the node an account at the registry (docker-config in {CONFIG})"
-    is_plain, needs_ca = "does not speak TLS" in message, "certificate" in message
+    is_plain = "does not speak TLS" in message
+    needs_ca = "certificate" in message
     if not settings and (is_plain or needs_ca or status == 403):
         url = f"{'http' if is_plain else 'https'}://{registry}"
         ca_files = ["/path/to/ca.pem"] if needs_ca else []

@@ -60,7 +60,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
 
     Mirrors ``mirror.registries``, and by default all others. Earlier installs are kept.
     """
-    config, plan = ContainerdConfig(files, with_ours=False), InstallPlan()
+    config = ContainerdConfig(files, with_ours=False)
+    plan = InstallPlan()
     roots = config.roots or _DEFAULT_ROOTS
     if config.is_cri_off:
         plan.notes.append(
@@ -102,19 +103,22 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    """Every file that could hold something of ours: ``hosts.toml``, ``config.toml``, imports."""
     config = ContainerdConfig(files, with_ours=False)
     roots = sorted({*_DEFAULT_ROOTS, *config.roots})
     return [*(path for _, path in hosts_files(files, *roots)), *(f.path for f in config.files)]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
+    """The ``hosts.toml`` of each registry that containerd pulls from ``url``."""
     config = ContainerdConfig(files)
     return mirrored_below(files, url, *(config.roots or ([CERTS] if config.is_cri_off else [])))
 
 
 def confirm(files: HostFiles) -> None:
     """Verify ``config_path`` with ``containerd config dump``. Raises `MirrorError`."""
-    config, dump = ContainerdConfig(files), files.containerd_dump()
+    config = ContainerdConfig(files)
+    dump = files.containerd_dump()
     if dump is None or config.is_cri_off:
         return
     plugin = _PLUGINS[3 if _PLUGINS[3] in table(dump, "plugins") else 2]
@@ -129,7 +133,8 @@ def confirm(files: HostFiles) -> None:
 
 def unread_files(files: HostFiles, changes: Sequence[Change]) -> list[str]:
     """Notes about ``hosts.toml`` files that containerd ignores after uninstall."""
-    after, config = {change.path: change.after for change in changes}, ContainerdConfig(files)
+    after = {change.path: change.after for change in changes}
+    config = ContainerdConfig(files)
     file = config.effective_file().path
     if file not in after or ContainerdConfig(files, with_ours=False).roots:
         return []
@@ -165,6 +170,7 @@ class ConfigFile(Struct, frozen=True):
 
     @property
     def registry(self) -> Document:
+        """The CRI plugin's table ``registry``; empty if the file has none."""
         return table(self.document, "plugins", self.plugin, "registry")
 
 
@@ -234,7 +240,8 @@ def _check_old_tables(config: ContainerdConfig) -> None:
         if not isinstance(configs, dict) or not all(isinstance(c, dict) for c in configs.values()):
             raise MirrorError(f"{file.path}: `registry.configs` is not a table of tables; fix it")
         old = [f"registry.configs.{name}.tls" for name, each in configs.items() if "tls" in each]
-        old += ["registry.mirrors"] if file.registry.get("mirrors") else []
+        if file.registry.get("mirrors"):
+            old.append("registry.mirrors")
         if old:
             raise MirrorError(
                 f"{file.path} configures registries in the old way ({', '.join(old)}), and "
@@ -375,7 +382,8 @@ def _has_host(document: Document, url: str) -> bool:
 
 def _with_host(content: bytes, url: str, path: str) -> bytes:
     """``content`` with ``url`` as its first host; unchanged if it has that host already."""
-    document, lines = toml_blocks.parse(content, path), toml_blocks.split(content)
+    document = toml_blocks.parse(content, path)
+    lines = toml_blocks.split(content)
     if not isinstance(hosts := document.get("host", {}), dict):
         raise MirrorError(f"{path}: `host` is not a table, so containerd cannot read it; fix it")
     if _has_host(document, url):

@@ -189,6 +189,7 @@ class VerifiedFiles(TableStore):
         await self._execute(("INSERT OR REPLACE INTO verified VALUES (?,?,?,?,?,?,?,?)", [row]))
 
     async def forget(self, digests: Collection[Digest]) -> None:
+        """Delete the records of these blobs. Unknown digests are ignored."""
         await self._execute(("DELETE FROM verified WHERE digest = ?", [(d,) for d in digests]))
 
 
@@ -242,6 +243,7 @@ class ContainerdStore:
 
     @property
     def state(self) -> ContainerdStatus:
+        """How many of containerd's blobs are offered, unverified and corrupt, for ``status``."""
         counts = self._queue.counts()
         external = self._cache.external_blobs().values()
         return ContainerdStatus(
@@ -270,7 +272,10 @@ class ContainerdStore:
             await self._wait_until(lambda: not self._queue.is_urgent(digest), _VERIFY_TIMEOUT_S)
 
     async def hashes_of(self, blob: ExternalBlob) -> bytes:
-        """The piece hashes of a verified blob; from its file if the index has lost them."""
+        """The piece hashes of a verified blob; from its file if the index has lost them.
+
+        Raises `ExternalFileChanged` if that file no longer matches the digest.
+        """
         size = slots_of(ByteRange(0, blob.size), piece_size_of(blob.size)).stop
         with suppress(EagleError):
             if len(hashes := await self._index.hashes(blob.digest)) == size:
@@ -318,7 +323,8 @@ class ContainerdStore:
         if str(error) != self._error:
             self._error = str(error)
             is_expected = self._chosen_path or self._listing or not error.missing
-            (log.warning if is_expected else log.info)("containerd's content: %s", error)
+            level = logging.WARNING if is_expected else logging.INFO
+            log.log(level, "containerd's content: %s", error)
         self._listing = None
         for digest in self._queue.clear():
             self._cache.remove_external(digest)
@@ -392,7 +398,9 @@ class ContainerdStore:
             log.error(
                 "%s does not match its digest (it has %s) and is not used; to replace it: ctr "
                 "content rm %s, then pull again",
-                *(external.path, found.digest, digest),
+                external.path,
+                found.digest,
+                digest,
             )
         if self._queue.verified(digest, is_valid=found.digest == digest):
             self._cache.add_external(external)
@@ -400,7 +408,8 @@ class ContainerdStore:
 
     async def _hash(self, external: ExternalBlob, rate: int = 0) -> FileHasher:
         """Hash a file, at ``rate`` bytes/s (0: unlimited) unless a client waits for it."""
-        path, size = external.path, external.size
+        path = external.path
+        size = external.size
         if size > MAX_SIZE:
             raise Unavailable(f"{path} is too large for a blob: {format_size(size)}")
         is_urgent = partial(self._queue.is_urgent, external.digest)

@@ -110,11 +110,15 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    """Every file that could hold something of ours, whether it exists or not."""
     return [CONFIG, *OWN_FILES]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
-    """Docker Hub if it has the mirror, and the registries that the HTTPS proxy intercepts."""
+    """Docker Hub if it has the mirror, and the registries that the HTTPS proxy intercepts.
+
+    Raises `MirrorError` if ``daemon.json`` cannot be read or parsed.
+    """
     found = {HUB: CONFIG} if has_mirror(_parse(files.read(CONFIG)).get(KEY), url) else {}
     variables = _variables(files, files.read(CONFIG))
     if HTTPS not in variables or not is_node(variables[HTTPS].value, [url]):
@@ -169,7 +173,10 @@ def without_node(content: bytes | None, node_urls: Collection[str]) -> bytes | N
 
 
 def is_containerd_store_enabled(files: HostFiles) -> bool | None:
-    """Whether ``daemon.json`` chooses the containerd image store; None: it does not say."""
+    """Whether ``daemon.json`` chooses the containerd image store; None: it does not say.
+
+    Raises `MirrorError` if the file cannot be read or parsed.
+    """
     features = toml_blocks.table(_parse(files.read(CONFIG)), "features")
     value = features.get("containerd-snapshotter")
     return value if isinstance(value, bool) else None
@@ -199,16 +206,21 @@ def original(files: HostFiles, backup: Backup) -> bytes | None:
 
 
 def has_mirror(mirrors: object, url: str) -> bool:
+    """Whether ``mirrors``, any JSON value, is a list with ``url``; its last slashes are ignored."""
     return isinstance(mirrors, list) and url in [str(each).rstrip("/") for each in mirrors]
 
 
 def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | None:
-    """``current`` without our mirror; later changes by others are kept."""
+    """``current`` without our mirror; later changes by others are kept.
+
+    Raises `MirrorError` if a version of the file cannot be parsed.
+    """
     if current is None or backed_up is None:
         return current
     if backed_up.after == sha256(current):
         return backed_up.before
-    document, before = _parse(current), _parse(backed_up.before)
+    document = _parse(current)
+    before = _parse(backed_up.before)
     mirrors = document.get(KEY)
     if not isinstance(mirrors, list) or backed_up.url not in mirrors:
         return current
@@ -261,7 +273,8 @@ def _variables(files: HostFiles, config: bytes | None, *, ignored: str = "") -> 
 def _with_local_ca(files: HostFiles) -> list[str]:
     """The registries for which dockerd trusts the node's CA."""
     paths = files.glob(f"{CERTS}/*/{trust_stores.NAME}")
-    return [name for path in paths if containerd.is_registry(name := path.split("/")[-2])]
+    names = [path.split("/")[-2] for path in paths]
+    return [name for name in names if containerd.is_registry(name)]
 
 
 def _proxy_settings(

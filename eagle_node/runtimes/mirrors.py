@@ -79,6 +79,8 @@ class RuntimeView(Struct, frozen=True, kw_only=True):
 
 
 def installed_runtimes(files: HostFiles) -> list[Runtime]:
+    """The runtimes with a program in `PROGRAM_PATH`, or for k3s and RKE2 with their directory."""
+
     def is_installed(runtime: Runtime) -> bool:
         if _EDITORS[runtime] is rancher and files.resolve(rancher.certs(runtime)).parent.is_dir():
             return True
@@ -126,7 +128,8 @@ def install(
 
 def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> InstallPlan:
     """Plan the removal: restore unchanged files from the backup, else remove only our part."""
-    chosen, plan = _distinct(runtimes), InstallPlan()
+    chosen = _distinct(runtimes)
+    plan = InstallPlan()
     owners: dict[str, Runtime | None] = {}
     for runtime in chosen:
         recorded = [path for path, each in backup.items() if each.runtime in runtime.sharing_files]

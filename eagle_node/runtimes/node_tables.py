@@ -37,14 +37,16 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
     server that was made for this registry (``override_path``: a project of Harbor, for example).
     ``node`` is the node's own URL. Raises `MirrorError`.
     """
-    server, found = _url(hosts.get("server") or f"https://{name}", source), hosts
+    server = _url(hosts.get("server") or f"https://{name}", source)
+    found = hosts
     for text, entry in toml_blocks.table(hosts, "host").items():
         host = _url(text, source)
         if host.geturl().rstrip("/") == node or not _resolves_tags(entry):
             continue
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
         if is_project or host.netloc in (name, server.netloc):
-            server, found = host, entry
+            server = host
+            found = entry
             break
     # containerd appends /v2 to a path unless override_path is set.
     has_v2 = not found.get("override_path") or "/v2/" in f"{server.path}/"
@@ -105,13 +107,17 @@ def settings_of(upstream: RuntimeRegistry) -> list[str]:
 
 
 def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPlan:
-    """Plan the tables that the node's configuration lacks. Existing tables are kept."""
+    """Plan the tables that the node's configuration lacks. Existing tables are kept.
+
+    Raises `MirrorError` if the node would refuse the result.
+    """
     plan = InstallPlan()
     for each in upstreams:
         if len(each.ca_files) > 1:  # the node takes only one
             pem = b"\n".join(files.read(path) or b"" for path in each.ca_files)
             plan.changes.append(Change(_bundle(each), None, files.read(_bundle(each)), None, pem))
-    after = base = toml_blocks.original(files, CONFIG)
+    base = toml_blocks.original(files, CONFIG)
+    after = base
     earlier = {
         name: [f"{key} = {quoted(str(value))}" for key, value in table.items()]
         for name, table in _tables(files.read(CONFIG)).items()

@@ -55,7 +55,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         for name, hosts in containerd.hosts_files(files, certs(runtime))
         if containerd.is_registry(name)
     ]
-    theirs, current = _mirrors(base), _mirrors(files.read(path))
+    theirs = _mirrors(base)
+    current = _mirrors(files.read(path))
     earlier = [name for name in current if theirs.get(name) != current[name]]
     names = [*mirror.names([_ALL]), *earlier]
     if _ALL in names:  # it does not stand for registries that have settings of their own
@@ -67,10 +68,15 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    """The runtime's ``registries.yaml``, whether it exists or not."""
     return [config(runtime)]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
+    """The configuration file of each registry that is pulled from ``url``.
+
+    That is ``registries.yaml``, or else a ``hosts.toml`` of the runtime's containerd.
+    """
     path = config(runtime)
     names = [name for name, text in _mirrors(files.read(path)).items() if _has_url(text, url)]
     configured = {ALL_OTHERS if name == _ALL else name: path for name in names}

@@ -64,7 +64,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 f"{path} has the old format ([registries.search] and so on), which has no mirrors; "
                 "write it as [[registry]] tables (containers-registries.conf(5)) first"
             )
-    tables, ours, plan = _effective_tables(after), [], InstallPlan()
+    tables = _effective_tables(after)
+    ours = []
+    plan = InstallPlan()
     for name in registries:
         if (table := tables.get(name)) is None:
             ours += ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
@@ -89,10 +91,12 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    """The system's ``registries.conf`` and its drop-ins, as far as they exist."""
     return files.glob(*_SYSTEM)
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
+    """The configuration file of each prefix that has the node at ``url`` among its mirrors."""
     return {
         prefix: table.path
         for prefix, table in _current_tables(files).items()
@@ -101,7 +105,10 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
 
 
 def locations(files: HostFiles) -> dict[str, str]:
-    """The ``location`` of each configured registry, by prefix."""
+    """The ``location`` of each configured registry, by prefix.
+
+    Raises `MirrorError` if a file cannot be read or parsed.
+    """
     return {prefix: table.location for prefix, table in _current_tables(files).items()}
 
 
@@ -153,13 +160,15 @@ def _mirror_lines(url: str, location: str) -> list[str]:
             f"{location}: a mirror of podman, skopeo, buildah and CRI-O cannot name an IPv6 "
             "address; give the registry a host name"
         )
-    address, insecure = _location_at_node(url, location), str(url.startswith("http:")).lower()
+    address = _location_at_node(url, location)
+    insecure = str(url.startswith("http:")).lower()
     return ["[[registry.mirror]]", f'location = "{address}"', f"insecure = {insecure}"]
 
 
 def _with_mirror(content: bytes, table: _RegistryTable, url: str) -> bytes:
     """An existing file with the node as the first mirror of ``table``."""
-    body, address = _mirror_lines(url, table.location), _location_at_node(url, table.location)
+    body = _mirror_lines(url, table.location)
+    address = _location_at_node(url, table.location)
     if table.path.startswith("/usr/"):
         raise MirrorError(
             f"{table.path} configures {table.prefix} and belongs to a package; copy that table "

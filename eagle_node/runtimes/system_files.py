@@ -203,6 +203,7 @@ Backup = Mapping[str, BackedUpFile]
 
 
 def sha256(content: bytes) -> str:
+    """The hash of ``content`` in hex, without a prefix."""
     return hashlib.sha256(content).hexdigest()
 
 
@@ -217,7 +218,10 @@ class HostFiles:
         self.is_this_host = root == Path("/")
 
     def read(self, path: str) -> bytes | None:
-        """A file's content, through symbolic links; None when there is none."""
+        """A file's content, through symbolic links; None when there is none.
+
+        Raises `MirrorError` if it cannot be read, or is too long for a configuration file.
+        """
         try:
             with self.resolve(path).open("rb") as file:
                 content = file.read(_MAX_FILE_SIZE + 1)
@@ -230,7 +234,10 @@ class HostFiles:
         return content
 
     def glob(self, *patterns: str) -> list[str]:
-        """Paths of files that match, sorted for each pattern; ``*`` does not cross a slash."""
+        """Paths of files that match, sorted for each pattern; ``*`` does not cross a slash.
+
+        Raises `MirrorError` if a directory cannot be listed.
+        """
         paths = []
         for pattern in patterns:
             try:
@@ -241,7 +248,10 @@ class HostFiles:
         return paths
 
     def directories(self, path: str) -> Sequence[str]:
-        """Names of the directories in a directory, sorted; none when it is not there."""
+        """Names of the directories in a directory, sorted; none when it is not there.
+
+        Raises `MirrorError` if it cannot be listed.
+        """
         try:
             return sorted(each.name for each in self.resolve(path).iterdir() if each.is_dir())
         except (FileNotFoundError, NotADirectoryError):
@@ -269,9 +279,13 @@ class HostFiles:
         return self.root / path.lstrip("/")
 
     def resolve(self, path: str) -> Path:
-        """The real path, with symbolic links resolved inside the root."""
+        """The real path, with symbolic links resolved inside the root.
+
+        Raises `MirrorError` for a loop of links.
+        """
         links = 0
-        todo, done = path.strip("/").split("/"), "/"
+        todo = path.strip("/").split("/")
+        done = "/"
         while todo:
             here = posixpath.normpath(posixpath.join(done, todo.pop(0)))
             if not (real := self.root_joined(here)).is_symlink():
@@ -320,7 +334,10 @@ def backup_path(path: str) -> str:
 
 
 def read_backup(files: HostFiles) -> tuple[Backup, Sequence[str]]:
-    """The backup, and all directories that we have made; empty when there is none."""
+    """The backup, and all directories that we have made; empty when there is none.
+
+    Raises `MirrorError` if its record cannot be parsed, or a copy is missing.
+    """
     if (content := files.read(RECORD)) is None:
         return {}, ()
     backup = {}

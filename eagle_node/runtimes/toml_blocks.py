@@ -77,6 +77,7 @@ def _joined(lines: Iterable[str]) -> bytes:
 
 
 def inserted(content: bytes, block: Block) -> bytes:
+    """``content`` with ``block`` between the markers. A replaced line is kept as a comment."""
     lines = split(content)
     before, after = lines[: block.line], lines[block.line :]
     kept = [_KEPT + after.pop(0)] if block.replaces else []
@@ -111,13 +112,16 @@ def original(files: HostFiles, path: str) -> bytes | None:
     """
     content = files.read(path)
     kept: list[str] = []
-    begin, flags = 0, ""  # line number and flags of the block that is being read; 0: none
-    is_new, open_end = content is None, -1
+    begin = 0  # line number of the block that is being read; 0: none
+    flags = ""  # of that block
+    is_new = content is None
+    open_end = -1
     for number, line in enumerate(split(content), 1):
         if line.startswith(BEGIN):
             if begin:
                 break
-            begin, flags = number, line.rstrip("\r\n").removeprefix(BEGIN)
+            begin = number
+            flags = line.rstrip("\r\n").removeprefix(BEGIN)
             is_new |= flags == _NEW
         elif not begin:
             kept.append(line)
@@ -138,6 +142,7 @@ def original(files: HostFiles, path: str) -> bytes | None:
 
 
 def change(files: HostFiles, path: str, runtime: Runtime | None, after: bytes | None) -> Change:
+    """The change of ``path`` from its current content to ``after``; None deletes the file."""
     return Change(path, runtime, files.read(path), original(files, path), after)
 
 
@@ -158,4 +163,5 @@ def blocks_before(lines: Sequence[str], number: int, body: Sequence[str]) -> lis
 
 
 def indent_of(line: str) -> str:
+    """The spaces and tabs at the start of ``line``."""
     return line[: len(line) - len(line.lstrip(" \t"))]

@@ -23,6 +23,8 @@ MAX_PARALLEL = 2
 
 
 class VerificationState(enum.Enum):
+    """A file is found, is hashed, and then is offered or corrupt. A failed read starts over."""
+
     FOUND = enum.auto()
     VERIFYING = enum.auto()
     OFFERED = enum.auto()
@@ -59,9 +61,11 @@ class VerificationQueue:
         """When the queue is built again: after a listing, and to retry unreadable files."""
 
     def state(self, digest: Digest) -> VerificationState | None:
+        """The state of the blob's file; None if the queue has none."""
         return self._files[digest].state if digest in self._files else None
 
     def counts(self) -> Counter[VerificationState]:
+        """The number of files in each state."""
         return Counter(file.state for file in self._files.values())
 
     def is_urgent(self, digest: Digest) -> bool:
@@ -72,9 +76,11 @@ class VerificationQueue:
         """Apply a complete listing. Returns the blobs to withdraw and those to offer."""
         self._sort_at = 0.0
         changed = [d for d, file in self._files.items() if files.get(d) != file.identity]
-        withdrawn, offered = set(filter(self.remove, changed)), set()
+        withdrawn = set(filter(self.remove, changed))
+        offered = set()
         for digest in files.keys() - self._files.keys():
-            file = self._files[digest] = _File(files[digest])
+            file = _File(files[digest])
+            self._files[digest] = file
             if self._remembered.pop(digest, None) == file.identity:
                 file.state = VerificationState.OFFERED
                 offered.add(digest)
@@ -112,7 +118,8 @@ class VerificationQueue:
         if changed:
             del self._files[digest]
         else:
-            file.state, file.not_before = VerificationState.FOUND, now + RETRY_S
+            file.state = VerificationState.FOUND
+            file.not_before = now + RETRY_S
             self._sort_at = min(self._sort_at, file.not_before)
 
     def next(self, now: float) -> Sequence[Digest]:
@@ -152,7 +159,8 @@ class VerificationQueue:
             retries = [file.not_before for file in found.values() if file.not_before > now]
             self._sort_at = min(retries, default=math.inf)
         while self._queue:
-            if self._may_read(digest := self._queue.pop(), now):
+            digest = self._queue.pop()
+            if self._may_read(digest, now):
                 return [digest]
         return []
 
