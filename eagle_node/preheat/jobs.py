@@ -98,11 +98,14 @@ def parse_selection(text: str) -> Selection:
 
 
 class JobStore(TableStore):
+    """The latest `MAX_HISTORY` jobs in SQLite, each as a JSON document."""
+
     MIGRATIONS = (
         ("CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, document TEXT NOT NULL)",),
     )
 
     async def load(self) -> list[PreheatJob]:
+        """All stored jobs, the oldest first."""
         rows = await self._rows("SELECT document FROM job ORDER BY id")
         return [decode(document, PreheatJob) for (document,) in rows]
 
@@ -162,7 +165,8 @@ class JobProgress:
                 gone = replace(target, state="failed", error="the node is gone")
                 target = target if target.state in ENDED else gone
             if target != before:
-                self.targets[node], self._progressed_at = target, now
+                self.targets[node] = target
+                self._progressed_at = now
 
     def has_succeeded(self, now: float) -> bool:
         """Whether every target has every blob. Raises `Unavailable` if the job has failed."""
@@ -219,6 +223,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         await self._tasks.cancel()
 
     def jobs(self) -> Sequence[PreheatJob]:
+        """The running and the remembered jobs, the newest first."""
         return sorted(self._jobs.values(), key=lambda job: -job.id)
 
     def job(self, number: int) -> PreheatJob:
@@ -271,6 +276,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         return job
 
     async def cancel(self, number: int) -> PreheatJob:
+        """Stop a job, withdraw its task from the trackers, and return its last state.
+
+        Raises `ApiError`: 404 for an unknown job, 409 for one that has ended.
+        """
         job = self.job(number)
         task = self._running.get(number)
         if job.state in ENDED or task is None:
@@ -317,7 +326,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             just_pushed=options.just_pushed,
             strict=options.strict,
         )
-        hosts = {each.node: each.address for each in job.targets} or await self._select(job)
+        hosts = {each.node: each.address for each in job.targets}
+        if not hosts:
+            hosts = await self._select(job)
         await self._update(
             job.id,
             digest=resolved.digest,

@@ -73,7 +73,10 @@ def parse_distribution(body: bytes) -> list[PushEvent]:
 
 
 def parse_kraken(body: bytes) -> list[PushEvent]:
-    """The images in a request of Harbor's "Kraken" provider, whose media types are unreliable."""
+    """The images in a request of Harbor's "Kraken" provider, whose media types are unreliable.
+
+    Raises `UsageError` if ``body`` is not such a request.
+    """
 
     def lowered(document: dict[str, Any]) -> dict[str, Any]:
         return {key[:1].lower() + key[1:]: value for key, value in document.items()}
@@ -103,7 +106,10 @@ def _pushes(events: Iterable[object]) -> list[PushEvent]:
 
 
 def parse_harbor(body: bytes) -> list[PushEvent]:
-    """The pushed artifacts in a Harbor webhook. Other events are ignored."""
+    """The pushed artifacts in a Harbor webhook. Other events are ignored.
+
+    Raises `UsageError` if ``body`` is not such a webhook.
+    """
     document = _decoded(body)
     data = document.get("event_data", document.get("data"))
     if not isinstance(data, dict) or not isinstance(document.get("type"), str):
@@ -112,7 +118,8 @@ def parse_harbor(body: bytes) -> list[PushEvent]:
         return []
     if not isinstance(data.get("repository"), dict) or not isinstance(data.get("resources"), list):
         raise UsageError("this Harbor webhook has no repository or no resources")
-    name, pushes = _text(data, "repository", "repo_full_name"), []
+    name = _text(data, "repository", "repo_full_name")
+    pushes = []
     for resource in data["resources"][:MAX_EVENTS]:
         host = _text(resource, "resource_url").partition("/")[0]
         reference = _text(resource, "digest") or _text(resource, "tag")
@@ -125,7 +132,8 @@ def parse_dragonfly(body: bytes) -> tuple[PushEvent, str, Credentials]:
     """Image, nodes and credentials of ``POST /oapi/v1/jobs``. Raises `UsageError`."""
     match _decoded(body):
         case {"type": "preheat", "args": {"type": "image", "url": str(url), **args}}:
-            scope, headers = args.get("scope", ""), args.get("headers")
+            scope = args.get("scope", "")
+            headers = args.get("headers")
         case _:
             raise UsageError("only jobs of type preheat for an image with a url are supported")
     try:
@@ -225,9 +233,11 @@ class Webhooks:
         self._token = token
         self._own_names = names
         self._nodes = nodes
-        self._senders, self._unauthenticated = RateLimiter(monotonic), RateLimiter(monotonic)
+        self._senders = RateLimiter(monotonic)
+        self._unauthenticated = RateLimiter(monotonic)
 
     def app(self) -> web.Application:
+        """The routes of all webhooks. Each also exists below ``/t/TOKEN``."""
         app = json_app(self._authorize, _MAX_BODY)
         for prefix in ("", "/t/{token}"):
             for path in _HEALTH:

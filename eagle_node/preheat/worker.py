@@ -51,6 +51,8 @@ class _RunningTask(Struct):
 
 
 class PreheatWorker(Struct, frozen=True, kw_only=True):
+    """Claims this node's preheat tasks from the trackers, downloads them, and reports progress."""
+
     node_id: NodeId
     tracker: TrackerClient
     trust: Trust
@@ -142,7 +144,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         if task.id in self._started or not task.blobs or is_full:
             return
         log.info("preheat task: fetching %d blobs of %s", len(task.blobs), task.repository)
-        running = self._started[task.id] = _RunningTask()
+        running = _RunningTask()
+        self._started[task.id] = running
         running.work = self._tasks.spawn(
             self._work(task, running, credentials), name=f"preheat-{task.id}"
         )
@@ -164,7 +167,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             name = parse_repository_name(task.repository)
             repository = Repository(parse_registry(task.registry), name)
             if task.reference:
-                reference, digest = parse_reference(task.reference), parse_digest(task.manifest)
+                reference = parse_reference(task.reference)
+                digest = parse_digest(task.manifest)
                 blobs = [BlobDescriptor(**asdict(blob)) for blob in task.blobs]
                 self.on_image(repository, reference, digest, ManifestContent(blobs=blobs))
             async with self._download_lock, asyncio.TaskGroup() as group:
