@@ -55,7 +55,9 @@ class UrlRules:
         route = _parsed(method, registry, url, named_by)
         if isinstance(route, BlobRef | ImageReference):
             return route
-        for pattern in self._patterns if method == hdrs.METH_GET else ():
+        if method != hdrs.METH_GET:
+            return None
+        for pattern in self._patterns:
             if (match := pattern.search(str(url))) is None:
                 continue
             named = match.groupdict().get("digest")

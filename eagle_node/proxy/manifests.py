@@ -58,6 +58,7 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     )
 
     async def aclose(self) -> None:
+        """Cancel the notifications that are still running."""
         await self._tasks.cancel()
 
     def manifest_served(
@@ -67,7 +68,8 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
 
         Blobs that this node has, or is downloading, are skipped.
         """
-        repository, credentials = query.repository, query.credentials
+        repository = query.repository
+        credentials = query.credentials
         key = self.authorizations.key(BlobRef(repository, digest), credentials)
         if self.clock() < self._quiet_until.get(key, 0.0):
             return
@@ -107,7 +109,8 @@ class ManifestHandler(Struct, frozen=True):
         self, request: web.BaseRequest, route: ImageReference, forward: Forward
     ) -> web.StreamResponse:
         """Serve the manifest. If it cannot be verified, forward the request."""
-        repository, is_get = route.repository, request.method == hdrs.METH_GET
+        repository = route.repository
+        is_get = request.method == hdrs.METH_GET
         query = ManifestQuery(
             repository=repository,
             reference=route.reference,
@@ -125,7 +128,8 @@ class ManifestHandler(Struct, frozen=True):
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
             self._record_staleness(route, manifest)
-            digest, headers = manifest.digest, _headers(manifest)
+            digest = manifest.digest
+            headers = _headers(manifest)
             content = manifest_content(manifest.body) if is_get else ManifestContent()
             progress.add_manifest(digest, content)
             self.on_manifest(query, digest, content)

@@ -122,12 +122,15 @@ class Pulls:
         self, request: web.BaseRequest, image: ImageReference
     ) -> Iterator[ResponseProgress]:
         """Track a manifest request for the duration of the block."""
-        client, repository, reference = _client(request), image.repository, image.reference
+        client = _client(request)
+        repository = image.repository
+        reference = image.reference
         pull = self._find(client, repository, reference) or self._begin(client, image)
         pull.known.add(reference)
         with self._track(pull, reference) as progress:
             yield progress
-            pull.manifests += progress.size > 0
+            if progress.size > 0:
+                pull.manifests += 1
 
     @contextmanager
     def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[ResponseProgress]:
@@ -143,7 +146,8 @@ class Pulls:
         )
         with self._track(pull, blob.digest) as progress:
             yield progress
-            pull.blobs += progress.size > 0
+            if progress.size > 0:
+                pull.blobs += 1
             left = pull.missing.pop(blob.digest, 0) - progress.size
             if left > 0:
                 pull.missing[blob.digest] = left

@@ -36,14 +36,21 @@ class ReverseProxy(Struct, frozen=True):
     metrics: Metrics
 
     async def mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
-        """Forward a mirror request to its registry."""
+        """Forward a mirror request to its registry.
+
+        Raises `Denied` for a 401 that the client cannot answer with a login, and the errors of
+        `RegistryClient.forward`.
+        """
         if route.kind == "ping":
             return web.json_response({}, headers=API_VERSION)
-        registry, query = route.registry, request.rel_url.raw_query_string
+        registry = route.registry
+        query = request.rel_url.raw_query_string
         if route.kind == "upload":
             query = with_mount_source(query, partial(repository_of, registry))
-        path, body = f"{route.path}?{query}" if query else route.path, await _body(request)
-        credentials, named_by = credentials_of(request), client_location(request)
+        path = f"{route.path}?{query}" if query else route.path
+        body = await _body(request)
+        credentials = credentials_of(request)
+        named_by = client_location(request)
         async with self.registry_client.forward(
             request.method, registry, path, request.headers, body, credentials, named_by=named_by
         ) as received:
@@ -62,13 +69,15 @@ class ReverseProxy(Struct, frozen=True):
             request.method, url, request.headers, body, named_by=client_location(request)
         ) as received:
             if intercepted is not None:
-                base, origin = intercepted.base, intercepted.origin
+                base = intercepted.base
+                origin = intercepted.origin
                 received.headers = with_moved_links(received.headers, base=base, to=origin)
             return await self._send(request, received)
 
     async def _send(self, request: web.BaseRequest, received: Reply) -> web.StreamResponse:
         """Pass a response on. If it breaks off, the client's connection is closed."""
-        status, headers = received.status, received.headers
+        status = received.status
+        headers = received.headers
         has_body = request.method != hdrs.METH_HEAD and status >= 200 and status not in (204, 304)
         response = web.StreamResponse(status=status, headers=headers)
         if has_body and hdrs.CONTENT_LENGTH not in headers:

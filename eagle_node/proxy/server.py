@@ -8,7 +8,7 @@ import socket
 from collections.abc import Awaitable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Self, cast
+from typing import Self, cast
 
 from aiohttp import hdrs, web
 
@@ -26,6 +26,7 @@ from eagle_node.common.net import bound_address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import (
     REQUEST_ID_HEADER,
+    Tracer,
     note,
     note_failure,
     request_id,
@@ -60,9 +61,6 @@ from eagle_node.registry.names import (
     oci_error,
     parse_route,
 )
-
-if TYPE_CHECKING:
-    from eagle_node.common.otel import Tracer
 
 log = logging.getLogger(__name__)
 _CLIENT_GONE = 499
@@ -104,7 +102,8 @@ class Proxy:
         self._resolver = resolver
         self._registry_client = registry_client
         self._tracer = tracer
-        self._metrics, self._pulls = blobs.metrics, blobs.pulls
+        self._metrics = blobs.metrics
+        self._pulls = blobs.pulls
         self._reverse_proxy = ReverseProxy(registry_client, self._metrics)
         self._rules = UrlRules(config)
         self._check_image = CheckImageHandler()
@@ -161,7 +160,9 @@ class Proxy:
 
     async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         """Run the request's handler, render its error, and count the request."""
-        kind, status, started = "other", 500, monotonic()
+        kind = "other"
+        status = 500
+        started = monotonic()
         try:
             kind, handling = self._dispatch(request)
             response = await handling
@@ -179,13 +180,15 @@ class Proxy:
             raise
         finally:
             self._metrics.requests.labels(kind, str(status)).inc()
-            text, seconds = "%s %s: %d for %s in %.1f s", monotonic() - started
+            seconds = monotonic() - started
+            text = "%s %s: %d for %s in %.1f s"
             log.debug(text, request.method, request.path, status, request.remote, seconds)
             note({"eagle.kind": kind, "http.response.status_code": status})
 
     def _dispatch(self, request: web.BaseRequest) -> tuple[str, Awaitable[web.StreamResponse]]:
         """The kind of a request for the metrics, and the call of its handler."""
-        method, path = request.method, request.raw_path.partition("?")[0]
+        method = request.method
+        path = request.raw_path.partition("?")[0]
         if method == hdrs.METH_CONNECT:
             why = "a CONNECT must come first on a connection; make another one for it"
             raise BadName(why, code="UNSUPPORTED", status=501)
@@ -276,13 +279,15 @@ class Proxy:
         """
         if request.method in READ_METHODS or not 200 <= status < 300:
             return
-        forget, credentials = self._blobs.authorizations.forget, credentials_of(request)
+        forget = self._blobs.authorizations.forget
+        credentials = credentials_of(request)
         match route:
             case ImageReference(repository, reference):
                 self._manifests.manifests.invalidate(repository, reference)
             case OtherRoute("upload", repository=Repository() as repository):
                 for name in ("digest", "mount"):
-                    if looks_like_digest(digest := query.get(name, "")):
+                    digest = query.get(name, "")
+                    if looks_like_digest(digest):
                         forget(BlobRef(repository, parse_digest(digest)), credentials)
             case BlobRef() as blob:
                 forget(blob, credentials)
@@ -309,7 +314,8 @@ class _ProtocolDetector(asyncio.Protocol):
         self._received += data
         if not _CONNECT.startswith(self._received[: len(_CONNECT)]):
             self._connections.closed(self)
-            self._transport.set_protocol(http := self._http())
+            http = self._http()
+            self._transport.set_protocol(http)
             http.connection_made(self._transport)
             http.data_received(self._received)
         elif b"\r\n\r\n" in self._received or len(self._received) > _MAX_HEAD_SIZE:

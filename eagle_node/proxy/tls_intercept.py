@@ -70,6 +70,7 @@ class InterceptedHost(Struct, frozen=True, kw_only=True):
 
     @property
     def origin(self) -> URL:
+        """``https://host:port`` as the client sees it. `base` may be another URL."""
         return URL.build(scheme="https", host=self.target.host, port=self.target.port)
 
     def is_host(self, named: str) -> bool:
@@ -114,6 +115,7 @@ class InterceptPolicy:
         )
 
     def is_listed(self, target: Address) -> bool:
+        """Whether one of `patterns` matches ``target``, so that it is to be intercepted."""
         return any(pattern.matches(target) for pattern in self.patterns)
 
     def is_configured(self, target: Address) -> bool:
@@ -121,6 +123,10 @@ class InterceptPolicy:
         return (target.host, target.port) in self._configured_hosts
 
     def intercepted_host(self, target: Address) -> InterceptedHost:
+        """The registry, if any, that ``target`` stands for, and the URL at which to reach it.
+
+        A configured registry matches by its name, or else by the origin of its URL.
+        """
         origin = URL.build(scheme="https", host=target.host, port=target.port)
         name = _registry_name(target)
         if name is not None and name in self._registries:
@@ -182,6 +188,7 @@ class ConnectHandler:
                 log.warning("%s", error)
 
     async def aclose(self) -> None:
+        """Cancel the tasks of all ``CONNECT`` requests."""
         await self._tasks.cancel()
 
     def begin(self, transport: asyncio.Transport, received: bytes) -> None:
@@ -261,7 +268,9 @@ class ConnectHandler:
 
         `asyncio` drops the alerts of handshakes that fail, and the client would see a bare reset.
         """
-        incoming, outgoing, hello = ssl.MemoryBIO(), ssl.MemoryBIO(), b""
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
+        hello = b""
         tls = context.wrap_bio(incoming, outgoing, server_side=True)
         while received:
             hello += received
@@ -297,7 +306,8 @@ class ConnectHandler:
         """Connect to ``target``, if this client may reach it or the configuration names it."""
         location = NamedBy.peer(client.transport.get_extra_info("peername"))
         named_by = NamedBy.THIS_HOST if self._policy.is_configured(target) else location
-        targets, resolver = self._targets, self._resolver
+        targets = self._targets
+        resolver = self._resolver
         proxy = self._proxy_to(URL.build(scheme="https", host=target.host, port=target.port))
         if proxy is None:
             return await dial(target, named_by=named_by, targets=targets, resolver=resolver)

@@ -37,17 +37,20 @@ class ConnectClient(asyncio.Protocol):
         transport.set_protocol(self)
 
     def data_received(self, data: bytes) -> None:
+        """Keep ``data``, and pause reading so that the buffer stays small."""
         self._received += data
         self.transport.pause_reading()
         self._changed.set()
 
     def connection_lost(self, _: Exception | None) -> None:
+        """Set `is_lost`, and wake a reader that waits."""
         self.is_lost = True
         self._changed.set()
 
     def take(self) -> bytes:
         """The bytes that have arrived since the head, or since the last call."""
-        taken, self._received = self._received, b""
+        taken = self._received
+        self._received = b""
         return taken
 
     async def receive(self, timeout_s: float) -> bytes:
@@ -113,8 +116,11 @@ async def run_tunnel(
 
     If the tunnel is idle or cancelled, both connections are reset.
     """
-    ends = to_client, to_server = _TunnelEnd(metrics, "client"), _TunnelEnd(metrics, "server")
-    to_client.other, to_server.other = to_server, to_client
+    to_client = _TunnelEnd(metrics, "client")
+    to_server = _TunnelEnd(metrics, "server")
+    ends = (to_client, to_server)
+    to_client.other = to_server
+    to_server.other = to_client
     client.set_protocol(to_client)
     to_client.connection_made(client)
     try:
@@ -182,7 +188,8 @@ class _TunnelEnd(asyncio.Protocol):
             self.other.reset()
         elif self.other.transport is not None:
             self.other.transport.close()
-        self.transport, self.has_finished = None, True
+        self.transport = None
+        self.has_finished = True
         self.lost.set_result(None)
 
     def reset(self) -> None:
