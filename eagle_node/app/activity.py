@@ -113,7 +113,8 @@ class TransferRates:
         totals = self._totals()
         while True:
             await asyncio.sleep(_TICK_S)
-            before, totals = totals, self._totals()
+            before = totals
+            totals = self._totals()
             self._history.append(tuple(map(sub, totals, before)))
             self._moved = self._sample()
             self._sources.forget_old(monotonic())
@@ -129,7 +130,8 @@ class TransferRates:
 
     def history(self) -> History:
         """The rates of the last minutes."""
-        registries, received, sent, served = list(zip(*self._history, strict=True)) or [()] * 4
+        columns = list(zip(*self._history, strict=True)) if self._history else [(), (), (), ()]
+        registries, received, sent, served = columns
         return History(
             interval_s=_TICK_S,
             from_registries=registries,
@@ -214,7 +216,7 @@ class TransferRates:
         self, direction: PeerRates, digest: Digest, moved: Counter[tuple[Digest, Address]]
     ) -> tuple[PeerRate, ...]:
         """One row per host with recent traffic, the fastest first."""
-        rates = Counter[str]()
+        rates: Counter[str] = Counter()
         for (blob, peer), count in moved.items():
             if blob == digest:
                 rates[peer.host] += int(count / _TICK_S)
@@ -231,14 +233,16 @@ class TransferRates:
         return found[0] if len(found) == 1 else ""
 
     def _started(self, download: Download) -> None:
-        self._progress[download] = progress = _Progress()
+        progress = _Progress()
+        self._progress[download] = progress
         self._parts.images.record_blob(download.first.blob)
         name = self._parts.images.name(download.digest)
         self._publish("download-started", download, f"fetching {download.digest} of {name or '-'}")
         download.finished.add_done_callback(lambda _: self._finished(download, progress))
 
     def _finished(self, download: Download, progress: _Progress) -> None:
-        digest, ended = download.digest, download.finished
+        digest = download.digest
+        ended = download.finished
         error = "cancelled" if ended.cancelled() else ended.exception()
         if error is not None:
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
@@ -263,8 +267,10 @@ class JobEvents:
         self._published: dict[int, tuple[str, int]] = {}
 
     def publish(self, job: PreheatJob) -> None:
+        """Publish ``job``. The event is kept if its state or its count of finished nodes is new."""
         done = sum(target.state == "succeeded" for target in job.targets)
-        before, now = self._published.get(job.id), (job.state, done)
+        before = self._published.get(job.id)
+        now = (job.state, done)
         self._published[job.id] = now
         of_them = f", {done} of {len(job.targets)} nodes have it" if job.targets else ""
         text = f"preheat job {job.id} {job.state}{of_them}: {job.image}"

@@ -69,7 +69,8 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
     """Serve registry webhooks. Raises `UsageError` if a non-loopback listener has no token."""
     from eagle_node.preheat.webhooks import Webhooks
 
-    config, token_file = parts.config, parts.config.webhook_token_file
+    config = parts.config
+    token_file = parts.config.webhook_token_file
     if token_file is None and not is_loopback(listen.host):
         raise UsageError(
             f"webhooks on {listen} need a token: set --webhook-token-file, or listen on loopback "
@@ -111,7 +112,8 @@ async def _start_server(
     class Runner(web.AppRunner):
         async def _make_server(self) -> web.Server:
             made = await super()._make_server()
-            handler, factory = made.request_handler, made.request_factory
+            handler = made.request_handler
+            factory = made.request_factory
             return http_server.HttpServer(
                 handler, connections, streamed=False, request_factory=factory
             )

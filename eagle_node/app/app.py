@@ -103,7 +103,8 @@ async def run_node(
 async def build(parts: Parts, reloader: Reloader) -> None:
     """Open all parts and start the services; an error names what is wrong."""
     await parts.open_all()
-    config, own = parts.config, parts.own
+    config = parts.config
+    own = parts.own
     if config.measure_bandwidth:
         measure_bandwidth(parts)
     prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
@@ -113,7 +114,8 @@ async def build(parts: Parts, reloader: Reloader) -> None:
         own.cluster.on_change.append(lambda _: _roles_changed(parts))
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
-    preheater, reports = await start_preheating(parts), PullReports(parts.events)
+    preheater = await start_preheating(parts)
+    reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports)
     control = NodeControl(parts, preheater, reports, reloader)
@@ -139,12 +141,15 @@ def measure_bandwidth(parts: Parts) -> None:
 
 async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
     """Serve the peer port: the data path, the tracker; with a key joins, rotations and the API."""
-    config, listener, identity = parts.config, parts.peer_listener, parts.identity
+    config = parts.config
+    listener = parts.peer_listener
+    identity = parts.identity
     on_loopback = is_loopback(listener.address.host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
     app = web.Application(middlewares=[csrf_middleware(names)])
     if parts.runs(Role.TRACKER):
-        database, address = config.data_dir / "tracker.sqlite", parts.own.tracker_address
+        database = config.data_dir / "tracker.sqlite"
+        address = parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
     _add_calls(parts, CallServer(app, parts.trust, config.registry, parts.tracer), prefetcher)

@@ -32,7 +32,8 @@ class ClusterReport:
 
     def status(self, own: schema.NodeStatus) -> schema.ClusterStatus:
         """The cluster's status. Gossip may not have the latest roles of ``own`` yet."""
-        state, vip = self._cluster.state or LeaseStatus(), self._config.vip
+        state = self._cluster.state or LeaseStatus()
+        vip = self._config.vip
         known = {**self._cluster.departed(), **self._cluster.members()}
         members = [self._member(each, state) for each in known.values()]
         members = [replace(m, roles=own.roles) if m.id == own.id else m for m in members]
@@ -52,7 +53,8 @@ class ClusterReport:
         )
 
     def _member(self, member: Member, state: LeaseStatus) -> schema.MemberStatus:
-        meta, changed_at = member.meta, self._changed_at.get(member.node_id)
+        meta = member.meta
+        changed_at = self._changed_at.get(member.node_id)
         return schema.MemberStatus(
             id=member.node_id,
             address=member.address.host,
@@ -78,17 +80,23 @@ class ClusterReport:
     def _member_changed(self, change: Change) -> None:
         match change:
             case MemberJoined(member):
-                kind, what = "member-joined", "has joined"
+                kind = "member-joined"
+                what = "has joined"
             case MemberGone(member) if member.state is MemberState.LEFT:
-                kind, what = "member-left", "has left"
+                kind = "member-left"
+                what = "has left"
             case MemberGone(member):
-                kind, what = "member-dead", "does not answer: removed"
+                kind = "member-dead"
+                what = "does not answer: removed"
             case MemberUpdated(member, before) if member.state is not before.state:
-                kind, what = "member-changed", "answers again"
+                kind = "member-changed"
+                what = "answers again"
                 if member.state is MemberState.SUSPECT:
-                    kind, what = "member-suspect", "does not answer"
+                    kind = "member-suspect"
+                    what = "does not answer"
             case MemberUpdated(member, before) if _shown(member.meta) != _shown(before.meta):
-                kind, what = "member-changed", f"is now {', '.join(member.meta.roles) or 'idle'}"
+                kind = "member-changed"
+                what = f"is now {', '.join(member.meta.roles) or 'idle'}"
             case _:
                 return
         self._changed_at[member.node_id] = monotonic()
@@ -105,7 +113,8 @@ class ClusterReport:
         for each in state.leases:
             if (each.name, each.holder) not in self._holders.items():
                 self._holders[each.name] = each.holder
-                text, lease = f"{each.name} is held by {self._name(each.holder)}", self._lease(each)
+                text = f"{each.name} is held by {self._name(each.holder)}"
+                lease = self._lease(each)
                 publish(Event(kind="lease-changed", subject=each.name, text=text, lease=lease))
 
     def _name(self, node_id: NodeId | None) -> str:

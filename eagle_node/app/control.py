@@ -70,8 +70,12 @@ class NodeControl:
     def __init__(
         self, parts: Parts, preheater: PreheatService, reports: PullReports, reloader: Reloader
     ) -> None:
-        config, own, cache = parts.config, parts.own, parts.cache
-        self._parts, self._cache, self._preheater = parts, cache, preheater
+        config = parts.config
+        own = parts.own
+        cache = parts.cache
+        self._parts = parts
+        self._cache = cache
+        self._preheater = preheater
         self._started_at = monotonic()
         self._cluster = None
         if own.cluster is not None:
@@ -112,7 +116,9 @@ class NodeControl:
         return self._summaries.text() if self._parts.identity else ""
 
     async def status(self) -> schema.Status:
-        parts, cache = self._parts, self._cache
+        """The node's identity, cluster, traffic, cache and problems at this moment."""
+        parts = self._parts
+        cache = self._cache
         if parts.bittorrent is not None:
             await parts.bittorrent.session.refresh_traffic()
         node = schema.NodeStatus(
@@ -140,20 +146,26 @@ class NodeControl:
         )
 
     async def problems(self) -> Sequence[schema.NodeProblem]:
+        """The problems of `status`, without the cost of the rest."""
         return self._problems.now()
 
     async def cluster(self) -> schema.ClusterSummary:
+        """The summaries of all live nodes; without a tracker only this one's, and the reason."""
         return await self._summaries.all()
 
     async def transfers(self) -> schema.Transfers:
+        """The active transfers, with the rates that were last measured."""
         return schema.Transfers(transfers=self._rates.rows())
 
     async def history(self) -> schema.History:
+        """The rates of the last minutes."""
         return self._rates.history()
 
     async def blobs(self, query: BlobQuery) -> schema.Blobs:
         """Matching blobs, by default in order of last use, with incomplete ones last."""
-        cached, text, order = self._cache.blobs(), query.q.lower(), query.sort.removeprefix("-")
+        cached = self._cache.blobs()
+        text = query.q.lower()
+        order = query.sort.removeprefix("-")
         external = [digest for digest in self._cache.external_blobs() if digest not in cached]
         rows = [self._blob(digest) for digest in (*external, *cached)]
         files = (each.file for each in self._parts.downloads.running() if each.has_begun)
@@ -171,7 +183,11 @@ class NodeControl:
         )
 
     async def act(self, named: str, action: str) -> schema.BlobAction:
-        """Pin, unpin, evict or verify a committed blob."""
+        """Pin, unpin, evict or verify a committed blob.
+
+        Raises `BadDigest`, or `ApiError`: 404 if the blob is not cached, 409 if only containerd has
+        it and the action is not ``verify``.
+        """
         digest = parse_digest(named)
         if digest not in self._cache:
             raise ApiError(f"{digest} is not in the cache of this node", status=404)
@@ -189,15 +205,23 @@ class NodeControl:
         return schema.BlobAction(digest=digest, action=action, text=text)
 
     async def images(self, query: ImageQuery) -> schema.Images:
+        """The cached images whose name contains ``query.q``."""
         return await self._images.rows(query.q)
 
     async def act_on_image(self, action: str, request: schema.ImageRequest) -> schema.ImageAction:
+        """Pin, unpin or evict the blobs of an image. Raises `ApiError` or `UsageError`."""
         return await self._images.act(request.image, action)
 
     async def settings(self) -> schema.Settings:
+        """The settings with their current values, including those that cannot be changed."""
         return schema.Settings(settings=tuple(_settings(self._parts).values()))
 
     async def change(self, change: schema.SettingChange) -> schema.Settings:
+        """Change one setting, publish an event, and return all settings.
+
+        Raises `UsageError` for an invalid value, `Unavailable` if a setting of the cluster finds no
+        leader, and `ApiError` for a setting that is unknown or cannot be changed.
+        """
         await _change_setting(self._parts, change.key, change.value)
         setting = _settings(self._parts)[change.key]
         text = f"{setting.key} is {setting.value or 'the default'}"
@@ -206,15 +230,19 @@ class NodeControl:
         return await self.settings()
 
     async def preheat(self, request: schema.PreheatRequest) -> schema.PreheatJob:
+        """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
         return await self._preheater.start(request)
 
     async def preheat_jobs(self) -> schema.PreheatJobs:
+        """The jobs that were started at this node, the newest first."""
         return schema.PreheatJobs(jobs=tuple(self._preheater.jobs()))
 
     async def preheat_job(self, number: int) -> schema.PreheatJob:
+        """The current state of one job. Raises `ApiError` if there is none."""
         return self._preheater.job(number)
 
     async def cancel_preheat(self, number: int) -> schema.PreheatJob:
+        """Stop a job and return its last state. Raises `ApiError` if it is unknown or has ended."""
         return await self._preheater.cancel(number)
 
     async def _evict(self, digest: Digest) -> str:
@@ -308,7 +336,8 @@ def _settings(parts: Parts) -> dict[str, schema.Setting]:
         "cache-size": format_exact_size(parts.cache.limit),
         "log-level": logging.getLevelName(logging.root.level).lower(),
     }
-    found, cluster = {}, parts.own.cluster
+    found = {}
+    cluster = parts.own.cluster
     for key, value in values.items():
         text = OPTIONS[key].help.partition(" (default")[0]
         found[key] = schema.Setting(key=key, value=value, scope="node", changeable=True, help=text)
@@ -473,7 +502,9 @@ class Summaries(Struct, frozen=True, kw_only=True):
 
     def own(self) -> schema.NodeSummary:
         """This node's summary."""
-        history, problems, totals = self.history(), self.problems(), self.totals()
+        history = self.history()
+        problems = self.problems()
+        totals = self.totals()
         errors = sum(each.level == "error" for each in problems)
         return schema.NodeSummary(
             id=self.node_id,
@@ -499,7 +530,8 @@ class Summaries(Struct, frozen=True, kw_only=True):
 
     async def all(self) -> schema.ClusterSummary:
         """The valid summaries of all live nodes. Their ids come from the tracker."""
-        nodes, ignored = [self.own()], {self.node_id, *self.departed()}
+        nodes = [self.own()]
+        ignored = {self.node_id, *self.departed()}
         if self.tracker is None:
             return schema.ClusterSummary(nodes=tuple(nodes), error=_WITHOUT_KEY)
         try:

@@ -41,7 +41,10 @@ ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")
 
 
 def node_id(data_dir: Path) -> NodeId:
-    """The id in the data directory, which is created on first use."""
+    """The id in the data directory, which is created on first use.
+
+    Raises `StartError` if its file cannot be read or written, or holds something else.
+    """
     path = data_dir / "node-id"
     try:
         text = path.read_text(encoding="ascii").strip()
@@ -100,12 +103,14 @@ def _restrict_mode(directory: Path) -> int:
         log.warning(
             "every user of this host can read the data directory %s (mode %04o), and it belongs to "
             "another user: chmod 0700 it, or choose another with --data-dir",
-            *(directory, mode),
+            directory,
+            mode,
         )
     else:
         log.warning(
             "data directory %s was open to every user of this host (mode %04o): now it is 0700",
-            *(directory, mode),
+            directory,
+            mode,
         )
     return 0o700
 
@@ -147,7 +152,8 @@ def _route_sources(targets: Iterable[Address]) -> Iterator[str]:
     """This host's address on each route that exists, unless it is a loopback address."""
     for target in targets:
         with suppress(OSError):
-            if not is_loopback(source := net.route_source(target)):
+            source = net.route_source(target)
+            if not is_loopback(source):
                 yield source
 
 
@@ -169,7 +175,8 @@ async def follow_address(
     any more keeps the last one.
     """
     with net.InterfaceWatch() as interfaces:
-        known, changed = others(), True
+        known = others()
+        changed = True
         while True:
             if changed and (found := await _new_host(config, current, others)):
                 text = "the address of this host has changed from %s to %s: advertising it"

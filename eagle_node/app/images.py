@@ -71,6 +71,7 @@ class KnownImages:
         """The keys of both mappings that have changed; `SavedState` takes them."""
 
     def names(self, digest: Digest) -> tuple[str, ...]:
+        """The names of the images that contain this blob, latest first; empty if none is known."""
         return self.blob_names.get(digest, ())
 
     def name(self, digest: Digest) -> str:
@@ -91,7 +92,8 @@ class KnownImages:
         is_pull: bool = False,
     ) -> None:
         """Record that ``reference`` resolves to ``digest``; ``is_pull``: for a client."""
-        names = images = [f"{repository}:{reference}"]
+        names = [f"{repository}:{reference}"]
+        images = names
         if looks_like_digest(reference):
             names = self._names_in(digest, repository) if digest else [str(repository)]
             images = [
@@ -219,10 +221,12 @@ class SavedState(TableStore):
         return {name: self._before.get(name, 0) + count for name, count in counted.items()}
 
     async def _save(self) -> None:
-        known, totals = self._images, self._counted()
+        known = self._images
+        totals = self._counted()
         if not known.unsaved and totals == self._saved:
             return
-        keys, known.unsaved = known.unsaved, set()
+        keys = known.unsaved
+        known.unsaved = set()
         names = [(key, "\n".join(each)) for key in keys if (each := known.names(Digest(key)))]
         images = [_row(image) for name, image in known.by_name.items() if name in keys]
         oldest = "SELECT rowid FROM {table} ORDER BY rowid DESC LIMIT 1 OFFSET ?"
@@ -283,7 +287,10 @@ class CachedImages(Struct, frozen=True):
         return schema.Images(images=tuple(map(self._row, found)))
 
     async def act(self, name: str, action: str) -> schema.ImageAction:
-        """``pin``, ``unpin`` or ``evict`` the cached blobs of an image. Raises `ApiError`."""
+        """``pin``, ``unpin`` or ``evict`` the cached blobs of an image.
+
+        Raises `UsageError` for a malformed name, and `ApiError` if the cache has no blob of it.
+        """
         try:
             name = str(parse_image(name, default_registry=self.default_registry))
         except BadName as error:
@@ -302,7 +309,8 @@ class CachedImages(Struct, frozen=True):
 
     def _row(self, image: KnownImage) -> schema.ImageStatus:
         cached = [blob for blob in image.blobs if blob.digest in self.cache]
-        counted, is_complete = self._holders.get(image.name), len(cached) == len(image.blobs)
+        counted = self._holders.get(image.name)
+        is_complete = len(cached) == len(image.blobs)
         return schema.ImageStatus(
             image=image.name,
             digest=image.manifests[0],
@@ -326,7 +334,8 @@ class CachedImages(Struct, frozen=True):
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
         for digest in own:
             await self.cache.pin(digest, pinned=True)
-        cached, every = sum(blob.digest in self.cache for blob in image.blobs), len(image.blobs)
+        cached = sum(blob.digest in self.cache for blob in image.blobs)
+        every = len(image.blobs)
         if cached < every:
             return f"pinned the {cached} of {every} blobs that are cached; preheat it for the rest"
         return "stays until it is unpinned"
@@ -351,8 +360,13 @@ class CachedImages(Struct, frozen=True):
         needed = {blob.digest for each in others for blob in each.blobs}
         free = [each for each in own if each not in needed and not self.cache.is_pinned(each)]
         sizes = {digest: self.cache.size(digest) for digest in free}
-        dropped = [size for digest, size in sizes.items() if await self.cache.drop(digest)]
-        freed, shared = f"{format_size(sum(dropped))} freed", len(own) - len(free)
+        dropped = []
+        for digest, size in sizes.items():
+            is_dropped = await self.cache.drop(digest)
+            if is_dropped:
+                dropped.append(size)
+        freed = f"{format_size(sum(dropped))} freed"
+        shared = len(own) - len(free)
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)
         self.images.forget(image.name)
