@@ -66,9 +66,11 @@ class Parser(argparse.ArgumentParser):
         self.add_argument(*names.split(), metavar=metavar, help=help_text, **more)
 
     def add_switch(self, flag: str, help_text: str) -> None:
+        """Add a flag that takes no value and is false by default."""
         self.add_argument(flag, action="store_true", help=help_text)
 
     def add_json(self) -> None:
+        """Add ``--json``, with the same help in every command."""
         self.add_switch("--json", "Print JSON")
 
     def add_commands(self, dest: str = "action", *, required: bool = True) -> dict[str, Parser]:
@@ -89,6 +91,7 @@ class Parser(argparse.ArgumentParser):
             yield from command.walk()
 
     def error(self, message: str) -> NoReturn:
+        """Raise `UsageError` with a pointer to ``--help``, where argparse would print and exit."""
         see = " See" if message.endswith("?") else "; see"
         raise UsageError(f"{message}{see} {self.prog} --help")
 

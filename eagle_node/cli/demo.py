@@ -27,7 +27,7 @@ from eagle_node.cli.output import Exit, new_console, own_command, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest
+from eagle_node.common.values import Digest, short_digest
 from eagle_node.config.config import ENVIRONMENT_PREFIX
 from eagle_node.registry.names import ImageReference, Repository, Tag
 
@@ -56,7 +56,7 @@ class DemoPull(Struct, frozen=True):
 
 
 def demo(arguments: argparse.Namespace) -> Exit:
-    """Run the demo; exits with 0 if it finds no `faults`."""
+    """Run the demo; exits with 0 if it finds no `faults`. A failed start raises `StartError`."""
     console = new_console(stderr=arguments.json)
     directory = Path(tempfile.mkdtemp(prefix="eagle-node-demo-"))
     try:
@@ -72,12 +72,14 @@ def demo(arguments: argparse.Namespace) -> Exit:
 async def _demo(arguments: argparse.Namespace, directory: Path, console: Console) -> Exit:
     console.print("making an image …")
     registry = await asyncio.to_thread(DemoRegistry, directory, arguments.size)
-    size, layers = format_size(registry.size), len(registry.sizes) - 1
-    console.print(f"image: {size} in {layers} layers, {registry.digest[:19]}…")
+    size = format_size(registry.size)
+    layers = len(registry.sizes) - 1
+    console.print(f"image: {size} in {layers} layers, sha256:{short_digest(registry.digest)}…")
     async with registry.served() as url, AsyncExitStack() as stack:
         console.print(f"registry at {url}; starting {arguments.nodes} nodes …")
         flags = ["--registry", f"{_REPOSITORY.registry}={url}"]
-        flags += ["--log-level", "debug"] if arguments.keep else []
+        if arguments.keep:
+            flags += ["--log-level", "debug"]
         first = await _start_node(stack, directory / "node-1", flags)  # it has every role
         flags += ["--role", "proxy,peer", "--seeder", f"127.0.0.1:{first['seeder']}"]
         flags += ["--tracker", f"http://127.0.0.1:{first['tracker']}"]
@@ -101,7 +103,8 @@ async def _demo(arguments: argparse.Namespace, directory: Path, console: Console
 async def _start_node(stack: AsyncExitStack, home: Path, flags: Sequence[str]) -> dict[str, int]:
     """Run a node until ``stack`` closes. Returns its ports once it is ready, or `StartError`."""
     await asyncio.to_thread(home.mkdir)
-    data, log = home / "data", home / "node.log"
+    data = home / "data"
+    log = home / "node.log"
     argv = [*own_command(), "run", "--data-dir", str(data), *_LOOPBACK, *flags]
     # The variables of this program are meant for another node.
     env = {
@@ -146,7 +149,8 @@ async def _stop(process: Process) -> None:
 
 async def _pull_through(nodes: Sequence[Mapping[str, int]]) -> list[DemoPull]:
     """Pull through the nodes with these ports, all at once."""
-    pulls, results = [], await gather_or_cancel(_pull(ports["proxy"]) for ports in nodes)
+    results = await gather_or_cancel(_pull(ports["proxy"]) for ports in nodes)
+    pulls = []
     for number, ports in enumerate(nodes):
         async with ApiClient(f"http://127.0.0.1:{ports['api']}") as api:
             traffic = (await api.status()).traffic
@@ -176,7 +180,7 @@ def faults(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Iterator[str]:
             yield f"{pull.name} says that it served fewer bytes than its client got"
     for digest, size in registry.sizes.items():
         if (sent := registry.sent[digest]) != size:
-            yield f"the registry sent {sent / size:.2f} copies of blob {digest[7:19]}"
+            yield f"the registry sent {sent / size:.2f} copies of blob {short_digest(digest)}"
 
 
 def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:

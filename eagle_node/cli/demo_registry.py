@@ -48,7 +48,8 @@ class DemoRegistry:
         """Add a blob. Returns its descriptor (OCI image-spec, descriptor.md)."""
         with path.open("rb") as file:
             digest = Digest("sha256:" + hashlib.file_digest(file, "sha256").hexdigest())
-        self._paths[digest], self.sizes[digest] = path, path.stat().st_size
+        self._paths[digest] = path
+        self.sizes[digest] = path.stat().st_size
         return {"mediaType": media_type, "digest": digest, "size": self.sizes[digest]}
 
     @asynccontextmanager

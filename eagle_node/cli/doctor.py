@@ -79,7 +79,8 @@ async def check_registries(config: Config) -> list[Finding]:
 
 
 async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Finding]:
-    subject, url = f"registry {endpoint.name}", endpoint.url("/v2/")
+    subject = f"registry {endpoint.name}"
+    url = endpoint.url("/v2/")
     request = RegistryRequest(
         endpoint=endpoint, method="GET", url=url, follow=False, named_by=NamedBy.THIS_HOST
     )
@@ -87,7 +88,8 @@ async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Fi
     where = str(url.origin()) if proxy is None else f"{url.origin()} through proxy {proxy}"
     try:
         async with transport.send(request) as reply:
-            status, date = reply.status, reply.headers.get("Date", "")
+            status = reply.status
+            date = reply.headers.get("Date", "")
     except Unavailable as failure:
         return _unreachable(endpoint, where, failure)
     if status >= 500 or status == 404:
@@ -178,7 +180,8 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
         roles = ", ".join(status.node.roles)
         yield ok("node", f"version {status.node.version} is ready; roles: {roles}")
     for problem in sorted(readiness.problems, key=lambda each: each.level != "error"):
-        subject, text = problem.subject, problem.text
+        subject = problem.subject
+        text = problem.text
         if problem.level == "error":
             yield error(subject, f"the node is not ready: {text}", problem.remedy)
         else:

@@ -65,7 +65,8 @@ def _read(path: Path | str) -> str:
 
 def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
     """Name in ``ports.json``, flag and address of each port, including those of elected roles."""
-    roles, host = config.roles | config.elected, config.bind or "0.0.0.0"
+    roles = config.roles | config.elected
+    host = config.bind or "0.0.0.0"
     yield "api", "--api-listen", config.api_listen
     yield "peer", "--peer-port", config.listen_address(config.peer_port)
     if config.uses_bittorrent:
@@ -98,7 +99,9 @@ def _check_running_ports(config: Config, running: RunningNode) -> Iterator[Findi
 
 def _check_free_ports(config: Config) -> list[Finding]:
     """One finding for all free ports, one for each other node, and one for each other conflict."""
-    findings, free, nodes = [], [], dict[int, list[str]]()
+    findings = []
+    free = []
+    nodes: dict[int, list[str]] = {}
     for name, flag, address in _listeners(config):
         if not (reason := _bind_error(address, with_udp=name == "peer")):
             free.append(f"{address.port} ({name})")
@@ -140,7 +143,9 @@ def _process_at(port: int) -> int | None:
         for fields in map(str.split, table.splitlines())
         if fields[3] == _TCP_LISTEN and fields[1].endswith(f":{port:04X}")
     }
-    for link in glob.iglob("/proc/[0-9]*/fd/*") if sockets else ():
+    if not sockets:
+        return None
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
         with suppress(OSError):  # closed meanwhile, or access is denied
             if os.readlink(link) in sockets:
                 return int(link.split("/")[2])
@@ -167,7 +172,8 @@ def _check_advertised(address: str) -> Iterator[Finding]:
 
 def _check_data_dir(config: Config) -> Iterator[Finding]:
     """Whether the node can keep its data there, safely and with room for the cache."""
-    directory, remedy = config.data_dir, "mount a local disk there, or choose another --data-dir"
+    directory = config.data_dir
+    remedy = "mount a local disk there, or choose another --data-dir"
     present = next(filter(os.path.exists, (directory, *directory.parents)), Path("/"))
     yield _check_permissions(directory, present)
     kind = file_system_of(present)
@@ -189,7 +195,8 @@ def _check_data_dir(config: Config) -> Iterator[Finding]:
 
 def file_system_of(path: Path) -> str:
     """The type of the file system that a path is on, as mount(8) names it; empty: not known."""
-    kinds, real = {}, path.resolve()
+    kinds = {}
+    real = path.resolve()
     for line in _read("/proc/self/mountinfo").splitlines():
         # Field 5 is the mount point; the type follows the lone hyphen (proc_pid_mountinfo(5)).
         before, _, after = line.partition(" - ")
@@ -199,7 +206,9 @@ def file_system_of(path: Path) -> str:
 
 def _check_permissions(directory: Path, present: Path) -> Finding:
     """``present`` is the directory, or its nearest existing parent."""
-    info, user, other = present.stat(), os.geteuid(), "choose another with --data-dir"
+    info = present.stat()
+    user = os.geteuid()
+    other = "choose another with --data-dir"
     if not stat.S_ISDIR(info.st_mode):
         return error("data", f"{present} is not a directory", other)
     if not os.access(present, os.W_OK | os.X_OK):
@@ -216,7 +225,8 @@ def _check_permissions(directory: Path, present: Path) -> Finding:
 
 
 def _check_free_space(config: Config, usage: os.statvfs_result) -> Iterator[Finding]:
-    free, used = max(0, usage.f_bavail * usage.f_frsize - config.cache_reserve), 0
+    free = max(0, usage.f_bavail * usage.f_frsize - config.cache_reserve)
+    used = 0
     for directory, _, names in os.walk(config.data_dir / "cache"):
         for name in names:
             with suppress(OSError):  # evicted meanwhile
@@ -337,7 +347,8 @@ def _check_private_file(subject: str, path: Path) -> Finding:
 
 def has_pem_files(registry: RegistryConfig) -> bool:
     """Whether a registry's certificate and key files are readable PEM files."""
-    certificates, key = (registry.ca_file, registry.client_cert_file), registry.client_key_file
+    certificates = (registry.ca_file, registry.client_cert_file)
+    key = registry.client_key_file
     has_key = key is None or _PEM_KEY in _read(key)
     return has_key and all("CERTIFICATE-----" in _read(path) for path in certificates if path)
 
@@ -345,7 +356,8 @@ def has_pem_files(registry: RegistryConfig) -> bool:
 def _check_certificates(registry: RegistryConfig, now: datetime.datetime) -> Iterator[Finding]:
     from cryptography import x509
 
-    subject, key = f"registry {registry.name}", registry.client_key_file
+    subject = f"registry {registry.name}"
+    key = registry.client_key_file
     for path in filter(None, (registry.ca_file, registry.client_cert_file)):
         remedy = f"put a valid PEM certificate into {path}"
         try:

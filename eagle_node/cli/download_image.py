@@ -91,6 +91,8 @@ class ProgressBars(progress.Progress):
 
 
 class VerifiedManifest(Struct, frozen=True):
+    """A manifest or index, with the digest that was computed from its body."""
+
     digest: Digest
     media_type: str
     body: bytes
@@ -106,11 +108,13 @@ class Source(Struct, frozen=True):
 
 
 def blob_source(repository: Repository, digest: Digest, size: int | None = None) -> Source:
+    """A blob at the proxy's registry API. ``?ns=`` names the registry, as containerd does."""
     path = f"/v2/{repository.name}/blobs/{digest}"
     return Source(path, {"ns": repository.registry}, digest, size)
 
 
 def file_source(url: str, digest: Digest, size: int | None = None) -> Source:
+    """A file of a web server, which the proxy fetches from ``url``."""
     return Source("/eagle/v1/file", {"url": url, "digest": digest}, digest, size)
 
 
@@ -123,17 +127,21 @@ class Fetcher:
     def __init__(self, proxy: str, authorization: str | None = None) -> None:
         self._proxy = proxy
         headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
-        headers |= {"Authorization": authorization} if authorization else {}
+        if authorization:
+            headers["Authorization"] = authorization
         self._session = new_session(
             timeout=_TIMEOUT, headers=headers, read_bufsize=_CHUNK, auto_decompress=False
         )
 
     async def aclose(self) -> None:
+        """Close the connections to the proxy."""
         await self._session.close()
 
     async def manifest(self, image: ImageReference) -> VerifiedManifest:
+        """Fetch a manifest or index. Raises `DigestMismatch` unless it has the requested digest."""
         path = f"/v2/{image.repository.name}/manifests/{image.reference}"
-        query, headers = {"ns": image.repository.registry}, {"Accept": ", ".join(MANIFESTS)}
+        query = {"ns": image.repository.registry}
+        headers = {"Accept": ", ".join(MANIFESTS)}
         async with self._request("GET", path, query, headers) as response:
             body = await response.read()
         digest = digest_of(body)
@@ -145,8 +153,10 @@ class Fetcher:
         """The file at ``url``, and whether its digest is the ``first``, ``recorded`` or ``new``.
 
         The node may have to download the file. It refuses one that differs from the recorded one.
+        Raises `EagleError` with the node's reason, or `Unavailable` if the connection ends early.
         """
-        query, seen = {"url": url} | ({"accept": "new"} if trust_new else {}), 0
+        query = {"url": url} | ({"accept": "new"} if trust_new else {})
+        seen = 0
         async with self._request("POST", "/eagle/v1/resolve", query, {}) as response:
             async for line in response.content:
                 match json.loads(line):
@@ -165,7 +175,8 @@ class Fetcher:
         """Write ``source`` and return its size. `DigestMismatch` comes after the last byte."""
         if isinstance(out, Path):
             return await self._to_file(source, out, advance)
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         async with self._request("GET", source.path, source.query, {}) as response:
             async for chunk in response.content.iter_chunked(_CHUNK):
                 digest.update(chunk)
@@ -310,9 +321,11 @@ class RemoteImage(Struct, frozen=True):
     async def to_layout(self, directory: Path, bars: ProgressBars) -> None:
         """Write an OCI image layout, or add to one (OCI image-spec, image-layout.md).
 
-        ``index.json``, which names the image, is written last.
+        ``index.json``, which names the image, is written last. Raises `EagleError` if the directory
+        cannot be written.
         """
-        blobs, index = directory / "blobs" / "sha256", directory / "index.json"
+        blobs = directory / "blobs" / "sha256"
+        index = directory / "index.json"
         with _writing(directory):
             _create_layout(directory)
             await self.download_blobs(blobs, bars)
@@ -324,6 +337,7 @@ class RemoteImage(Struct, frozen=True):
         """Write what ``docker load`` reads: a tar of an OCI layout with ``manifest.json``.
 
         For a file, blobs stay in ``.NAME.parts`` until it is complete, so a later call resumes.
+        Raises `EagleError` for several platforms, or if ``out`` cannot be written.
         """
         if len(self.manifests) != 1:
             raise EagleError("an archive holds one platform; name it with --platform")
@@ -334,7 +348,8 @@ class RemoteImage(Struct, frozen=True):
         parts = out.with_name(f".{out.name}.parts")
         with _writing(out):
             parts.mkdir(exist_ok=True)
-            layout, packed = await self._for_docker(parts, bars), parts / "image.tar"
+            layout = await self._for_docker(parts, bars)
+            packed = parts / "image.tar"
             with packed.open("wb") as file:
                 await asyncio.to_thread(_pack, layout, file)
             os.replace(packed, out)
@@ -354,7 +369,8 @@ class RemoteImage(Struct, frozen=True):
 
     def _index(self, path: Path) -> bytes:
         """The index at ``path`` with this image in it; one of the same name is replaced."""
-        top, name = self.top, str(self.name.reference)
+        top = self.top
+        name = str(self.name.reference)
         try:
             others = json.loads(path.read_text())["manifests"] if path.exists() else []
         except (ValueError, LookupError, TypeError) as error:
@@ -387,7 +403,8 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     manifests = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
     indexes = selector.indexes
     if wanted != images.ALL:
-        indexes, manifests = [], manifests[:1]  # Windows images have one for each OS version
+        indexes = []
+        manifests = manifests[:1]  # Windows images have one for each OS version
     blobs = {
         blob.digest: blob
         for manifest in manifests

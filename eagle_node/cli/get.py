@@ -40,7 +40,7 @@ _TRUST_NOTICES = {
 
 
 def get(arguments: argparse.Namespace) -> Exit:
-    """Validate the arguments, then download."""
+    """Validate the arguments, then download. Raises `UsageError` for invalid ones."""
     authorization = _authorization(arguments.header or [])
     is_url = arguments.what.startswith(("http://", "https://"))
     wanted, out = _file(arguments) if is_url else _image_or_blob(arguments)
@@ -61,7 +61,8 @@ def _authorization(headers: list[str]) -> str | None:
 
 def _file(arguments: argparse.Namespace) -> tuple[Source | str, str]:
     """The file (only its URL if the digest is unknown), and the output, named as by curl -O."""
-    wanted = url = arguments.what
+    url = arguments.what
+    wanted = url
     if arguments.digest is not None:
         if arguments.trust_new:
             raise UsageError("--trust-new and --digest exclude each other")
@@ -91,7 +92,8 @@ def _image_or_blob(arguments: argparse.Namespace) -> tuple[ImageReference | Sour
         digest = Digest(image.reference)
         return blob_source(image.repository, digest), arguments.output or digest_hex(digest)
     parse_platform(arguments.platform)
-    name, is_layout = image.repository.name.rpartition("/")[2], arguments.format in (None, "oci")
+    name = image.repository.name.rpartition("/")[2]
+    is_layout = arguments.format in (None, "oci")
     if is_layout and arguments.output == _STDOUT:
         raise UsageError("an OCI layout is a directory; use --format docker for standard output")
     return image, arguments.output or (name if is_layout else f"{name}.tar")
@@ -116,7 +118,8 @@ class _GetCommand:
     async def run(
         self, wanted: ImageReference | Source | str, proxy: str, authorization: str | None
     ) -> None:
-        started, self._baseline = time.monotonic(), await self._served()
+        started = time.monotonic()
+        self._baseline = await self._served()
         trust = "given" if self._arguments.digest else None
         async with aclosing(Fetcher(proxy, authorization)) as fetcher:
             if isinstance(wanted, str):
@@ -191,7 +194,8 @@ class _GetCommand:
     async def _print_result(
         self, digest: Digest, size: int, seconds: float, trust: str | None
     ) -> None:
-        out, served = self._out, await self._served()
+        out = self._out
+        served = await self._served()
         if self._arguments.json:
             result = {"output": out, "digest": digest, "size": size, "seconds": round(seconds, 3)}
             more = {"from": served, "trust": trust} if trust else {"from": served}

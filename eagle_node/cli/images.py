@@ -32,7 +32,10 @@ _ENDED = ("succeeded", "failed", "cancelled")
 
 
 def images(arguments: argparse.Namespace) -> None:
-    """List images, or pin, unpin or evict one."""
+    """List images, or pin, unpin or evict one.
+
+    Raises `UsageError` for arguments that do not go together.
+    """
     if arguments.all_nodes and arguments.node:
         raise UsageError("--all-nodes and --node exclude each other")
     if arguments.action and arguments.image is None:
@@ -46,7 +49,8 @@ async def _list(arguments: argparse.Namespace) -> None:
         if arguments.all_nodes:
             found, missing = await api.images_everywhere(text)
         else:
-            found, missing = {"": await api.images(text)}, ""
+            found = {"": await api.images(text)}
+            missing = ""
     rows = [(row, node) for node, answer in found.items() for row in answer.images]
     if arguments.all_nodes:
         rows.sort(key=lambda each: each[0].image)
@@ -75,7 +79,9 @@ async def _accepted(request: Awaitable[T]) -> T:
         return await request
     except ApiRefused as error:
         dashes = "--" if error.detail.startswith(("nodes:", "platform:")) else ""
-        raise (UsageError if error.status == 400 else EagleError)(dashes + error.detail) from error
+        if error.status == 400:
+            raise UsageError(dashes + error.detail) from error
+        raise EagleError(dashes + error.detail) from error
 
 
 def table(rows: Sequence[tuple[ImageStatus, str]]) -> RenderableType:
@@ -101,7 +107,10 @@ def table(rows: Sequence[tuple[ImageStatus, str]]) -> RenderableType:
 
 
 def preheat(arguments: argparse.Namespace) -> Exit | None:
-    """Start a job and wait for it, or list or cancel jobs."""
+    """Start a job and wait for it, or list or cancel jobs.
+
+    Raises `UsageError` for arguments that do not go together.
+    """
     see = "see eagle-node preheat --help"
     if arguments.image is not None and (arguments.list or arguments.cancel is not None):
         raise UsageError(f"--list and --cancel take no IMAGE; {see}")
@@ -144,7 +153,8 @@ async def _follow(
                 live.update(_progress(job, names), refresh=True)
             await asyncio.sleep(_POLL_S)
             try:
-                job, failures = await api.preheat_job(job.id), 0
+                job = await api.preheat_job(job.id)
+                failures = 0
             except Unavailable as error:
                 failures += 1
                 if isinstance(error, ApiRefused) or failures > _MAX_FAILED_POLLS:

@@ -63,7 +63,8 @@ def init(arguments: argparse.Namespace) -> Exit:
     token = JoinToken.issue(keys, int(time.time() + arguments.ttl))
     address = host.address()
     words = ["eagle-node", "join", address, token.text]
-    words += ["--mirror"] if arguments.mirror else []
+    if arguments.mirror:
+        words.append("--mirror")
     words += [word for name in host.registries for word in ("--registry", name)]
     if arguments.json:
         document = {"address": address, "token": token.text, "expires_at": token.expires_at}
@@ -75,7 +76,10 @@ def init(arguments: argparse.Namespace) -> Exit:
 
 
 def join(arguments: argparse.Namespace) -> Exit:
-    """Get the cluster key from a member, and start this host's node with it."""
+    """Get the cluster key from a member, and start this host's node with it.
+
+    Raises `EagleError` if the host has the key of another cluster, unless ``--force`` is given.
+    """
     port = int(OPTIONS["peer-port"].default)
     address = parse_value(
         lambda text: parse_address(text, default_port=port), arguments.address, "ADDRESS"

@@ -24,7 +24,10 @@ _RESTART_HINT = "restart containerd and dockerd: they read the system's CAs only
 
 
 def keys(arguments: argparse.Namespace) -> Exit:
-    """Run an action of ``keys``. The first key in the file is in use."""
+    """Run an action of ``keys``. The first key in the file is in use.
+
+    Raises `UsageError` for an unknown key, for adding no new one, or for removing that in use.
+    """
     if arguments.action == "rotate":
         from eagle_node.cli.rotate import rotate
 
@@ -66,7 +69,8 @@ def _change(
     if len(found) != 1 or not arguments.key:
         what = f"{'more than one' if found else 'no'} key {arguments.key!r}"
         raise UsageError(f"{path} has {what}; see them with: eagle-node keys list {path}")
-    key_id, others = found[0].key_id(), [key for key in ring if key not in found]
+    key_id = found[0].key_id()
+    others = [key for key in ring if key not in found]
     if arguments.action == "use":
         return [*found, *others], f"{key_id} is in use, the others are still accepted"
     if ring[0] in found:
@@ -76,10 +80,14 @@ def _change(
 
 
 def ca(arguments: argparse.Namespace) -> None:
-    """Run an action of ``ca``. The CA is marked as trusted only while it is installed."""
+    """Run an action of ``ca``. The CA is marked as trusted only while it is installed.
+
+    Raises `UsageError` if there is no CA, or if ``init`` finds one or has no hosts for it.
+    """
     file = service_file(arguments.config, os.environ)
     config = load(given_options(arguments), file=file, environment=os.environ)
-    path, stores = config.data_dir / local_ca.FILE_NAME, TrustStores(config.data_dir / RECORD)
+    path = config.data_dir / local_ca.FILE_NAME
+    stores = TrustStores(config.data_dir / RECORD)
     if arguments.action == "init":
         _init(config, path, replace=arguments.replace, unconstrained=arguments.unconstrained)
     elif arguments.action == "show":

@@ -79,9 +79,11 @@ def _remedy(error: NoAnswer) -> str:
 
 
 def show_help(arguments: argparse.Namespace) -> None:
+    """``help [TOPIC [ACTION]]``: print what ``--help`` prints for those words."""
     _run_command([word for word in (arguments.topic, arguments.action, "--help") if word])
 
 
 def version(arguments: argparse.Namespace) -> None:
+    """Print the program's version; with ``--json`` that of Python too."""
     document = {"version": __version__, "python": ".".join(map(str, sys.version_info[:3]))}
     print(json.dumps(document) if arguments.json else f"eagle-node {__version__}")

@@ -49,7 +49,10 @@ _SETTLE_S = 10.0
 
 
 def mirror(arguments: argparse.Namespace) -> Exit:
-    """Run an action of ``mirror``."""
+    """Run an action of ``mirror``.
+
+    Raises `UsageError` if ``--root`` is no directory, or if no runtime is installed or named.
+    """
     files = HostFiles(Path(arguments.root))
     if not files.root.is_dir():
         raise UsageError(f"--root: {files.root} is not a directory")

@@ -21,6 +21,8 @@ _MARKS = {Level.OK: ("✓", "green"), Level.WARNING: ("!", "yellow"), Level.ERRO
 
 
 class Exit(enum.IntEnum):
+    """The exit status of a command."""
+
     OK = 0
     FAILURE = 1
     USAGE = 2
@@ -39,6 +41,7 @@ def own_command() -> list[str]:
 
 
 def print_json(document: object) -> None:
+    """Print ``document``, which may contain `Struct` values, as indented JSON."""
     print(json.dumps(to_builtins(document), indent=2))
 
 

@@ -48,7 +48,10 @@ class Straggler(Struct, frozen=True, kw_only=True):
 
 
 def rotate(arguments: argparse.Namespace) -> Exit:
-    """Rotate the key. FAILURE if a node has not followed, unless the user has allowed that."""
+    """Rotate the key. FAILURE if a node has not followed, unless the user has allowed that.
+
+    Raises `UsageError` if this host has no key, and `NoAnswer` if its node does not run.
+    """
     config = own_config(arguments)
     if config.cluster_key_file is None:
         raise UsageError(f"this host has no cluster key; {GET_A_KEY}, or name its --config")

@@ -161,6 +161,7 @@ class ServiceManager:
         self._notify(f"STATUS={escaped(text)}")
 
     def stopping(self) -> None:
+        """Log that a signal stops the node, and tell systemd (``STOPPING=1``, sd_notify(3))."""
         log.info("stopping on a signal: running requests get a few seconds to finish")
         self._notify("STOPPING=1")
 
@@ -195,8 +196,13 @@ def _shorten_client_errors(record: logging.LogRecord) -> bool:
     error = record.exc_info[1] if record.exc_info else None
     if not isinstance(error, HttpProcessingError | ConnectionError):
         return True
-    record.msg, record.args = "%s: %s", (record.getMessage(), " ".join(str(error).split())[:200])
-    record.levelno, record.levelname, record.exc_info = logging.INFO, "INFO", None
+    message = record.getMessage()
+    reason = " ".join(str(error).split())[:200]
+    record.msg = "%s: %s"
+    record.args = (message, reason)
+    record.levelno = logging.INFO
+    record.levelname = "INFO"
+    record.exc_info = None
     return logging.getLogger().isEnabledFor(logging.INFO)
 
 
@@ -204,6 +210,7 @@ class TextLines(logging.Formatter):
     """``time LEVEL logger [request] message``; an exception follows with its newlines escaped."""
 
     def format(self, record: logging.LogRecord) -> str:
+        """Time, level, logger, request id and message. Masks secrets, escapes control codes."""
         parts = [_time(record), f"{record.levelname:<7}", record.name.removeprefix("eagle_node.")]
         if request := request_id.get():
             parts.append(f"[{request}]")
@@ -217,6 +224,7 @@ class JsonLines(logging.Formatter):
     """One object per line. That of a finished pull also has ``pull`` (`ImagePull`)."""
 
     def format(self, record: logging.LogRecord) -> str:
+        """One JSON object on one line, with secrets masked."""
         line = {"time": _time(record), "level": record.levelname.lower(), "logger": record.name}
         line["message"] = record.getMessage()
         if request := request_id.get():

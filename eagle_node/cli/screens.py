@@ -98,7 +98,9 @@ def _savings(status: Status, width: int) -> Iterator[_Row]:
 
 
 def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
-    node, traffic, cache = status.node, status.totals or status.traffic, status.cache
+    node = status.node
+    traffic = status.totals or status.traffic
+    cache = status.cache
     from_peers = f"{format_size(traffic.peer_download_bytes)} from peers"
     yield "received", f"{format_size(traffic.registry_bytes)} from registries, {from_peers}"
     yield "sent", f"{format_size(traffic.peer_upload_bytes)} to peers"
@@ -106,8 +108,11 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
     yield "cache", f"{format_size(cache.used_bytes)}{limit}, {count(cache.blobs, 'blob')}"
     if (store := status.containerd) and not store.error:
         text = f"{format_size(store.bytes)} in its store, {count(store.blobs, 'blob')}"
-        text += f"; {store.unverified} to be verified" if store.unverified else ""
-        yield "containerd", text + (f"; {store.corrupt} damaged" if store.corrupt else "")
+        if store.unverified:
+            text += f"; {store.unverified} to be verified"
+        if store.corrupt:
+            text += f"; {store.corrupt} damaged"
+        yield "containerd", text
     for quota in status.registries.quotas:
         window = f"in {quota.window_s / 3600:g} hours"
         yield "pulls left", f"{quota.remaining} of {quota.limit} at {quota.registry}, {window}"
@@ -144,13 +149,15 @@ def _short(node: str) -> str:
 
 def _members(status: Status, max_rows: int) -> Group:
     """The member table, unhealthy members first."""
-    cluster, named = status.cluster, labels(status.cluster.members)
+    cluster = status.cluster
+    named = labels(status.cluster.members)
     members = sorted(cluster.members, key=lambda each: _RANKS.get(each.state, len(_RANKS)))
     shown = members if len(members) <= max_rows else members[: max_rows - 1]
     table = new_table("", "member", "address", "state", "roles", "zone")
     for each in shown:
         marks = "◆" if each.id == status.node.id else ""
-        marks += "★" if each.id == cluster.leader else ""
+        if each.id == cluster.leader:
+            marks += "★"
         name = named.get(each.id) or _short(each.id)
         state = Text(each.state, style=_STATES.get(each.state, ""))
         table.add_row(marks, name, each.address, state, ", ".join(each.roles), each.zone or "-")
@@ -171,7 +178,8 @@ def _cluster_screen(cluster: ClusterStatus, summary: ClusterSummary, max_rows: i
         Column("problem", overflow="ellipsis", no_wrap=True),
     )
     for each in members[:max_rows]:
-        name, state = named.get(each.id) or each.id[:12], Text(each.state, _STATES[each.state])
+        name = named.get(each.id) or each.id[:12]
+        state = Text(each.state, _STATES[each.state])
         table.add_row(name, each.address, each.zone or "-", state, *_figures(nodes.get(each.id)))
     parts: list[RenderableType] = [_facts(*_totals(cluster, summary)), "", table]
     if len(members) > max_rows:
@@ -188,14 +196,16 @@ def _urgency(node: NodeSummary | None) -> tuple[int, int, int]:
 def _figures(node: NodeSummary | None) -> tuple[str, ...]:
     if node is None:
         return ("-",) * 5
-    used, limit = node.cache_used_bytes, node.cache_limit_bytes
+    used = node.cache_used_bytes
+    limit = node.cache_limit_bytes
     cache = f"{used / limit * 100:.0f} %" if limit else format_size(used)
     rates = (f"{format_size(rate)}/s" for rate in (node.in_rate, node.out_rate))
     return format_size(node.served_from.saved), *rates, cache, node.problem
 
 
 def _totals(cluster: ClusterStatus, summary: ClusterSummary) -> Iterator[_Row]:
-    nodes, states = summary.nodes, Counter(member.state for member in cluster.members)
+    nodes = summary.nodes
+    states = Counter(member.state for member in cluster.members)
     health = ", ".join(f"{states[each]:,} {each}" for each in reversed(_STATES) if states[each])
     yield "cluster", f"{cluster.name}: {health}"
     saved = format_size(summary.saved)

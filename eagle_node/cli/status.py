@@ -35,12 +35,16 @@ def show_status(arguments: argparse.Namespace) -> None:
 
 async def _show(arguments: argparse.Namespace) -> None:
     async def fetch() -> _Answer:
-        return await api.status(), await (api.cluster() if arguments.cluster else api.ready())
+        status = await api.status()
+        if arguments.cluster:
+            return status, await api.cluster()
+        return status, await api.ready()
 
     async with api_client(arguments) as api:
         answer = await fetch()
         if arguments.watch:
-            await (_watch_json if arguments.json else _watch)(answer, fetch, arguments.watch)
+            watch = _watch_json if arguments.json else _watch
+            await watch(answer, fetch, arguments.watch)
         elif arguments.json:
             print_json(_document(*answer))
         else:
@@ -76,7 +80,8 @@ async def _watch(answer: _Answer, fetch: Callable[[], Awaitable[_Answer]], perio
 
     console = new_console()
     live = Live(console=console, screen=True, auto_refresh=False)
-    answered_at, lost_since = time.monotonic(), ""
+    answered_at = time.monotonic()
+    lost_since = ""
     with live if console.is_terminal else nullcontext():
         while True:
             shown = fitted_screen(*answer, console)
@@ -90,7 +95,8 @@ async def _watch(answer: _Answer, fetch: Callable[[], Awaitable[_Answer]], perio
             await asyncio.sleep(period_s)
             try:
                 answer = await fetch()
-                answered_at, lost_since = time.monotonic(), ""
+                answered_at = time.monotonic()
+                lost_since = ""
             except Unavailable:
                 lost_since = lost_since or time.strftime("%H:%M:%S")
 
