@@ -51,17 +51,21 @@ class Page(Vertical):
 
     @property
     def dashboard(self) -> Dashboard:
+        """The app, with its own type."""
         return cast("Dashboard", self.app)
 
     @property
     def node(self) -> NodeState:
+        """The node that is shown now. It changes when the user opens another member."""
         return self.dashboard.node
 
     @property
     def title(self) -> str:
+        """The text of the page's tab, made from its id."""
         return str(self.id).title()
 
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
+        """Hide and disable the actions in `CHANGES` if the client is read-only."""
         return not (self.node.api.read_only and action in self.CHANGES)
 
     def enter(self) -> None:
@@ -79,16 +83,18 @@ class TablePage(Page, Generic[T]):
 
     @property
     def table(self) -> VirtualTable[T]:
+        """The page's only table; it exists after ``compose``."""
         return self.query_one(VirtualTable)
 
     @property
     def row(self) -> T:
-        """The row under the cursor. Without one, the calling action is skipped."""
+        """The row under the cursor. Without one, `SkipAction` ends the calling action."""
         if (row := self.table.current) is None:
             raise SkipAction
         return row
 
     def enter(self) -> None:
+        """Give the focus to the table."""
         self.table.focus()
 
     def show_rows(self, columns: Sequence[Column[T]], rows: Sequence[T], subtitle: str) -> None:
@@ -98,6 +104,7 @@ class TablePage(Page, Generic[T]):
         super().show()
 
     def show_details(self, title: str, facts: Facts) -> None:
+        """Open a dialog that lists ``facts``."""
         self.app.push_screen(Details(title, facts))
 
     def request(self, name: str, work: Awaitable[str | None]) -> None:
@@ -124,11 +131,13 @@ class TablePage(Page, Generic[T]):
         self.app.push_screen(dialog, answered)
 
     async def on_virtual_table_chosen(self) -> None:
+        """Run the page's ``open`` action on the chosen row."""
         await self.run_action("open")
 
     def action_copy(self) -> None:
         """Copy the key of the current row to the terminal's clipboard (OSC 52)."""
-        self.app.copy_to_clipboard(key := self.table.key(self.row))
+        key = self.table.key(self.row)
+        self.app.copy_to_clipboard(key)
         self.notify(f"copied {key[:40]}{'…' if len(key) > 40 else ''}", markup=False)
 
 
@@ -149,13 +158,16 @@ class SearchPage(TablePage[T]):
 
     @property
     def search(self) -> str:
+        """The text in the search field, stripped; empty without a search."""
         return self.query_one(Input).value.strip()
 
     def search_for(self, search: str, *, back: str) -> None:
         """Show this page with a search, whose end leads to the page ``back``."""
         self.dashboard.action_page(str(self.id))
         field = self.query_one(Input)
-        field.value, field.display, self._back = search, True, back
+        field.value = search
+        field.display = True
+        self._back = back
 
     def matching(self, rows: Collection[T], fields: Callable[[T], Sequence[str]]) -> list[T]:
         """The rows whose ``fields`` contain all words of the search."""
@@ -165,13 +177,21 @@ class SearchPage(TablePage[T]):
         return found
 
     def action_search(self) -> None:
-        self.query_one(Input).focus().display = True
+        """Show the search field and give it the focus."""
+        field = self.query_one(Input)
+        field.focus()
+        field.display = True
 
     def action_end_search(self) -> None:
+        """Clear the search, and return to the page that started it.
+
+        Raises `SkipAction` if the field is hidden, so that the key reaches the app.
+        """
         field = self.query_one(Input)
         if not field.display:
             raise SkipAction
-        field.value, field.display = "", False
+        field.value = ""
+        field.display = False
         self.dashboard.action_page(self._back or str(self.id))
         self._back = ""
 
@@ -181,6 +201,7 @@ class SearchPage(TablePage[T]):
         self.enter()
 
     def on_input_changed(self) -> None:
+        """Filter the rows while the user types."""
         self.show()
 
 
@@ -188,10 +209,12 @@ class Commands(Provider):
     """The command palette: pages and actions; a search finds members and transfers too."""
 
     async def discover(self) -> Hits:
+        """The pages and actions, which are listed before anything is typed."""
         for title, help_text, run in self._actions():
             yield DiscoveryHit(title, run, help=help_text)
 
     async def search(self, query: str) -> Hits:
+        """The first fuzzy matches of ``query`` among pages, actions, members and transfers."""
         matcher = self.matcher(query)
         found = (each for each in (*self._actions(), *self._rows()) if matcher.match(each[0]) > 0)
         for title, help_text, run in islice(found, _MAX_HITS):
@@ -272,11 +295,15 @@ class Dashboard(App[None]):
         self.theme = theme
 
     def compose(self) -> ComposeResult:
-        yield from (self._top, self._tabs, self._banner)
+        """Top bar, tabs and banner; below them the current page and the footer."""
+        yield self._top
+        yield self._tabs
+        yield self._banner
         yield ContentSwitcher(*self.pages.values(), initial="node")
         yield Footer(compact=True, show_command_palette=True)
 
     def on_mount(self) -> None:
+        """Start to watch the first node, and start the timer that redraws."""
         self.page.enter()
         self._watch_node(self.first)
         self.set_interval(_FRAME_S, self._show_if_changed, name="frames")
@@ -290,11 +317,13 @@ class Dashboard(App[None]):
             for bar in (self._top, self._tabs, self._banner):
                 bar.redraw()
             self.page.show()
-            self.node.has_changed, self._shown_at = False, self._clock()
+            self.node.has_changed = False
+            self._shown_at = self._clock()
 
     async def open_node(self, node_id: str) -> None:
         """Show a node of the cluster. Raises `EagleError` if it cannot be reached."""
-        node = first = self.first
+        node = self.first
+        first = node
         if node_id != first.id:
             via = first.name_of(first.id)
             node = NodeState(first.api.of_node(node_id), self.wanted, self._clock, via)
@@ -309,29 +338,35 @@ class Dashboard(App[None]):
         self.page.query_one(VirtualTable).go_to(key)
 
     def action_leave_node(self) -> None:
+        """Return from another member to the cluster page of the first node."""
         if self.node is not self.first:
             self._watch_node(self.first)
             self.action_page("cluster")
 
     def action_page(self, name: str) -> None:
+        """Show the page with the id ``name``, and poll its documents at once."""
         self.page = self.pages[name]
         self.query_one(ContentSwitcher).current = name
-        self._tabs.current, self.wanted.documents = self.page.title, self.page.DOCUMENTS
+        self._tabs.current = self.page.title
+        self.wanted.documents = self.page.DOCUMENTS
         self.node.poll_now()
         self.page.enter()
         self.show()
 
     def action_page_at(self, number: int) -> None:
+        """Show the page at this position, counted from 1. A number beyond the last is ignored."""
         if number <= len(self.pages):
             self.action_page(list(self.pages)[number - 1])
 
     def action_step(self, pages: int) -> None:
+        """Move so many pages to the right, wrapping around. Raises `SkipAction` in a dialog."""
         if self.screen.is_modal:  # in a dialog, Tab moves the focus
             raise SkipAction
         at = list(self.pages.values()).index(self.page)
         self.action_page_at((at + pages) % len(self.pages) + 1)
 
     def action_problems(self) -> None:
+        """Open a dialog with the node's problems and their remedies."""
         facts = []
         for each in self.node.problems:
             what = each.text.removeprefix(f"{each.subject}: ")
@@ -339,13 +374,14 @@ class Dashboard(App[None]):
         self.push_screen(Details("problems", facts or [("", "none")]))
 
     def action_interrupt(self) -> None:
-        """Quit, unless there is selected text that the key copies."""
+        """Quit. With selected text it raises `SkipAction` instead, so that the key copies."""
         field = self.focused
         if self.screen.get_selected_text() or (isinstance(field, Input) and field.selected_text):
             raise SkipAction
         self.exit()
 
     def action_toggle_theme(self) -> None:
+        """Switch to the light theme from any dark one, else to the dark theme."""
         self.theme = LIGHT if self.current_theme.dark else DARK
 
     def action_palette(self) -> None:
@@ -353,6 +389,7 @@ class Dashboard(App[None]):
         self.action_command_palette()
 
     def action_help(self) -> None:
+        """Open a dialog with the keys of this page, of its table, and of the app."""
         rows = _keys(VirtualTable) if isinstance(self.page, TablePage) else []
         everywhere = [*_keys(Dashboard), (f"1 … {len(self.pages)}", "Page")]
         own = _keys(type(self.page))

@@ -30,10 +30,12 @@ class Dialog(ModalScreen[R]):
 
     def __init__(self, box: Widget, title: str, subtitle: str | None = None) -> None:
         super().__init__()
-        box.border_title, box.border_subtitle = Content(title), subtitle
+        box.border_title = Content(title)
+        box.border_subtitle = subtitle
         self._box = box.add_class("dialog")
 
     def compose(self) -> ComposeResult:
+        """The box that the constructor has filled."""
         yield self._box
 
 
@@ -70,12 +72,14 @@ class InputDialog(Dialog[list[str]]):
         super().__init__(Vertical(*rows, Label(note, classes="note"), buttons), title)
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
+        """Enter goes to the next field; in the last one it submits."""
         if event.input is self.query(Input).last():
             self.action_submit()
         else:
             self.focus_next(Input)
 
     def action_submit(self) -> None:
+        """Close the dialog with the stripped text of each field, in their order."""
         self.dismiss([field.value.strip() for field in self.query(Input)])
 
 
@@ -93,6 +97,7 @@ class Details(Dialog[None]):
         super().__init__(VerticalScroll(Static(table), classes="details"), title, "esc closes")
 
     def on_click(self) -> None:
+        """A click anywhere closes the dialog."""
         self.dismiss()
 
 
@@ -106,6 +111,7 @@ class Help(Dialog[None]):
         self._groups = groups
 
     def on_click(self) -> None:
+        """A click anywhere closes the dialog."""
         self.dismiss()
 
     def on_key(self, event: events.Key) -> None:

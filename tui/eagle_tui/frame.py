@@ -91,6 +91,7 @@ class PageTabs(Canvas):
         self._titles = titles
 
     async def on_click(self, event: events.Click) -> None:
+        """Show the page whose tab is under the pointer."""
         x = event.x
         for number, tab in enumerate(self._tabs(self.size.width), start=1):
             if 0 <= x < text.width(tab):
@@ -154,7 +155,8 @@ def banner(node: NodeState, cells: int) -> list[Line]:
         return [line(Style.WARN(" ▲ slow answers"), age)]
     if not node.problems:
         return []
-    first, many = node.problems[0], len(node.problems)
+    first = node.problems[0]
+    many = len(node.problems)
     more = Style.MUTED(f"  (!: all {many} problems)" if many > 1 else "")
     lines = [line(" ", text.severity(first.level == "error"), Style.STRONG(first.text), more)]
     for arrow, part in zip(("→", " "), wrap(first.remedy, max(20, cells - 6)), strict=False):

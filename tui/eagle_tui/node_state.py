@@ -80,10 +80,12 @@ class NodeState:
 
     @property
     def is_fresh(self) -> bool:
+        """Whether the node has answered within the last `STALE_S` seconds."""
         return self.status is not None and self.age_s < STALE_S
 
     @property
     def is_ready(self) -> bool:
+        """Whether none of the last known problems is an error; warnings do not count."""
         return all(problem.level != "error" for problem in self.problems)
 
     @property
@@ -112,7 +114,8 @@ class NodeState:
     async def poll(self) -> None:
         """Fetch the status and the wanted documents, until cancelled."""
         while True:
-            begun, pause_s = self._clock(), _MIN_PAUSE_S
+            begun = self._clock()
+            pause_s = _MIN_PAUSE_S
             is_full = self._woken.is_set() or self.polls % _FULL_POLL_EVERY == 0
             self._woken.clear()
             try:
@@ -131,14 +134,20 @@ class NodeState:
 
     async def fetch_status(self) -> None:
         """Raises `EagleError` if the node does not answer."""
-        self.status = status = await self.api.status()
-        self.id, self.cluster, self.problems = status.node.id, status.cluster, status.problems
+        status = await self.api.status()
+        self.status = status
+        self.id = status.node.id
+        self.cluster = status.cluster
+        self.problems = status.problems
         self.members = {member.id: member for member in status.cluster.members}
         self.leases = {lease.name: lease for lease in status.cluster.leases}
-        self._names, self._answered_at, self.lost_since = None, self._clock(), ""
+        self._names = None
+        self._answered_at = self._clock()
+        self.lost_since = ""
 
     async def _fetch(self, document: str) -> None:
-        api, wanted = self.api, self._wanted
+        api = self.api
+        wanted = self._wanted
         try:
             match document:
                 case "history":
@@ -146,7 +155,8 @@ class NodeState:
                 case "transfers":
                     self.transfers = {row.digest: row for row in (await api.transfers()).transfers}
                 case "blobs":
-                    search, sort = wanted.blob_search, wanted.blob_sort
+                    search = wanted.blob_search
+                    sort = wanted.blob_sort
                     self.blobs = await api.blobs(text=search, sort=sort, limit=500)
                 case "cluster":
                     self.summary = await api.cluster()
@@ -186,7 +196,8 @@ class NodeState:
             if event.kind in ("download-finished", "download-failed") and not transfer.receivers:
                 del self.transfers[transfer.digest]
         elif member := event.member:
-            self.members[member.id], self._names = member, None
+            self.members[member.id] = member
+            self._names = None
             if event.kind == "member-left":
                 del self.members[member.id]
         elif event.lease:

@@ -42,6 +42,7 @@ class Palette:
 
     @cached_property
     def styles(self) -> dict[Style, RichStyle]:
+        """The colours of each `Style`, as Rich draws them."""
         return {
             Style.TEXT: RichStyle(color=self.text),
             Style.STRONG: RichStyle(color=self.strong, bold=True),
@@ -126,7 +127,8 @@ def palettes() -> dict[str, Palette]:
 
 
 def _from_theme(theme: Theme) -> Palette:
-    background, text = str(theme.background), str(theme.foreground)
+    background = str(theme.background)
+    text = str(theme.foreground)
     return Palette(
         dark=theme.dark,
         background=background,

@@ -73,7 +73,8 @@ def fit(of: Line, cells: int, *, right: bool = False) -> Line:
     if (spare := cells - width(of)) >= 0:
         pad = ((" " * spare, Style.TEXT),)
         return pad + of if right else of + pad
-    kept, room = [], cells - 1
+    kept = []
+    room = cells - 1
     for text, style in of:
         if cell_len(text) > room:
             kept += [(set_cell_size(text, room), style), (ELLIPSIS, Style.MUTED)]
@@ -164,7 +165,9 @@ def area(samples: Sequence[tuple[float, Style]], cells: int, rows: int, top: flo
 
     A cell has the style of its second sample. A value above zero shows at least one dot.
     """
-    shown = [*[(0.0, Style.FAINT)] * (cells * 2), *samples][len(samples) :]
+    padding = [(0.0, Style.FAINT)] * (cells * 2)
+    padded = [*padding, *samples]
+    shown = padded[len(samples) :]
     dots = [max(1, round(value / top * rows * 4)) if value > 0 else 0 for value, _ in shown]
     lines = []
     for below in reversed(range(rows)):
@@ -211,7 +214,8 @@ def span(seconds: float | None) -> str:
     """``42 s``, ``3 min 5 s``, ``2 h 10 min``, ``5 d 3 h``: the two largest units."""
     if seconds is None:
         return DASH
-    shown, rest = [], max(0, int(seconds))
+    shown = []
+    rest = max(0, int(seconds))
     for unit, length in _TIME_UNITS.items():
         many, rest = divmod(rest, length)
         if many:

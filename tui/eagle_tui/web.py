@@ -51,12 +51,14 @@ async def serve(
 
     ``host`` is what browsers call this machine. ``on_ready`` gets the address with its token.
     """
-    port, token = listener.getsockname()[1], secrets.token_urlsafe(24)
+    port = listener.getsockname()[1]
+    token = secrets.token_urlsafe(24)
     name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     server = _SocketServer(shlex.join(command))
 
     async def index(_: web.Request) -> web.Response:
-        title, url = escape(f"eagle-node on {await _node_name(api)}"), escape(f"ws://{name}/ws")
+        title = escape(f"eagle-node on {await _node_name(api)}")
+        url = escape(f"ws://{name}/ws")
         page = _PAGE.substitute(vars(palettes()[theme]), title=title, socket_url=url)
         return web.Response(text=page, content_type="text/html")
 

@@ -39,7 +39,8 @@ class Canvas(Widget):
         """Ask the view, and draw the rows that differ."""
         if not self.display or not self.size.width:
             return
-        old, self._lines = self._lines, dict(enumerate(self._view(*self.size)))
+        old = self._lines
+        self._lines = dict(enumerate(self._view(*self.size)))
         if self.styles.is_auto_height and len(old) != len(self._lines):
             self.refresh(layout=True)
         for y in range(self.size.height):
@@ -47,13 +48,16 @@ class Canvas(Widget):
                 self.refresh(Region(0, y, self.size.width, 1))
 
     def get_content_height(self, container: Size, viewport: Size, width: int) -> int:
+        """The number of lines that the view returns at this width; for ``height: auto``."""
         return len(self._view(width, viewport.height))
 
     def on_resize(self) -> None:
+        """Ask the view with the new size, and draw all rows."""
         self._lines = dict(enumerate(self._view(*self.size)))
         self.refresh()
 
     def render_line(self, y: int) -> Strip:
+        """Row ``y`` of the view's last result; blank below its end."""
         return _strip(self, self._lines.get(y, ()))
 
 
@@ -71,7 +75,8 @@ def set_subtitle(widget: Widget, subtitle: Content) -> None:
 
 def _strip(widget: Widget, of: Line, *, is_current: bool = False) -> Strip:
     """``of`` at the width of ``widget``, in the colours of the theme."""
-    palette, base = palettes()[widget.app.theme], widget.rich_style
+    palette = palettes()[widget.app.theme]
+    base = widget.rich_style
     if is_current:
         base += RichStyle(bgcolor=palette.cursor)
     spans = fit(of, widget.size.width)
@@ -178,7 +183,8 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         """Replace the content. The cursor stays on the same key, and visible if it was."""
         before = self._current_key()
         was_visible = 0 <= self.cursor - self.scroll_offset.y < self.size.height - 1
-        self._columns, self._widths = columns, arrange(columns, self.size.width)
+        self._columns = columns
+        self._widths = arrange(columns, self.size.width)
         sort = next((each.sort for each in columns if each.title == self.sorted_by), None)
         self.rows = sorted(rows, key=sort, reverse=self.is_descending) if sort else rows
         last = max(0, len(rows) - 1)
@@ -199,7 +205,9 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         self.action_move(self._index_of(key) - self.cursor)
 
     def action_move(self, rows: int) -> None:
-        old, self.cursor = self.cursor, max(0, min(self.cursor + rows, len(self.rows) - 1))
+        """Move the cursor down by ``rows``, within the table. Posts `Moved` if it has moved."""
+        old = self.cursor
+        self.cursor = max(0, min(self.cursor + rows, len(self.rows) - 1))
         if self.cursor != old:
             self._scroll_to_cursor()
             for row in (old, self.cursor):
@@ -207,20 +215,25 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
             self.post_message(self.Moved())
 
     def action_turn(self, pages: int) -> None:
+        """Move the cursor down by so many screens; a negative number moves it up."""
         self.action_move(pages * max(1, self.size.height - 2))
 
     def action_jump(self, to_last: bool) -> None:
+        """Move the cursor to the last row, or to the first."""
         self.action_move(len(self.rows) if to_last else -len(self.rows))
 
     def action_choose(self) -> None:
+        """Post `Chosen`; the page decides what opens."""
         self.post_message(self.Chosen())
 
     def action_sort_next(self) -> None:
+        """Sort by the next visible column that can be sorted, wrapping around."""
         if sortable := [column for column, _ in self._widths if column.sort]:
             at = next((n for n, each in enumerate(sortable) if each.title == self.sorted_by), -1)
             self._sort(sortable[(at + 1) % len(sortable)])
 
     def action_reverse(self) -> None:
+        """Reverse the order. Nothing happens if the table is not sorted."""
         for column in self._columns:
             if column.title == self.sorted_by:
                 self._sort(column)
@@ -241,12 +254,14 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
                 self.action_choose()
 
     def on_resize(self) -> None:
+        """Fit the columns to the new width, and keep the cursor in view."""
         self._widths = arrange(self._columns, self.size.width)
         self.virtual_size = Size(self.size.width, len(self.rows) + 1)
         self._scroll_to_cursor()
         self.refresh()
 
     def render_line(self, y: int) -> Strip:
+        """Line ``y`` of the widget: 0 is the heading, which does not scroll."""
         self._drawn[y] = self._line(y)
         is_current = y > 0 and bool(self.rows) and y - 1 + self.scroll_offset.y == self.cursor
         return _strip(self, self._drawn[y], is_current=is_current)

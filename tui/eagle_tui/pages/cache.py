@@ -44,10 +44,12 @@ class BlobsPage(SearchPage[BlobStatus]):
     ]
 
     def compose(self) -> ComposeResult:
+        """A search field above the table of blobs."""
         yield self.search_field("image or digest")
         yield VirtualTable[BlobStatus]("blobs", lambda row: row.digest, "")
 
     def show(self) -> None:
+        """Show the blobs that the node has sent, and say if it has more."""
         columns: list[Column[BlobStatus]] = [
             Column("image", 24, self._image, lambda row: row.image, grows=3),
             Column("digest", 12, _digest, lambda row: row.digest, grows=1, max_cells=71),
@@ -55,7 +57,8 @@ class BlobsPage(SearchPage[BlobStatus]):
             Column("state", 12, _state, grows=1, max_cells=24, drop=2),
             Column("pinned", 8, _pinned),
         ]
-        page, search = self.node.blobs, f" with {self.search!r}" if self.search else ""
+        page = self.node.blobs
+        search = f" with {self.search!r}" if self.search else ""
         total = f"{text.count(page.total, 'blob')}{search}, {text.size(page.total_bytes)}"
         if len(page.blobs) < page.total:
             total += f": first {len(page.blobs):,} shown, search for others"
@@ -63,16 +66,20 @@ class BlobsPage(SearchPage[BlobStatus]):
         self.show_rows(columns, page.blobs, total)
 
     def on_input_changed(self) -> None:
+        """Poll with the new search. The node filters, because it sends only the first blobs."""
         self.dashboard.wanted.blob_search = self.search
         self.node.poll_now()
 
     def on_virtual_table_sorted(self) -> None:
+        """Poll with the new order. The node sorts, because it sends only the first blobs."""
         sign = "-" if self.table.is_descending else ""
         self.dashboard.wanted.blob_sort = f"{sign}{self.table.sorted_by}"
         self.node.poll_now()
 
     def action_open(self) -> None:
-        row, size = self.row, text.size(self.row.size)
+        """Show the current blob's images, full digest and state in a dialog."""
+        row = self.row
+        size = text.size(self.row.size)
         state = "complete" if row.complete else f"{text.size(row.have_bytes)} of {size}"
         facts = [
             ("image", "\n".join(row.images) or "not known"),
@@ -84,15 +91,19 @@ class BlobsPage(SearchPage[BlobStatus]):
         self.show_details("blob", facts)
 
     def action_pin(self) -> None:
+        """Pin the current blob, or unpin it if it is pinned."""
         action = "unpin" if self.row.pinned else "pin"
         self.request(f"{action} blob", self._act(self.row, action))
 
     def action_verify(self) -> None:
+        """Let the node hash the current blob; a notification shows the result."""
         self.notify(f"reading {text.size(self.row.size)} of {text.short_digest(self.row.digest)}")
         self.request("verify blob", self._act(self.row, "verify"))
 
     def action_evict(self) -> None:
-        row, images = self.row, "\n".join(self.row.images)
+        """Evict the current blob after a confirmation."""
+        row = self.row
+        images = "\n".join(self.row.images)
         dialog = Confirm(
             "Evict this blob?",
             f"{images}\n{text.short_digest(row.digest)}, {text.size(row.size)}\n\n"
@@ -154,25 +165,31 @@ class ImagesPage(SearchPage[ImageStatus]):
     ]
 
     def compose(self) -> ComposeResult:
+        """A search field above the table of images."""
         yield self.search_field("image")
         yield VirtualTable[ImageStatus]("images", lambda row: row.image, "no images in the cache")
 
     def show(self) -> None:
+        """Show the cached images whose name matches the search."""
         rows = self.matching(self.node.images, lambda row: [row.image])
         total = text.count(len(self.node.images), "image")
         self.show_rows(_IMAGE_COLUMNS, rows, f"{len(rows):,} of {total}" if self.search else total)
 
     def action_open(self) -> None:
+        """Go to the page of blobs, with a search for the current image."""
         self.app.query_one(BlobsPage).search_for(self.row.image, back="images")
 
     def action_describe(self) -> None:
+        """Ask all nodes what they have of the current image, and show their answers."""
         self.request("ask all nodes", self._show_holders(self.row.image))
 
     def action_pin(self, everywhere: bool = False) -> None:
+        """Pin the current image, or unpin it if it is pinned here; ``everywhere``: on all nodes."""
         action = "unpin" if self.row.pinned else "pin"
         self.request(f"{action} image", self._act(self.row.image, action, everywhere))
 
     def action_evict(self, everywhere: bool = False) -> None:
+        """Evict the current image after a confirmation; ``everywhere``: on all nodes."""
         row = self.row
         dialog = Confirm(
             "Evict this image on all nodes?" if everywhere else "Evict this image?",
@@ -183,7 +200,9 @@ class ImagesPage(SearchPage[ImageStatus]):
         self.ask(dialog, "evict image", lambda _: self._act(row.image, "evict", everywhere))
 
     def action_preheat(self) -> None:
-        image, note = self.row.image, "They download the image."
+        """Ask which nodes should get the current image, and start a job."""
+        image = self.row.image
+        note = "They download the image."
         dialog = InputDialog(f"Preheat {image}", NODES_FIELD, note=note, yes="Start")
         self.ask(dialog, "start preheat job", lambda answers: start_job(self.node, image, *answers))
 

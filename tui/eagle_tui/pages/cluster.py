@@ -58,7 +58,8 @@ def _counted(found: Counter[str]) -> Line:
 
 def _health(members: Iterable[MemberStatus], cells: int) -> Line:
     found = Counter(member.state for member in members)
-    counts, parts = [], []
+    counts = []
+    parts = []
     for state in [each for each in {**_STATES, **found} if each in found]:  # known states first
         glyph, style = _STATES.get(state, _UNKNOWN)
         counts.append(line(style(glyph), f"{found[state]:,} ", Style.MUTED(state)))
@@ -68,7 +69,8 @@ def _health(members: Iterable[MemberStatus], cells: int) -> Line:
 
 def _leadership(node: NodeState, cells: int) -> Line:
     """Leader, term, voters and the virtual IP."""
-    cluster, term = node.cluster, Style.MUTED(f", term {node.cluster.term}")
+    cluster = node.cluster
+    term = Style.MUTED(f", term {node.cluster.term}")
     if cluster.leader is not None:
         left = Style.ACCENT("★ ") + Style.STRONG(node.name_of(cluster.leader, 30)) + term
     elif cluster.term:
@@ -86,10 +88,13 @@ def _leadership(node: NodeState, cells: int) -> Line:
 
 def _traffic(node: NodeState) -> Line:
     """The cluster's savings, rates and cache use, or why other nodes do not report them."""
-    nodes, saved, served = node.summary.nodes, node.summary.saved, node.summary.served
+    nodes = node.summary.nodes
+    saved = node.summary.saved
+    served = node.summary.served
     if len(nodes) < 2:
         return Style.MUTED(node.summary.error if len(node.members) > 1 else "")
-    used, limit = sum(n.cache_used_bytes for n in nodes), sum(n.cache_limit_bytes for n in nodes)
+    used = sum(n.cache_used_bytes for n in nodes)
+    limit = sum(n.cache_limit_bytes for n in nodes)
     figures = [
         line(Style.STRONG(text.size(saved)), f", {text.percent(saved / served)}" if served else ""),
         line(Style.MUTED("in "), node.rate(sum(n.in_rate for n in nodes))),
@@ -119,7 +124,8 @@ def _columns(node: NodeState) -> list[Column[MemberStatus]]:
     def state(member: MemberStatus, _: int) -> Line:
         glyph, style = _STATES.get(member.state, _UNKNOWN)
         if member.state == "alive" and _problems(node, member):
-            glyph, style = "✖ " if node.summaries[member.id].errors else "▲ ", Style.WARN
+            glyph = "✖ " if node.summaries[member.id].errors else "▲ "
+            style = Style.WARN
         return line(style(glyph), member.state)
 
     def health(member: MemberStatus) -> tuple[object, ...]:
@@ -192,7 +198,8 @@ def _address_order(member: MemberStatus) -> tuple[bool, list[str]]:
 
 def _roles(member: MemberStatus, cells: int) -> Line:
     """Words where they fit, else initials. Elected roles are highlighted."""
-    fits, shown = len(" ".join(member.roles)) <= cells, []
+    fits = len(" ".join(member.roles)) <= cells
+    shown = []
     for role in member.roles:
         style = Style.ACCENT if role in ("seeder", "tracker") else Style.MUTED
         shown.append(style(role if fits else _INITIALS.get(role, role[:1])))
@@ -228,25 +235,35 @@ class ClusterPage(SearchPage[MemberStatus]):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("d", "describe", "Describe")]
 
     def compose(self) -> ComposeResult:
+        """The cluster's summary, a search field, and the table of members."""
         yield Canvas(lambda cells, _: _summary(self.node, cells), "cluster", "summary")
         yield self.search_field("name, address, state, role, zone or version")
         yield VirtualTable[MemberStatus]("members", lambda member: member.id, "no member found")
 
     def on_mount(self) -> None:
+        """Sort by state until the user chooses another column."""
         self.table.sorted_by = "state"
 
     def show(self) -> None:
+        """Show the members that match the search; without a search the subtitle is the legend."""
         rows = self.matching(self.node.members.values(), _fields)
         found = f"{len(rows):,} of {text.count(len(self.node.members), 'member')}"
         self.show_rows(_columns(self.node), rows, found if self.search else _LEGEND)
 
     def action_open(self) -> None:
+        """Switch the whole dashboard to the current member."""
         self.request(f"open {self.row.name or self.row.id}", self.dashboard.open_node(self.row.id))
 
     def action_describe(self) -> None:
-        member, node = self.row, self.node
+        """Show the current member's roles, leases and figures in a dialog."""
+        member = self.row
+        node = self.node
         held = [name for name, lease in node.leases.items() if lease.holder == member.id]
-        raft = ["leader"] * (node.cluster.leader == member.id) + ["voter"] * member.voter
+        raft = []
+        if node.cluster.leader == member.id:
+            raft.append("leader")
+        if member.voter:
+            raft.append("voter")
         since = _unchanged_for_s(node, member)
         facts = [
             ("name", member.name or DASH),
@@ -260,7 +277,8 @@ class ClusterPage(SearchPage[MemberStatus]):
             ("version", member.version or DASH),
         ]
         if summary := node.summaries.get(member.id):
-            served, full = summary.served_from, text.percent(_cache_use(summary))
+            served = summary.served_from
+            full = text.percent(_cache_use(summary))
             facts += [
                 ("saved", f"{text.size(served.saved)} of {text.size(served.total)}"),
                 ("rates", f"in {node.rate(summary.in_rate)}, out {node.rate(summary.out_rate)}"),

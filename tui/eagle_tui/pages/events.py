@@ -95,13 +95,16 @@ class EventsPage(SearchPage[Event]):
     """An index into `_LEVELS`."""
 
     def compose(self) -> ComposeResult:
+        """A search field above the table of events."""
         yield self.search_field("text, kind, logger or request id")
         yield VirtualTable[Event]("events", lambda event: event.id, "no events yet")
 
     def on_mount(self) -> None:
+        """Follow new events from the start."""
         self.table.follows = True
 
     def show(self) -> None:
+        """Show the events of the chosen level and above that match the search."""
         levels = list(_LEVELS)[self._min_level :]
         rows = self.matching([each for each in self.node.events if _level(each) in levels], _fields)
         state = "following" if self.table.follows else "f: follow"
@@ -109,10 +112,12 @@ class EventsPage(SearchPage[Event]):
         self.show_rows(COLUMNS, rows, subtitle)
 
     def on_virtual_table_moved(self) -> None:
+        """Stop following when the cursor leaves the last row."""
         if self.table.follows and self.table.cursor < len(self.table.rows) - 1:
             self.action_follow()
 
     def action_open(self) -> None:
+        """Show the fields of the current event that are not empty in a dialog."""
         event = self.row
         facts = {"time (UTC)": event.time.replace("T", " ").rstrip("Z"), "kind": event.kind}
         if log := event.log:
@@ -121,9 +126,11 @@ class EventsPage(SearchPage[Event]):
         self.show_details("event", [fact for fact in facts.items() if fact[1]])
 
     def action_follow(self) -> None:
+        """Switch whether the cursor stays on the newest event."""
         self.table.follows = not self.table.follows
         self.show()
 
     def action_level(self) -> None:
+        """Raise the lowest level that is shown; after the highest, show all again."""
         self._min_level = (self._min_level + 1) % len(_LEVELS)
         self.show()

@@ -30,6 +30,7 @@ class NodePage(Page, can_focus=True):
     DOCUMENTS = ("history", "transfers", "settings")
 
     def compose(self) -> ComposeResult:
+        """The saved bytes, then three rows: charts; cache and facts; transfers and events."""
         yield Canvas(self._saved, "saved", "saved")
         with Horizontal(id="charts"):
             for direction in _LIMITS:
@@ -42,6 +43,7 @@ class NodePage(Page, can_focus=True):
             yield Canvas(self._events, "events", "recent")
 
     def show(self) -> None:
+        """Update the titles that contain data, then redraw the panels."""
         totals = self.node.status.totals if self.node.status else None
         since = totals.since[:10] if totals else "the start"
         set_title(self.query_one("#saved"), f"saved since {since}")
@@ -53,7 +55,8 @@ class NodePage(Page, can_focus=True):
         """The share that the registry did not send, and the sources as a bar with a legend."""
         if (status := self.node.status) is None:
             return [(), Style.MUTED("  waiting for the node")]
-        served, last_s = (status.totals or status.traffic).served_from, status.traffic.last_served_s
+        served = (status.totals or status.traffic).served_from
+        last_s = status.traffic.last_served_s
         if not served.total:
             return [
                 line("No client has pulled through this node yet."),
@@ -75,7 +78,8 @@ class NodePage(Page, can_focus=True):
         """The rates that a chart has room for, each in the style of its larger part."""
         if (history := self.node.history) is None:
             return []
-        pairs, style = zip(history.served, history.to_peers, strict=True), Style.CACHE
+        pairs = zip(history.served, history.to_peers, strict=True)
+        style = Style.CACHE
         if direction == "in":
             pairs = zip(history.from_registries, history.from_peers, strict=True)
             style = Style.REGISTRY
@@ -89,7 +93,8 @@ class NodePage(Page, can_focus=True):
 
     def _label_chart(self, direction: str) -> None:
         """Put the current rate and its limit above a chart, and the time axis below it."""
-        chart, history = self.query_one(f"#{direction}"), self.node.history
+        chart = self.query_one(f"#{direction}")
+        history = self.node.history
         if history is None:
             set_title(chart, f"{direction}  {DASH}")
             return
@@ -109,7 +114,8 @@ class NodePage(Page, can_focus=True):
         if self.node.status is None:
             return []
         cache = self.node.status.cache
-        used, blobs = text.size(cache.used_bytes), text.count(cache.blobs, "blob")
+        used = text.size(cache.used_bytes)
+        blobs = text.count(cache.blobs, "blob")
         if not cache.limit_bytes:
             return [line(Style.STRONG(used), ", no limit"), line(blobs)]
         share = cache.used_bytes / cache.limit_bytes
@@ -124,7 +130,8 @@ class NodePage(Page, can_focus=True):
         """State, roles, zone and totals."""
         if (status := self.node.status) is None:
             return []
-        own, traffic = status.node, status.totals or status.traffic
+        own = status.node
+        traffic = status.totals or status.traffic
         state = Style.GOOD("● ready") if self.node.is_ready else Style.WARN("▲ not ready")
         up = line(Style.MUTED("up "), text.span(own.uptime_s + self.node.age_s))
         place = "/".join(filter(None, (own.zone, own.rack))) or "no zone"
@@ -188,13 +195,16 @@ class SettingsPage(TablePage[Setting]):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("c", "open", "Change")]
 
     def compose(self) -> ComposeResult:
+        """The table of settings, without a search field."""
         yield VirtualTable[Setting]("settings", lambda row: row.key, "no settings")
 
     def show(self) -> None:
+        """Show all settings, including those that cannot be changed."""
         rows = list(self.node.settings.values())
         self.show_rows(_SETTING_COLUMNS, rows, text.count(len(rows), "setting"))
 
     def action_open(self) -> None:
+        """Ask for a new value of the current setting, or say that it cannot be changed."""
         row = self.row
         if not row.changeable:
             self.notify(f"{row.key} cannot be changed while the node runs")

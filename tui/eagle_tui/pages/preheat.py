@@ -31,7 +31,10 @@ _UNKNOWN = ("?", Style.WARN)
 
 
 async def start_job(node: NodeState, image: str, nodes: str, platform: str = "") -> str:
-    """Start a job with the answers of a dialog. Returns the text of the notification."""
+    """Start a job with the answers of a dialog. Returns the text of the notification.
+
+    Raises `UsageError` for an empty ``image``, and the errors of `ApiClient`.
+    """
     if not image:
         raise UsageError("an image is needed, such as nginx:latest")
     nodes = with_id(nodes or "all", node.names)
@@ -40,6 +43,7 @@ async def start_job(node: NodeState, image: str, nodes: str, platform: str = "")
 
 
 def image_cell(row: ImageStatus | PreheatJob, cells: int) -> str:
+    """The image of ``row``, shortened to a column of ``cells`` cells."""
     return text.image_name(row.image, cells)
 
 
@@ -94,17 +98,21 @@ class PreheatPage(TablePage[PreheatJob]):
     ]
 
     def compose(self) -> ComposeResult:
+        """The table of jobs, above a panel with the nodes of the current job."""
         yield VirtualTable[PreheatJob]("preheat jobs", lambda j: str(j.id), "no jobs yet: press n")
         yield Canvas(self._targets_panel, "nodes", "job")
 
     def show(self) -> None:
+        """Show all jobs, the newest first."""
         rows = sorted(self.node.jobs.values(), key=lambda job: -job.id)
         self.show_rows(COLUMNS, rows, text.count(len(rows), "job"))
 
     def on_virtual_table_moved(self) -> None:
+        """Show the nodes of the job that is now under the cursor."""
         self.query_one(Canvas).redraw()
 
     def action_open(self) -> None:
+        """Show the current job and the progress of each of its nodes in a dialog."""
         job = self.row
         facts = [
             ("job", f"{job.id}, {job.state}"),
@@ -123,6 +131,7 @@ class PreheatPage(TablePage[PreheatJob]):
         self.show_details("preheat job", facts)
 
     def action_new(self) -> None:
+        """Ask for image, nodes and platform, and start a job."""
         dialog = InputDialog(
             "New preheat job",
             ("image", "", "docker.io/library/nginx:latest"),
@@ -134,6 +143,7 @@ class PreheatPage(TablePage[PreheatJob]):
         self.ask(dialog, "start preheat job", lambda answers: start_job(self.node, *answers))
 
     def action_cancel(self) -> None:
+        """Cancel the current job after a confirmation. Nothing happens if it has ended."""
         job = self.row
 
         async def cancel(_: bool) -> None:
@@ -146,7 +156,8 @@ class PreheatPage(TablePage[PreheatJob]):
 
     def _targets(self, job: PreheatJob) -> list[PreheatTarget]:
         """The job's nodes, failures first."""
-        order, name_of = {state: n for n, state in enumerate(_STATES)}, self.node.name_of
+        order = {state: n for n, state in enumerate(_STATES)}
+        name_of = self.node.name_of
         return sorted(job.targets, key=lambda each: (order.get(each.state, 0), name_of(each.node)))
 
     def _targets_panel(self, cells: int, rows: int) -> list[Line]:
@@ -164,7 +175,8 @@ class PreheatPage(TablePage[PreheatJob]):
         name = _marked(target.state, self.node.name_of(target.node, 30))
         if target.error:
             return join((name, Style.BAD(target.error)))
-        share, (_, style) = _share(job, target), _STATES.get(target.state, _UNKNOWN)
+        share = _share(job, target)
+        _, style = _STATES.get(target.state, _UNKNOWN)
         figures = [
             Style.MUTED(f"{target.blobs}/{job.blobs} blobs"),
             text.slim_bar(share, 16, style) if cells >= 70 else (),

@@ -48,7 +48,8 @@ def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Li
     elif row.source == "registry":
         left.insert(0, Style.REGISTRY("the registry"))
     right = [peer(each, "↑") for each in row.receivers] or [Style.MUTED("no other node")]
-    left, right = _cut(left or [Style.WARN("no source now")], rows), _cut(right, rows)
+    left = _cut(left or [Style.WARN("no source now")], rows)
+    right = _cut(right, rows)
     name = node.name_of(node.id)
     name = name if 0 < len(name) <= max(9, cells - 2 * side - 15) else "this node"
     here = Style.STRONG(name) + _style(row)(f" {text.percent(_share(row))} ")
@@ -146,26 +147,32 @@ class TransfersPage(SearchPage[TransferStatus]):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy digest")]
 
     def compose(self) -> ComposeResult:
+        """A search field, the table of transfers, and a panel with the peers of the current one."""
         yield self.search_field("image or digest")
         yield VirtualTable[TransferStatus]("transfers", lambda r: r.digest, "no active transfers")
         yield Canvas(self._tree, "peers", "tree")
 
     def show(self) -> None:
+        """Show the transfers that match the search, and name the current one above its peers."""
         rows = self.matching(self.node.transfers.values(), lambda row: (row.image, row.digest))
         total = text.count(len(self.node.transfers), "transfer")
         subtitle = f"{len(rows):,} of {total}" if self.search else f"{_LEGEND} · {total}"
         self.show_rows(_columns(self.node), rows, subtitle)
-        panel, title = self.query_one(Canvas), "peers"
+        panel = self.query_one(Canvas)
+        title = "peers"
         if row := self.table.current:
             image = text.image_name(row.image, max(8, panel.size.width - 13))
             title = f"{image} {text.short_digest(row.digest)}".lstrip()
         set_title(panel, title)
 
     def on_virtual_table_moved(self) -> None:
+        """Show the peers of the transfer that is now under the cursor."""
         self.show()
 
     def action_open(self) -> None:
-        row, node = self.row, self.node
+        """Show the current transfer's progress, sources and receivers in a dialog."""
+        row = self.row
+        node = self.node
         source = {"registry": "the registry", "peers": "peers"}.get(row.source, DASH)
         received = f"{text.size(row.have_bytes)} of {text.size(row.size)}"
         facts = [
