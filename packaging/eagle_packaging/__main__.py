@@ -30,7 +30,7 @@ class Build:
         self.place = place
 
     def make(self, artefact: str) -> list[Path]:
-        """Build one artefact and return its files."""
+        """Build one artefact and return its files. Raises `BuildError`, also for an unknown one."""
         match artefact:
             case "wheel":
                 return list(self.project)

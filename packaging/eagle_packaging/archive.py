@@ -57,7 +57,8 @@ def write_tar(
                     made.add(directory)
                     info = _info(directory, epoch, 0o1777 if directory == "tmp" else 0o755)
                     info.type = tarfile.DIRTYPE
-                    info.uid = info.gid = owned.get(directory, 0)
+                    info.uid = owned.get(directory, 0)
+                    info.gid = info.uid
                     archive.addfile(info)
             if name.endswith("/"):
                 continue
@@ -90,11 +91,13 @@ def _directories(name: str) -> list[str]:
 
 def _info(name: str, epoch: int, mode: int) -> tarfile.TarInfo:
     info = tarfile.TarInfo(name)
-    info.mtime, info.mode = epoch, mode
+    info.mtime = epoch
+    info.mode = mode
     return info
 
 
 def _link(name: str, target: str, epoch: int) -> tarfile.TarInfo:
     info = _info(name, epoch, 0o777)
-    info.type, info.linkname = tarfile.SYMTYPE, target
+    info.type = tarfile.SYMTYPE
+    info.linkname = target
     return info

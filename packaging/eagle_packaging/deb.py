@@ -88,7 +88,8 @@ def build_deb(place: Place, program: Path) -> Path:
 
 def _files(place: Place, program: Path) -> dict[str, bytes]:
     """Unit, configuration and documents, by path without a leading slash."""
-    debian, doc = place.root / "packaging" / "debian", "usr/share/doc/eagle-node"
+    debian = place.root / "packaging" / "debian"
+    doc = "usr/share/doc/eagle-node"
     files = {
         "lib/systemd/system/eagle-node.service": (debian / "eagle-node.service").read_bytes(),
         "etc/eagle-node/config.toml": (debian / "config.toml").read_bytes(),

@@ -15,13 +15,18 @@ HERE = Path(__file__).parent
 
 
 def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
-    """Build ``dist/eagle-node`` and the directory for the .deb and the image."""
+    """Build ``dist/eagle-node`` and the directory for the .deb and the image.
+
+    Raises `BuildError` for a foreign architecture, an unsupported Python, or an imported module
+    that the spec excludes.
+    """
     place.make_native("the single executable")
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if python not in PYTHONS:
         raise BuildError(f"this is Python {python}; build with one of {', '.join(PYTHONS)}")
     site = _site(place, [*fetch_wheels(place, python), wheel])
-    out, work = place.work / "pyinstaller", place.work / "pyinstaller-work"
+    out = place.work / "pyinstaller"
+    work = place.work / "pyinstaller-work"
     for directory in (out, work):
         shutil.rmtree(directory, ignore_errors=True)
     os.environ["EAGLE_PACKAGING_SITE"] = str(site)

@@ -17,7 +17,10 @@ COMPLETIONS = {
 
 
 def helper_files(program: Path) -> dict[str, bytes]:
-    """What a package installs beside the program, by path without a leading slash."""
+    """What a package installs beside the program, by path without a leading slash.
+
+    Raises `BuildError` if ``program`` fails to print a completion or its manual.
+    """
     files = {
         path: _printed([str(program), "completion", shell]) for shell, path in COMPLETIONS.items()
     }

@@ -46,7 +46,10 @@ def build_image(place: Place, program: Path) -> Path:
 
 
 def base_files(program: Path) -> dict[str, Path | bytes | str]:
-    """The system files that the program needs: C library, CA certificates, a user, ``/tmp``."""
+    """The system files that the program needs: C library, CA certificates, a user, ``/tmp``.
+
+    Raises `BuildError` if this machine has no CA certificates.
+    """
     if not AUTHORITIES.exists():
         raise BuildError(f"{AUTHORITIES} is missing; install ca-certificates")
     files: dict[str, Path | bytes | str] = {

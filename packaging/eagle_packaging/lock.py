@@ -49,13 +49,11 @@ def _parse_pin(block: str) -> Pin:
     if head is None:
         raise ValueError(f"requirements.lock: not a pin: {block.splitlines()[0]}")
     via = re.search(r"# via((?:\n?[ #]+\S.*)+)", block)
+    via_lines = via[1].splitlines() if via else []
+    via_words = [line.strip(" #") for line in via_lines]
     return Pin(
         name=normalized(head[1]),
         version=head[2],
         hashes=tuple(re.findall(r"--hash=(sha256:[0-9a-f]{64})", block)),
-        via=frozenset(
-            normalized(_project_name(word))
-            for line in (via[1].splitlines() if via else ())
-            if (word := line.strip(" #"))
-        ),
+        via=frozenset(normalized(_project_name(word)) for word in via_words if word),
     )

@@ -43,7 +43,7 @@ class Place:
 
     @property
     def version(self) -> str:
-        """The program's version, read from its source."""
+        """The program's version, read from its source. Raises `BuildError` if it is not there."""
         source = (self.root / "eagle_node" / "__init__.py").read_text()
         for node in ast.parse(source).body:
             match node:
@@ -59,7 +59,7 @@ class Place:
         return DEBIAN_ARCHITECTURES[self.arch]
 
     def make_native(self, artefact: str) -> None:
-        """Refuse to cross-build an artefact that needs a native build."""
+        """Raise `BuildError` in a cross-build, because ``artefact`` needs a native one."""
         if self.arch != platform.machine():
             raise BuildError(
                 f"{artefact} for {self.arch} is built on {self.arch}: PyInstaller packs the Python "

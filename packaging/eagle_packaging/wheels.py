@@ -35,7 +35,8 @@ def build_project(place: Place) -> tuple[Path, Path]:
     shutil.rmtree(out, ignore_errors=True)
     argv = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(source)]
     run(argv, epoch=place.epoch)
-    (wheel,), (sdist,) = out.glob("*.whl"), out.glob("*.tar.gz")
+    (wheel,) = out.glob("*.whl")
+    (sdist,) = out.glob("*.tar.gz")
     _normalise_sdist(sdist, place.epoch)
     place.dist.mkdir(parents=True, exist_ok=True)
     return Path(shutil.copy(wheel, place.dist)), Path(shutil.copy(sdist, place.dist))
@@ -80,7 +81,8 @@ def fetch_all(place: Place) -> dict[str, list[Path]]:
 def unpack(wheel: Path) -> dict[str, bytes]:
     """The files that installing a wheel puts into ``site-packages``, by name.
 
-    Headers, scripts and other data are skipped, because the program does not use them.
+    Headers, scripts and other data are skipped, because the program does not use them. Raises
+    `BuildError` if no file remains.
     """
     files: dict[str, bytes] = {}
     with zipfile.ZipFile(wheel) as archive:
@@ -106,7 +108,11 @@ def _normalise_sdist(path: Path, epoch: int) -> None:
         tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as new,
     ):
         for member in sorted(old.getmembers(), key=lambda each: each.name):
-            member.mtime, member.uid, member.gid, member.uname, member.gname = epoch, 0, 0, "", ""
+            member.mtime = epoch
+            member.uid = 0
+            member.gid = 0
+            member.uname = ""
+            member.gname = ""
             member.mode = 0o755 if member.isdir() or member.mode & 0o100 else 0o644
             member.pax_headers = {}
             new.addfile(member, old.extractfile(member) if member.isreg() else None)
