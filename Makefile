@@ -1,4 +1,4 @@
-# make demo | test | check | bench | package ... on Debian or Ubuntu with Python 3.11, 3.12 or 3.13.
+# make demo | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.14.
 # Every target does its own set-up, once.
 
 SHELL := /bin/bash
@@ -93,6 +93,8 @@ lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--up
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --extra postgresql --extra dev --constraints requirements.lock \
 		--output-file requirements-dev.lock
+	@# uv keeps markers only in a lock for all systems.
+	sed -i -E "s/^libtorrent==[^ ]+/& ; python_version < '3.14'/" requirements.lock requirements-dev.lock
 
 .PHONY: test-tools
 test-tools:

@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
+from tests.support import HAS_LIBTORRENT
 from tests.support.isolation import isolate
 
 isolate()
@@ -30,11 +31,24 @@ WAITING = ("integration", "hostile")
 """Those whose tests wait for other processes most of the time."""
 
 
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Leave out what cannot be imported without libtorrent."""
+    if HAS_LIBTORRENT:
+        return None
+    imports = (
+        collection_path.suffix == ".py" and "\nimport libtorrent" in collection_path.read_text()
+    )
+    return imports or collection_path.name == "bittorrent" or None
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Sort by directory, keeping pytest's order within each: containers wait for a broken unit.
 
     Side by side the slow ones begin, with the others spread among them.
     """
+    for item in items:
+        if not HAS_LIBTORRENT and "bittorrent" in item.name:
+            item.add_marker(pytest.mark.skip(reason="libtorrent has no build for this Python"))
     side_by_side = "PYTEST_XDIST_WORKER" in os.environ
     items.sort(key=_rank, reverse=side_by_side)
     if side_by_side:

@@ -438,8 +438,8 @@ class BlobCache:
         first = min(size, MIN_WINDOW)
         if self._disk.problem or not await self._make_room(first):
             return None
-        room = self.limit - self._manifest_bytes - self._pinned_bytes()
-        fits = not self.limit or size <= room
+        room = self._room(first)
+        fits = size <= room
         self._temporary_bytes += first
         try:
             if fits and digest not in self and self._kept_file(digest) is None:
@@ -450,6 +450,13 @@ class BlobCache:
             return self._add(digest, size, origin, made, _Place.UNNAMED, first, max_bytes=max_bytes)
         finally:
             self._temporary_bytes -= first
+
+    def _room(self, reserved: int) -> int:
+        """Bytes for a blob that has ``reserved`` some, if all that are not pinned were evicted."""
+        pinned = self._pinned_bytes()
+        suspended = sum(each.stored_bytes for each in self._suspended.values())
+        on_disk = self._free_bytes + reserved - self._disk_reserve + self.used + suspended - pinned
+        return min(on_disk, self.limit - self._manifest_bytes - pinned) if self.limit else on_disk
 
     async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
         self._suspended.pop(digest, None)

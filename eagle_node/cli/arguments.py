@@ -52,8 +52,11 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
 class Parser(argparse.ArgumentParser):
     """The parser of one command, with its text from `TEXTS`. It raises `UsageError`."""
 
-    def __init__(self, prog: str = "eagle-node") -> None:
-        super().__init__(prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False)
+    def __init__(self, prog: str = "eagle-node", **inherited: Any) -> None:
+        """From Python 3.14 on, a command's parser inherits ``color`` and ``suggest_on_error``."""
+        super().__init__(
+            prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False, **inherited
+        )
         self._name = prog.partition(" ")[2]
         self.commands: dict[str, Parser] = {}
         text = TEXTS[self._name].partition("\n")[2]
@@ -306,6 +309,8 @@ def _demo(parser: Parser) -> None:
     size = _between(parse_size, 1 << 20, 4 << 30, "a size for the demo; write 1M to 4G")
     parser.add("--nodes", "N", "Number of nodes (default: 3)", type=count, default=3)
     parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=size, default="48M")
+    transports = ("http", "bittorrent")
+    parser.add("--transport", None, "Show only this transport (default: both)", choices=transports)
     parser.add_switch("--keep", "Keep the data and debug logs of the nodes")
     parser.add_json()
 

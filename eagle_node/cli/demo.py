@@ -11,6 +11,7 @@ import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 from msgspec import Struct
@@ -75,34 +76,49 @@ async def _demo(arguments: argparse.Namespace, directory: Path, console: Console
     size = format_size(registry.size)
     layers = len(registry.sizes) - 1
     console.print(f"image: {size} in {layers} layers, sha256:{short_digest(registry.digest)}…")
-    async with registry.served() as url, AsyncExitStack() as stack:
-        console.print(f"registry at {url}; starting {arguments.nodes} nodes …")
-        flags = ["--registry", f"{_REPOSITORY.registry}={url}"]
-        if arguments.keep:
-            flags += ["--log-level", "debug"]
-        first = await _start_node(stack, directory / "node-1", flags)  # it has every role
-        flags += ["--role", "proxy,peer", "--seeder", f"127.0.0.1:{first['seeder']}"]
-        flags += ["--tracker", f"http://127.0.0.1:{first['tracker']}"]
-        homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
-        others = await gather_or_cancel(_start_node(stack, home, flags) for home in homes)
-        console.print("pulling the image through all nodes at once …")
-        pulls = await _pull_through([first, *others])
-    found = list(faults(registry, pulls))
+    transports = [arguments.transport] if arguments.transport else ["http", "bittorrent"]
+    if not arguments.transport and find_spec("libtorrent") is None:
+        console.print("only the transport http is shown: libtorrent has no build for this Python")
+        transports = ["http"]
+    runs = []
+    found: list[str] = []
+    for transport in transports:
+        console.print(f"--transport {transport}: {arguments.nodes} nodes pull it at once …")
+        registry.sent.clear()
+        pulls = await _run_wave(registry, arguments, directory / transport, transport)
+        console.print(_table(registry, pulls))
+        found += faults(registry, pulls)
+        runs.append(_document(transport, registry, pulls))
     if arguments.json:
-        print_json(_document(registry, pulls, found))
-    console.print(_table(registry, pulls))
+        image = {"digest": registry.digest, "size_bytes": registry.size, "blobs": layers + 1}
+        print_json({"image": image, "runs": runs, "faults": found})
     for fault in found:
         console.print(f"error: {fault}", style="bold red")
     if found:
         return Exit.FAILURE
-    result = "all digests match, and the registry sent each blob once."
-    console.print(f"{len(pulls)} nodes have {size} each, {result}", style="bold green")
+    result = "all digests match, and the registry sent each blob once for all of them."
+    console.print(f"{arguments.nodes} nodes have {size} each, {result}", style="bold green")
     return Exit.OK
+
+
+async def _run_wave(
+    registry: DemoRegistry, arguments: argparse.Namespace, directory: Path, transport: str
+) -> list[DemoPull]:
+    async with registry.served() as url, AsyncExitStack() as stack:
+        flags = ["--registry", f"{_REPOSITORY.registry}={url}", "--transport", transport]
+        if arguments.keep:
+            flags += ["--log-level", "debug"]
+        first = await _start_node(stack, directory / "node-1", flags)  # it has every role
+        address = f"127.0.0.1:{first['peer']}"
+        flags += ["--role", "proxy,peer", "--seeder", address, "--tracker", f"http://{address}"]
+        homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
+        others = await gather_or_cancel(_start_node(stack, home, flags) for home in homes)
+        return await _pull_through([first, *others])
 
 
 async def _start_node(stack: AsyncExitStack, home: Path, flags: Sequence[str]) -> dict[str, int]:
     """Run a node until ``stack`` closes. Returns its ports once it is ready, or `StartError`."""
-    await asyncio.to_thread(home.mkdir)
+    await asyncio.to_thread(home.mkdir, parents=True)
     data = home / "data"
     log = home / "node.log"
     argv = [*own_command(), "run", "--data-dir", str(data), *_LOOPBACK, *flags]
@@ -201,8 +217,7 @@ def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:
     return table
 
 
-def _document(registry: DemoRegistry, pulls: Sequence[DemoPull], found: list[str]) -> object:
-    image = {"digest": registry.digest, "size_bytes": registry.size, "blobs": len(registry.sizes)}
+def _document(transport: str, registry: DemoRegistry, pulls: Sequence[DemoPull]) -> object:
     nodes = [
         {
             "name": pull.name,
@@ -214,4 +229,4 @@ def _document(registry: DemoRegistry, pulls: Sequence[DemoPull], found: list[str
         for pull in pulls
     ]
     sent = registry.sent.total()
-    return {"image": image, "registry_sent_bytes": sent, "nodes": nodes, "faults": found}
+    return {"transport": transport, "registry_sent_bytes": sent, "nodes": nodes}

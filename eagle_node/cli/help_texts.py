@@ -251,8 +251,8 @@ CA is trusted.
 """,
     "demo": """Try it: several nodes on this machine pull an image
 Start a registry and several nodes on this machine, pull an image through all
-nodes at the same time, verify it, and show where the data came from. The demo
-uses loopback only and deletes its files.
+nodes at the same time, verify it, and show where the data came from: once for
+each transport. The demo uses loopback only and deletes its files.
 """,
     "completion": """Print the completion script of a shell
 Print the completion script for bash, zsh or fish.

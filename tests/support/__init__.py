@@ -16,11 +16,14 @@ process holds the other end of a pipe). All traffic stays on loopback or inside 
 - `isolation`: keeps tests apart from the machine; `forked`: starts nodes from a fork server
 """
 
+from importlib.util import find_spec
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 """The repository."""
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+HAS_LIBTORRENT = find_spec("libtorrent") is not None
+"""It has no build for Python 3.14. There the tests of BitTorrent are left out."""
 
 
 def write(path: Path, text: str) -> Path:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -44,6 +45,10 @@ async def here(disk: Path) -> AsyncIterator[Site[Origin]]:
         yield made
 
 
+def has_disk_problem(status: dict[str, Any]) -> bool:
+    return any(each["subject"] == "disk" for each in status["problems"])
+
+
 def fill(disk: Path) -> None:
     """Take every byte that the file system has."""
     with (disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -64,12 +69,12 @@ async def test_an_image_is_served_on_a_full_disk_and_cached_later(disk: Path) ->
     async with site(disk.parent, "--cache-reserve", "0", image=image) as here:
         node = await here.node("disk/a")
         fill(disk)
-        for cached in (0, len(image.blobs)):
-            await pull_image(node, image)
-            await pull_image(node, image)
-            assert "disk" in node.log()
-            await node.until_cached(cached)
-            (disk / "filler").write_bytes(b"")
+        await pull_image(node, image)
+        await node.until_status(has_disk_problem)
+        (disk / "filler").unlink()
+        await node.until_status(lambda status: not has_disk_problem(status))
+        await pull_image(node, image)
+        await node.until_cached(len(image.blobs))
 
 
 async def test_a_start_on_a_full_disk_asks_for_room(disk: Path) -> None:
@@ -159,6 +164,6 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
                 assert first + await answer.content.read() == origin.content(digest)
                 await pull_blob(host, origin.add_random(MIB))
                 node = host if place == "host" else seeder
-                await node.until_status(lambda s: "disk" in [p["subject"] for p in s["problems"]])
+                await node.until_status(has_disk_problem)
                 assert await http.answers(f"{node.api_url}/readyz")
         assert "Traceback" not in seeder.log() + host.log()

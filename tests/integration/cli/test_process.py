@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import write
+from tests.support import HAS_LIBTORRENT, write
 from tests.support.node import ANY_PORT, EAGLE_NODE, eagle_node
 from tests.support.process import CommandFailed, run, running
 from tests.support.waiting import until
@@ -44,7 +44,9 @@ async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> Non
 async def test_the_demo_succeeds() -> None:
     """Three nodes pull an image at once."""
     done = await run([*EAGLE_NODE, "demo", "--size", "8M", "--json"])
-    assert [node["digests_right"] for node in json.loads(done.stdout)["nodes"]] == [6, 6, 6]
+    runs = json.loads(done.stdout)["runs"]
+    assert [each["transport"] for each in runs] == ["http", "bittorrent"][: 1 + HAS_LIBTORRENT]
+    assert all([node["digests_right"] for node in each["nodes"]] == [6, 6, 6] for each in runs)
     assert re.search(r"node 3 .* s +6 of 6\W+all .* s +18", done.stderr)
     assert "all digests match, and the registry sent each blob once" in done.stderr
 
