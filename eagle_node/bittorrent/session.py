@@ -164,8 +164,9 @@ class Torrent:
         return bool(self._handle.status().current_tracker)
 
     def disconnect_all(self) -> None:
-        """End all connections, and forget the peers. libtorrent cannot end a single one."""
-        self._handle.clear_peers()
+        """End all connections, so that their requests go to others. libtorrent cannot end one."""
+        self._handle.pause()
+        self._handle.resume()
 
     def received(self) -> int:
         """Payload bytes that have arrived."""

@@ -272,7 +272,10 @@ async def _write(file: BlobFile, offset: int, data: memoryview) -> None:
 
 
 class _Parents:
-    """Keeps a torrent connected to the parents of its plan; the ``seeder`` is the last of them."""
+    """Keeps a torrent connected to the parents of its plan; the ``seeder`` is the last of them.
+
+    A former parent that works stays connected.
+    """
 
     def __init__(
         self,
@@ -338,7 +341,7 @@ class _Parents:
                 return self._fail({parent}, error)
         if torrent.error:
             return None
-        if self._current - parents:
+        if self._current & self._failed:
             torrent.disconnect_all()  # the children dial again
         self._current = parents
         if not all(torrent.is_connected(each.host, each.torrent_port) for each in parents):

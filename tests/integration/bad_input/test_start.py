@@ -33,16 +33,16 @@ async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: 
 
 @pytest.mark.parametrize(
     "flag",
-    [
-        "--proxy-listen",
-        "--api-listen",
-        *(f"--{name}-port" for name in ("torrent", "seeder", "peer")),
-    ],
+    ["--proxy-listen", "--api-listen", "--peer-port", "--torrent-port", "--seeder-port"],
+    ids=["proxy", "api", "peer", "bittorrent", "bittorrent gRPC"],
 )
 async def test_a_port_in_use_is_named_with_its_flag(tmp_path: Path, flag: str) -> None:
+    mode = ["--transport=bittorrent"] if flag in ("--torrent-port", "--seeder-port") else []
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        line = await _failure(tmp_path, flag, port if "port" in flag else f"127.0.0.1:{port}")
+        line = await _failure(
+            tmp_path, *mode, flag, port if "port" in flag else f"127.0.0.1:{port}"
+        )
     assert port in line
     assert flag in line
 
@@ -103,10 +103,7 @@ async def test_a_database_that_cannot_be_used(tmp_path: Path, name: str, newer: 
 
 
 async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None:
-    """The files on disk say what is whole: without the index, the cache is still there.
-
-    Which registry has sent it is forgotten, so the registry sends it once more, to be compared.
-    """
+    """The files on disk say what is whole, and where it came from."""
     async with scripted_origin() as origin:
         digest = origin.add_random(3 << 20)
         async with eagle_node(tmp_path, *origin.flags) as node:
@@ -117,7 +114,7 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
                 path.unlink()
             await node.start()
             await pull_blob(node, digest)
-        assert len(origin.gets(digest)) == 2
+        assert len(origin.gets(digest)) == 1
 
 
 async def test_a_data_directory_of_another_user_cannot_be_used(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ async def test_ctrl_c_or_a_hangup_stops_the_demos_nodes_and_removes_their_files(
     write(tmp_path / "sitecustomize.py", hang)
     argv = [*EAGLE_NODE, "demo", "--size", "1M"]
     async with running(argv, log=tmp_path / "log", env=env) as process:
-        pid = await until(lambda: "".join(map(Path.read_text, tmp_path.glob("*/*/node.log"))))
+        pid = await until(lambda: "".join(map(Path.read_text, tmp_path.glob("*/*/*/node.log"))))
         process.signal(number)
         assert await process.wait() == status
     assert not any(name.startswith("eagle-node") for name in os.listdir(tmp_path))

@@ -60,11 +60,11 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
         with refused(404):
             await api.act(other, "verify")
         assert (await api.act(kept, "verify")).text == "the digest matches"
-        (segment,) = node.directory.rglob(f"{kept.removeprefix('sha256:')}.0000")
-        segment.write_bytes(segment.read_bytes()[::-1])
+        (file,) = node.directory.rglob(f"{kept.removeprefix('sha256:')}/data")
+        file.write_bytes(file.read_bytes()[::-1])
         with refused(409, "damaged"):
             await api.act(kept, "verify")
-        assert (await api.blobs()).total == 0
+        await api.act(kept, "unpin")  # it is above the limit
         assert {each.subject for each in await received(api, "blob-evicted", 4)} == digests
 
         await api.change("cache-size", "1GiB")

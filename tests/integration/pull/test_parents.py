@@ -96,9 +96,7 @@ async def test_a_blob_that_one_peer_has_costs_the_registry_no_byte(
 ) -> None:
     """The seeder has lost its cache. The registry still decides who may read the blob."""
     key = cluster_key(tmp_path / "key") if has_key else ()
-    async with scripted_site(
-        tmp_path, UNMEASURED, "--authorization-ttl=0", "--denial-ttl=0", *key
-    ) as here:
+    async with scripted_site(tmp_path, UNMEASURED, "--authorization-ttl=0.001", *key) as here:
         seeder, holder, host, late = await here.nodes("seeder", "holder", "host", "late")
         digests = [here.registry.add_random(size) for size in (2000, SIZE)]
         for digest in digests:

@@ -78,7 +78,7 @@ async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(
     peer_id, seeder_id = [(await each.status())["node"]["id"] for each in (peer, node)]
     (request,) = await traces.wait("client request", trace=TRACE, node=peer_id)
     (stream,) = await traces.wait("seeder stream", trace=TRACE, node=peer_id)
-    (answer,) = await traces.wait("seeder Fetch", trace=TRACE, node=seeder_id)
+    (answer,) = await traces.wait("seeder fetch", trace=TRACE, node=seeder_id)
     (fetch,) = await traces.wait("origin fetch", trace=TRACE, node=seeder_id)
     asked = await traces.wait("registry request", trace=TRACE, node=seeder_id, count=2)
     assert (request.parent, request.kind) == (CALLER, SERVER)

@@ -42,9 +42,10 @@ async def test_a_failed_essential_task_is_an_error(tmp_path: Path) -> None:
     assert problem.remedy == "restart the node"
 
 
-async def test_a_full_disk_is_an_error(tmp_path: Path) -> None:
+async def test_a_full_disk_is_a_warning(tmp_path: Path) -> None:
+    """Pulls pass through, so the node stays ready."""
     (problem,) = await problems(tmp_path, reserve=1 << 60)
-    assert (problem.level, problem.subject) == ("error", "disk")
+    assert (problem.level, problem.subject) == ("warning", "disk")
     assert str(tmp_path) in problem.remedy
 
 

@@ -122,7 +122,7 @@ async def test_node_counts_are_cached_and_optional(node: CachedImages) -> None:
     now = 0
 
     async def count_holders(digests: Iterable[Digest]) -> int:
-        assert list(digests) == [digest_of(TOP)]
+        assert list(digests) == [digest_of(CONFIG), digest_of(TOP)]
         if holders is None:
             raise Unavailable("no tracker answers")
         return holders

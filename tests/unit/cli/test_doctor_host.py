@@ -50,10 +50,10 @@ def about(subject: str, **options: Any) -> list[Finding]:
 @pytest.mark.parametrize(
     ("options", "names"),
     [
-        ({}, "api peer torrent proxy seeder"),
-        (LEAN, "api peer torrent proxy"),
-        ({**LEAN, "webhook_listen": ANY}, "api peer torrent proxy webhook"),
-        ({**LEAN, **CLUSTERED}, "api peer torrent proxy seeder"),
+        ({}, "api peer proxy"),
+        ({**LEAN, "webhook_listen": ANY}, "api peer proxy webhook"),
+        ({**LEAN, "transport": "bittorrent"}, "api peer torrent proxy"),
+        ({**LEAN, **CLUSTERED, "transport": "bittorrent"}, "api peer torrent proxy grpc"),
     ],
 )
 def test_the_free_ports_of_the_roles_are_one_finding(options: dict[str, Any], names: str) -> None:
