@@ -274,12 +274,14 @@ class BodyWriter:
 
     def write(self, data: memoryview) -> None:
         """Send bytes; blocks."""
+        if self._is_closed:
+            raise ConnectionAbortedError("the response has ended")
         if self._socket is not None:
             with self._socket.in_use():
                 return self._socket.write(data)
         writing = self._response.write(bytes(data))
         self._writing = asyncio.run_coroutine_threadsafe(writing, self._loop)
-        if self._is_closed:
+        if self._is_closed:  # the block has ended meanwhile
             self._writing.cancel()
         try:
             return self._writing.result()

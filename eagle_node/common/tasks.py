@@ -115,33 +115,50 @@ async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterato
 class Subtasks:
     """Tasks that end with the block of this async context manager.
 
-    The first failure cancels the block and the other tasks, and is raised as it is.
+    The first failure cancels the block and the other tasks, and is raised as it is. A cancellation
+    from outside comes before it: `asyncio.TaskGroup` loses that one before Python 3.13.
     """
 
     def __init__(self) -> None:
-        self._group = asyncio.TaskGroup()
+        owner = asyncio.current_task()
+        assert owner is not None
+        self._owner = owner
+        self._earlier_cancellations = owner.cancelling()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._failure: BaseException | None = None
+        self._is_ending = False
 
     async def __aenter__(self) -> Self:
-        await self._group.__aenter__()
         return self
 
-    async def __aexit__(self, *error: Any) -> None:
-        for task in self._tasks:
-            task.cancel()
-        try:
-            await self._group.__aexit__(*error)
-            return
-        except BaseExceptionGroup as errors:
-            failure = first_error(errors)
-        raise failure
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._is_ending = True
+        if self._failure is not None:
+            self._owner.uncancel()
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(self._tasks)
+        if self._owner.cancelling() > self._earlier_cancellations:
+            raise asyncio.CancelledError
+        if self._failure is not None and not isinstance(error, Exception):
+            raise self._failure
 
     def start(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
         """Run ``work`` as a task."""
-        task = self._group.create_task(work, name=name)
+        task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._finished)
         return task
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        failure = None if task.cancelled() else task.exception()
+        if failure is not None and self._failure is None:
+            self._failure = failure
+            if not self._is_ending:
+                self._owner.cancel()
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:

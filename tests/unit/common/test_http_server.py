@@ -1,4 +1,4 @@
-"""Connection limits, sendfile(2), and requests that browsers send for pages of other sites."""
+"""Connection limits, bodies from threads, and requests from pages of other sites."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ import asyncio
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from pathlib import Path
-from typing import BinaryIO
 
+import aiohttp
 import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
 from eagle_node.common.http_server import (
+    BodyWriter,
     Connections,
     HttpServer,
     accept,
     csrf_error,
     is_json,
-    send_file,
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import TaskSet, background
+from eagle_node.common.tasks import TaskSet
+from eagle_node.common.threads import start_thread
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
+from tests.support import http
 from tests.support.waiting import until
 
 GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-Link = tuple[asyncio.Transport, asyncio.StreamReader, asyncio.StreamWriter]
 Names = tuple[str, ...] | None
 OWN = "localhost:14302"
 LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
@@ -163,71 +163,65 @@ async def test_a_host_with_many_connections_closes_its_own() -> None:
     connections.close_waiting()
 
 
-@pytest.fixture
-def file(tmp_path: Path) -> Iterator[BinaryIO]:
-    (tmp_path / "file").write_bytes(CONTENT)
-    with (tmp_path / "file").open("rb") as opened:
-        yield opened
+Send = Callable[[web.StreamResponse, BodyWriter], Awaitable[None]]
 
 
-@pytest.fixture
-async def link() -> AsyncIterator[Link]:
-    """A server's transport, and the streams of its client."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        reader, writer = await asyncio.open_connection(*listener.getsockname())
-        loop, accepted = asyncio.get_running_loop(), listener.accept()[0]
-    transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, accepted)
-    yield transport, reader, writer
-    transport.abort()
-    writer.close()
+@asynccontextmanager
+async def answered_by(
+    send: Send, size: int, has_tls: bool
+) -> AsyncIterator[aiohttp.ClientResponse]:
+    """A response of ``size`` bytes, whose body ``send`` writes."""
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Length": str(size)})
+        await response.prepare(request)
+        with BodyWriter(request, response) as body:
+            await send(response, body)
+        return response
+
+    identity = NodeIdentity(KeyRing(primary=bytes(32)))
+    tls = identity.ssl_context(server=True) if has_tls else None
+    async with (
+        http.web_server(web.get("/", answer), tls=tls) as url,
+        http.client() as session,
+        session.get(url, ssl=identity.ssl_context(server=False)) as response,
+    ):
+        yield response
 
 
-@pytest.mark.parametrize(
-    "ranges",
-    [
-        pytest.param([(5, 100), (1000, 8 << 20)], id="large"),
-        pytest.param([(start, 60_000) for start in range(0, 8 << 20, 60_000)], id="small"),
-        pytest.param([(len(CONTENT) - 10, 1 << 20), (len(CONTENT), 1)], id="beyond the end"),
-    ],
-)
-@pytest.mark.parametrize("buffered", [0, 7 << 20])
-async def test_file_ranges_arrive_in_order_with_other_writes(
-    file: BinaryIO, link: Link, ranges: list[tuple[int, int]], buffered: int
-) -> None:
-    transport, reader, _ = link
-    received = asyncio.create_task(reader.read())
-    parts = [CONTENT[start : start + length] for start, length in ranges]
-    transport.write(bytes(buffered))
-    assert [await send_file(transport, file, *each) for each in ranges] == list(map(len, parts))
-    transport.write(b"after")
-    transport.close()
-    assert await received == b"".join([bytes(buffered), *parts, b"after"])
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_thread_and_the_event_loop_write_one_body_in_turns(has_tls: bool) -> None:
+    async def send(response: web.StreamResponse, body: BodyWriter) -> None:
+        for start in (0, 4 << 20):
+            await response.write(CONTENT[start : start + (4 << 20) - 7])
+            await body.flush()
+            await start_thread(body.write, memoryview(CONTENT)[start + (4 << 20) - 7 :][:7])
+        await start_thread(body.write, memoryview(CONTENT)[8 << 20 :])
+
+    async with answered_by(send, len(CONTENT), has_tls) as response:
+        assert await response.read() == CONTENT
 
 
-async def test_a_disconnect_ends_a_blocked_transfer(file: BinaryIO, link: Link) -> None:
-    transport, reader, writer = link
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("ends", ["client", "block"])
+async def test_a_blocked_write_ends_with_its_client_or_its_block(has_tls: bool, ends: str) -> None:
+    threads: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+    may_end = asyncio.Event()
 
-    async def send_for_ever() -> None:
+    def write_for_ever(body: BodyWriter) -> None:
         while True:
-            await send_file(transport, file, 0, len(CONTENT))
+            body.write(memoryview(CONTENT))
 
-    sending = asyncio.create_task(send_for_ever())
-    assert await reader.readexactly(10) == CONTENT[:10]
-    writer.close()
-    with pytest.raises(ConnectionError):
-        await sending
+    async def send(_: web.StreamResponse, body: BodyWriter) -> None:
+        threads.put_nowait(start_thread(write_for_ever, body))
+        await may_end.wait()
 
-
-async def test_a_cancelled_transfer_leaves_the_connection_usable(
-    file: BinaryIO, link: Link
-) -> None:
-    transport, reader, _ = link
-    async with background(send_file(transport, file, 0, len(CONTENT)), name="sending"):
-        received = await reader.readexactly(1)
-    transport.write(b"the end")
-    transport.close()
-    received += await reader.read()
-    assert received == CONTENT[: len(received) - 7] + b"the end"
+    async with answered_by(send, 1 << 40, has_tls) as response:
+        assert await response.content.readexactly(10) == CONTENT[:10]
+        (response.close if ends == "client" else may_end.set)()
+        with pytest.raises(ConnectionError):
+            await (await threads.get())
+        may_end.set()
 
 
 def refused(names: Names = (), method: str = "GET", has_pages: bool = False, **sent: str) -> bool:

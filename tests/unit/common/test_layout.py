@@ -4,7 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, layout_of
+from eagle_node.common.layout import MAX_PIECE_SIZE, MAX_SIZE, layout_of
+from eagle_node.common.ranges import ByteRange
 from tests.support import GIB, MIB
 
 sizes = st.integers(0, 40 * MIB) | st.integers(0, 10 * GIB)
@@ -12,7 +13,7 @@ sizes = st.integers(0, 40 * MIB) | st.integers(0, 10 * GIB)
 
 def test_a_large_blob_grows_from_small_segments_and_ends_in_small_ones() -> None:
     lengths = [segment.length for segment in layout_of(10 * GIB).segments]
-    assert (LAYOUT_VERSION, lengths[0], max(lengths)) == (6, MIB // 4, 64 * MIB)
+    assert (lengths[0], max(lengths)) == (MIB // 4, 64 * MIB)
     assert lengths[-1] <= MIB
     grown = lengths.index(64 * MIB)
     assert lengths == sorted(lengths[:grown]) + sorted(lengths[grown:], reverse=True)
@@ -55,10 +56,35 @@ def test_a_blob_has_few_segments_and_short_ones_at_both_ends(size: int) -> None:
 
 
 @given(sizes)
-def test_pieces_are_few_and_powers_of_two_of_at_least_16_kib(size: int) -> None:
-    for segment in layout_of(size).segments:
-        assert segment.piece_length.bit_count() == 1
-        assert segment.piece_length >= max(16 << 10, segment.length / 256)
+@example(MAX_SIZE)
+def test_each_segment_is_whole_pieces_of_a_power_of_two(size: int) -> None:
+    layout = layout_of(size)
+    assert layout.piece_size.bit_count() == 1
+    assert 16 << 10 <= layout.piece_size <= MAX_PIECE_SIZE
+    assert all(layout.is_span(each.range) for each in layout.segments)
+
+
+@given(st.integers(1, 40 * MIB), st.data())
+def test_any_range_is_held_by_a_few_spans(size: int, data: st.DataObject) -> None:
+    layout = layout_of(size)
+    start = data.draw(st.integers(0, size - 1))
+    wanted = ByteRange(start, data.draw(st.integers(start + 1, size)))
+    pieces = layout.aligned(wanted)
+    assert 0 <= wanted.start - pieces.start < layout.piece_size
+    assert 0 <= pieces.stop - wanted.stop < layout.piece_size
+    spans = layout.split(pieces)
+    assert all(map(layout.is_span, spans))
+    assert sum(each.length for each in spans) == pieces.length
+    assert layout.is_span(pieces) == (len(spans) == 1)
+    whole = [each for each in layout.segments if each.range in spans]
+    assert list(layout.within([pieces])) == whole
+
+
+@pytest.mark.parametrize(
+    "run", [(0, 0), (1, 16 << 10), (0, 1), (MIB, MIB + 1), (16 << 10, 0), (1 << 63, 1 << 64)]
+)
+def test_a_span_is_neither_empty_nor_part_of_a_piece_nor_outside(run: tuple[int, int]) -> None:
+    assert not layout_of(MIB).is_span(ByteRange(*run))
 
 
 @given(st.integers(1, 10 * GIB), st.data())

@@ -15,6 +15,7 @@ import pytest
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
 from eagle_node.common.sqlite import Database, OptionalStore
 from eagle_node.common.tasks import background
+from tests.unit.common.virtual_time import run_virtually
 
 MAKE_FIRST = ("CREATE TABLE first (value INTEGER PRIMARY KEY)",)
 MAKE_SECOND = ("CREATE TABLE second (value INTEGER)",)
@@ -139,3 +140,15 @@ async def test_an_optional_store_logs_failure_and_recovery_once(
     assert [result is not None for result in results] == [True, False, False, True, True]
     failure = "cannot save numbers: :memory:: UNIQUE constraint failed: first.value"
     assert caplog.messages == [failure, "saving numbers again"]
+
+
+def test_an_optional_store_that_stalls_is_left_alone_until_it_answers() -> None:
+    async def attempts() -> list[str | None]:
+        store = OptionalStore("numbers")
+        results = [await store.attempt(asyncio.sleep(60, "late"))]
+        results.append(await store.attempt(asyncio.sleep(0, "skipped")))
+        assert asyncio.get_running_loop().time() < 5
+        await asyncio.sleep(60)
+        return [*results, await store.attempt(asyncio.sleep(0, "saved"))]
+
+    assert run_virtually(attempts()) == [None, None, "saved"]

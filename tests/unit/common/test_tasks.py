@@ -12,12 +12,15 @@ import pytest
 from eagle_node.common.tasks import (
     RateLimit,
     SingleFlight,
+    Subtasks,
     TaskSet,
     background,
     failed_tasks,
     first_error,
+    monotonic,
     run_to_end,
 )
+from eagle_node.common.threads import start_thread
 from tests.unit.common.virtual_time import run_virtually
 
 P = ParamSpec("P")
@@ -143,6 +146,51 @@ async def test_the_work_of_a_key_is_cancelled_with_its_last_caller() -> None:
     assert len(flights.executions) == 3
 
 
+async def fail_when_cancelled() -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(1)
+        await fail()
+
+
+@in_virtual_time
+async def test_subtasks_end_with_their_block() -> None:
+    async with Subtasks() as tasks:
+        task = tasks.start(asyncio.sleep(3600), name="sleep")
+    assert task.cancelled()
+
+
+@pytest.mark.parametrize("block_s", [0, 3600], ids=["at the end", "in the block"])
+@in_virtual_time
+async def test_the_failure_of_a_subtask_is_raised_and_leaves_no_cancellation(block_s: int) -> None:
+    async def run() -> None:
+        async with Subtasks() as tasks:
+            tasks.start(fail() if block_s else fail_when_cancelled(), name="failing")
+            tasks.start(asyncio.sleep(3600), name="other")
+            await asyncio.sleep(block_s)
+
+    with pytest.raises(ValueError, match="broken"):
+        await run()
+    (task,) = asyncio.all_tasks()
+    assert not task.cancelling()
+    assert now() < 2
+
+
+@pytest.mark.parametrize("block_s", [0, 3600], ids=["at the end", "in the block"])
+@in_virtual_time
+async def test_the_failure_of_a_subtask_swallows_no_cancellation(block_s: int) -> None:
+    """The caller would handle the failure, and go on."""
+
+    async def run() -> None:
+        async with Subtasks() as tasks:
+            tasks.start(fail_when_cancelled(), name="failing")
+            await asyncio.sleep(block_s)
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(run(), 0.5)
+
+
 def now() -> float:
     return asyncio.get_running_loop().time()
 
@@ -205,10 +253,10 @@ async def test_removing_the_limit_wakes_waiting_callers() -> None:
     limit = RateLimit(RATE, clock=now)
     waiting = asyncio.create_task(limit.take(1000 * RATE))
     await asyncio.sleep(0.5)
-    assert limit.waiting == 1
+    assert limit.has_waiters
     limit.rate = 0
     await waiting
-    assert (now() <= 1.5, limit.waiting) == (True, 0)
+    assert (now() <= 1.5, limit.has_waiters) == (True, False)
 
 
 @in_virtual_time
@@ -218,4 +266,20 @@ async def test_a_cancelled_caller_does_not_block_the_next() -> None:
     await asyncio.sleep(0.5)
     first.cancel()
     await second
-    assert (first.cancelled(), limit.waiting) == (True, 0)
+    assert (first.cancelled(), limit.has_waiters) == (True, False)
+
+
+async def test_threads_and_tasks_share_one_rate() -> None:
+    limit = RateLimit(RATE)
+    began = monotonic()
+    threads = [start_thread(limit.take_blocking, RATE // 20) for _ in range(5)]
+    await asyncio.gather(limit.take(RATE // 20), *threads)
+    assert limit.taken == 0.3 * RATE
+    assert monotonic() - began >= 0.29 - RateLimit.BURST_S
+
+
+@pytest.mark.parametrize(
+    ("rate", "step"), [(0, CHUNK), (1, 1024), (100_000, 5000), (1 << 30, CHUNK)]
+)
+def test_a_step_takes_a_twentieth_of_a_second(rate: int, step: int) -> None:
+    assert RateLimit(rate).step(CHUNK) == step
