@@ -173,12 +173,11 @@ class SeederClient:
             self._failed_at.pop(node, None)
             unread = bytearray()
             while line := await self._read_line(node, response, unread):
-                match self._decode(node, line):
-                    case Header() as header if (server := response.server) is not None:
-                        dialled = replace(header.node, host=server.host, port=server.port)
-                        yield replace(header, node=dialled)
-                    case Reply() as reply:
-                        yield reply
+                reply = self._decode(node, line)
+                if isinstance(reply, Header) and (server := response.server) is not None:
+                    dialled = replace(reply.node, host=server.host, port=server.port)
+                    reply = replace(reply, node=dialled)
+                yield reply
 
     async def _ask(self, node: Address, call: Call, credentials: Credentials, kind: type[R]) -> R:
         reply = await self._last_reply(node, call, credentials)
@@ -226,13 +225,18 @@ class SeederClient:
     async def _read_line(self, node: Address, response: _Response, unread: bytearray) -> bytes:
         """The next line, with its end; empty after the last one."""
         searched = 0
+        deadline = self._clock() + CALL_TIMEOUT_S
         while (end := unread.find(b"\n", searched)) < 0:
             searched = len(unread)
             if searched > MAX_REPLY:
                 raise Unavailable(f"seeder {node} sent a reply of more than {MAX_REPLY} bytes")
+            if self._clock() > deadline:
+                raise Unavailable(f"seeder {node} needs over {CALL_TIMEOUT_S:g} s for one reply")
             with self._translated(node):
                 async with asyncio.timeout(self._silence_s):
                     more = await response.content.readany()
+            if not more and unread:
+                raise Unavailable(f"seeder {node} sent a broken reply: it is cut")
             if not more:
                 return b""
             unread += more
@@ -240,9 +244,10 @@ class SeederClient:
         del unread[: end + 1]
         return line
 
-    def _decode(self, node: Address, line: bytes) -> Reply | None:
+    def _decode(self, node: Address, line: bytes) -> Reply:
+        """An unknown reply counts as a heartbeat, so the caller can give up on endless ones."""
         try:
-            reply = decode_reply(line)
+            reply = decode_reply(line) or Heartbeat()
         except Malformed as error:
             raise Unavailable(f"seeder {node} sent a broken reply: {error}") from error
         if isinstance(reply, Error):

@@ -338,8 +338,11 @@ _REPLIES: dict[str, type[Reply]] = {
 
 
 def encode_reply(reply: Reply) -> bytes:
-    """A line of a response."""
-    return msgspec.json.encode(reply) + b"\n"
+    """A line of a response. Raises `Unavailable` if an origin's text in it is not Unicode."""
+    try:
+        return msgspec.json.encode(reply) + b"\n"
+    except UnicodeError as error:
+        raise Unavailable(f"a {type(reply).__name__} that is not Unicode cannot be sent") from error
 
 
 def decode_reply(line: bytes) -> Reply | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections import deque
 from typing import Self
 
@@ -92,11 +93,18 @@ class Receiver:
     def release(self, peer: Address, connection: ThreadSocket, *, is_reusable: bool) -> None:
         """End the use of a connection."""
         self.active -= 1
-        if is_reusable and len(self._idle) < _MAX_IDLE:
+        if is_reusable and len(self._idle) < _MAX_IDLE and self._has_valid_key(connection):
             timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close, connection)
             self._idle[connection] = peer, timer
         else:
             connection.abort()
+
+    def _has_valid_key(self, connection: ThreadSocket) -> bool:
+        """A connection may outlive the key with which it was made."""
+        if self._identity is None:
+            return True
+        assert isinstance(connection.socket, ssl.SSLSocket)
+        return self._identity.accepts_peer(connection.socket)
 
     def _take_idle(self, peer: Address) -> ThreadSocket | None:
         for connection, (address, timer) in reversed(list(self._idle.items())):

@@ -3,70 +3,92 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from aiohttp import web
+from aiohttp import ClientSession, web
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics, total
-from eagle_node.common.tasks import background
-from eagle_node.download.bandwidth_probe import MAX_RATE, BandwidthProbe, measure_bandwidth
+from eagle_node.common.tasks import RateLimit, background
+from eagle_node.peer.bandwidth_probe import (
+    MAX_RATE,
+    PROBE_PATH,
+    BandwidthProbe,
+    measure_bandwidth,
+    serve_probes,
+)
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import LOOPBACK, Parts, own_node, segment_client, serving
+from tests.support import http
+from tests.unit.peer.examples import address_of
 from tests.unit.tracker.builders import node_id
 
-ELSEWHERE = "127.0.0.2"
-"""An address that counts as another host."""
+
+@pytest.fixture
+async def session() -> AsyncIterator[ClientSession]:
+    async with http.client() as session:
+        yield session
 
 
-async def test_a_probe_respects_the_limits_of_both_ends(local: Parts) -> None:
-    """A fast link gives the maximum rate, also with concurrent probes. No blob data is sent."""
-    async with serving(local.segment_server()) as at:
-        async with segment_client() as client:
-            rates = await asyncio.gather(*(measure_bandwidth(client, at) for _ in range(3)))
-            assert all(0 < rate <= MAX_RATE for rate in rates)
-        async with segment_client(download=1_000_000) as client:
-            assert 0 < await measure_bandwidth(client, at) < MAX_RATE / 4
-    async with serving(local.segment_server(upload=400_000)) as at, segment_client() as client:
-        assert 0 < await measure_bandwidth(client, at) < MAX_RATE / 4
-    assert total(local.metrics.peer_upload_bytes) == 0
+@asynccontextmanager
+async def probed(upload: int = 0) -> AsyncIterator[str]:
+    """The URL of a node with this upload limit."""
+    app = web.Application()
+    serve_probes(app, RateLimit(upload))
+    (route,) = app.router.routes()
+    async with http.web_server(web.get(PROBE_PATH, route.handler)) as url:
+        yield url
 
 
-async def test_a_probe_fails_if_the_peer_sends_no_data() -> None:
-    """The peer runs an older version, or its port is closed."""
-
-    async def refuse(_: web.Request) -> web.Response:
-        raise web.HTTPNotFound
-
-    async with segment_client() as client:
-        async with serving(refuse) as at:
-            with pytest.raises(Unavailable, match="404"):
-                await measure_bandwidth(client, at)
-        with pytest.raises(Unavailable, match="refused"):
-            await measure_bandwidth(client, at)
+async def test_a_probe_respects_the_limits_of_both_ends(session: ClientSession) -> None:
+    """A fast link gives at most the maximum rate, also with concurrent probes."""
+    async with probed() as url:
+        probes = (measure_bandwidth(session, url, RateLimit(0)) for _ in range(3))
+        assert all(0 < rate <= MAX_RATE for rate in await asyncio.gather(*probes))
+        assert 0 < await measure_bandwidth(session, url, RateLimit(1_000_000)) < MAX_RATE / 4
+    async with probed(upload=1_000_000) as url:
+        assert 0 < await measure_bandwidth(session, url, RateLimit(0)) < 1_500_000
 
 
-async def test_a_node_measures_when_nothing_uses_its_link(local: Parts) -> None:
-    """It records results and failures, and skips nodes on its own host."""
-    is_idle, metrics = False, Metrics()
-    async with serving(local.segment_server(), host=ELSEWHERE) as other, segment_client() as client:
+async def test_a_probe_fails_if_the_peer_sends_no_data(session: ClientSession) -> None:
+    async with http.web_server() as url:
+        with pytest.raises(Unavailable, match="404"):
+            await measure_bandwidth(session, url, RateLimit(0))
+    with pytest.raises(Unavailable, match="sends no probe"):
+        await measure_bandwidth(session, url, RateLimit(0))
 
-        def peer(number: int, host: str = ELSEWHERE, port: int = other.http_port) -> PeerAddress:
-            return PeerAddress(node_id=node_id(number), host=host, port=9, http_port=port)
 
-        probe = BandwidthProbe(
-            own_node=own_node(), segments=client, is_idle=lambda: is_idle, metrics=metrics
-        )
-        rates: asyncio.Queue[int] = asyncio.Queue()
-        probe.on_rate.append(rates.put_nowait)
-        async with background(probe.run(), name="probe"):
-            for is_idle in (False, True):
-                probe.measure([peer(2), peer(3, port=9), peer(4, LOOPBACK)])
-                await probe.settled()
-                assert bool(probe.results) == is_idle
-            found = {each.node_id: each.rate for each in probe.results}
-            assert found.keys() == {node_id(2), node_id(3)}
-            assert found[node_id(2)] > found[node_id(3)] == 0
-            assert total(metrics.link_bytes_per_second) == found[node_id(2)]
-            probe.measure([peer(5)])
-            assert await rates.get() >= found[node_id(2)], "the better of two"
+async def test_only_a_few_probes_are_sent_at_a_time(session: ClientSession) -> None:
+    """Without a cluster key, anybody may request one."""
+    async with probed(upload=1) as url, AsyncExitStack() as stack:
+        answers = [
+            await stack.enter_async_context(session.get(url + PROBE_PATH)) for _ in range(17)
+        ]
+        assert [each.status for each in answers] == [200] * 16 + [429]
+
+
+async def test_a_node_measures_when_nothing_uses_its_link(session: ClientSession) -> None:
+    """It records results and failures, and reports the best of several."""
+    is_idle = False
+    metrics = Metrics()
+    traffic = PeerTraffic(metrics)
+    probe = BandwidthProbe(session, traffic, is_encrypted=False, is_idle=lambda: is_idle)
+    rates: asyncio.Queue[int] = asyncio.Queue()
+    probe.on_rate.append(rates.put_nowait)
+    async with probed() as url, background(probe.run(), name="probe"):
+        at = address_of(url)
+
+        def peer(number: int, port: int = at.port) -> PeerAddress:
+            return PeerAddress(node_id=node_id(number), host=at.host, port=port)
+
+        for is_idle in (False, True):
+            probe.measure([peer(2), peer(3, port=9)])
+            await probe.settled()
+            assert bool(probe.results) == is_idle
+        found = {each.node_id: each.rate for each in probe.results}
+        assert found[node_id(2)] > found[node_id(3)] == 0
+        assert total(metrics.link_bytes_per_second) == found[node_id(2)]
+        probe.measure([peer(5)])
+        assert await rates.get() >= found[node_id(2)]

@@ -1,239 +1,324 @@
-"""Segments over HTTP: from nodes that have them, and from others that misbehave."""
+"""Transfers between real nodes, and what a sender does with requests that ours never make."""
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import replace
-from functools import partial
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
-from aiohttp import web
+from msgspec.structs import replace
 
-from eagle_node.cache.partial_blob import BLOCK
-from eagle_node.cache.reader import ExternalBlob, FileIdentity
-from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import layout_of
+from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import InfoHash, digest_of
-from eagle_node.download.segment_client import (
-    LEAF_HASHES,
-    PIECE_LAYER,
-    PROBE_PATH,
-    SegmentClient,
-    segment_path,
-)
-from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.cluster_key import new_key
-from eagle_node.torrent.metainfo import SegmentTorrent
-from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import LOOPBACK, Parts, segment_client, serving
+from eagle_node.common.tasks import background, monotonic
+from eagle_node.common.values import digest_of
+from eagle_node.peer.protocol import FRAME_HEAD, MAX_VERSION, Frame, Root, TransferRequest
+from eagle_node.peer.receiver import Missing
+from eagle_node.peer.sender import MAX_THREADS_OF_HOST
+from eagle_node.security.cluster_key import KeyRing, new_key
+from tests.integration.peer.builders import Peer, Peers, root_for
+from tests.support.listener import open_stream
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, content
+from tests.unit.cache.builders import (
+    MIB,
+    FileStore,
+    content,
+    fill,
+    flip_bit,
+    hashes_of,
+    ingest,
+    read_now,
+    suspend,
+)
 
-DATA = content(5 * MIB + 777)
-FIRST = ByteRange(0, layout_of(len(DATA)).segments[0].stop)
+DATA = content(2 * MIB + 777)
+DIGEST = digest_of(DATA)
+PIECE = layout_of(len(DATA)).piece_size
+FIRST = layout_of(len(DATA)).segments[0].range
+ROOT = root_for(DATA, FIRST)
+REQUEST = TransferRequest(digest=DIGEST, size=len(DATA), root=ROOT, wanted=FIRST)
+only_plain = pytest.mark.parametrize("peers", ["plain"], indirect=True)
+only_tls = pytest.mark.parametrize("peers", ["tls"], indirect=True)
 
 
 @pytest.fixture
-async def client() -> AsyncIterator[SegmentClient]:
-    async with segment_client() as running:
-        yield running
-
-
-@pytest.fixture
-async def torrent(local: Parts) -> SegmentTorrent:
-    """The first segment of `DATA`, which is seeded."""
-    return (await local.seed(DATA))[0]
-
-
-async def read(
-    client: SegmentClient, at: PeerAddress, torrent: SegmentTorrent, run: ByteRange = FIRST
-) -> bytes:
-    """Blocks of a segment."""
-    return b"".join([data async for data in client.read(at, torrent, run)])
-
-
-@pytest.mark.parametrize("limit", [0, 20_000_000], ids=["unlimited", "limited"])
-async def test_a_holder_sends_segments_and_ranges_of_them(local: Parts, limit: int) -> None:
-    """Several at a time, within the limits of both ends; the bytes are counted."""
-
-    async def check(torrent: SegmentTorrent) -> None:
-        expected, length = DATA[torrent.segment.start :], torrent.segment.length
-        last_block = (length - 1) // BLOCK * BLOCK
-        for start, stop in ((0, length), (0, min(BLOCK, length)), (last_block, length)):
-            assert await read(client, at, torrent, ByteRange(start, stop)) == expected[start:stop]
-
-    server = local.segment_server(upload=limit)
-    async with serving(server) as at, segment_client(download=limit) as client:
-        await asyncio.gather(*map(check, await local.seed(DATA)))
-    assert total(local.metrics.peer_upload_bytes) > len(DATA)
-
-
-async def test_a_range_is_verified_against_the_root_alone(
-    local: Parts, client: SegmentClient
-) -> None:
-    """The range begins and ends within pieces. The holder's hashes lead from it to the root."""
-
-    async def tamper(fault: str, request: web.Request) -> web.Response:
-        start = blocks.start - (BLOCK if fault == "position" else 0)
-        wanted = {"Range": f"bytes={start}-{start + blocks.length - 1}"}
-        async with client.get(honest, request.path, wanted) as answer:
-            body = bytearray(await answer.read())
-        headers = {name: answer.headers[name] for name in (PIECE_LAYER, LEAF_HASHES)}
-        body[-1] ^= fault == "block"
-        headers |= {
-            "leaves": {LEAF_HASHES: ""},
-            "layer": {PIECE_LAYER: headers[PIECE_LAYER].swapcase()},
-            "base64": {LEAF_HASHES: "A"},
-        }.get(fault, {})
-        return web.Response(status=206, body=body, headers=headers)
-
-    data, blocks = content(100 * MIB), ByteRange(5 * BLOCK, 11 * BLOCK)
-    torrent = max(await local.seed(data), key=lambda each: each.segment.length)
-    assert torrent.segment.piece_length == 4 * BLOCK
-    async with serving(local.segment_server()) as honest:
-        for fault in ("", "block", "position", "leaves", "layer", "base64"):
-            async with serving(partial(tamper, fault)) as at:
-                with pytest.raises(DigestMismatch) if fault else nullcontext():
-                    found = await read(client, at, replace(torrent, layer=b""), blocks)
-                    assert found == data[torrent.segment.start :][blocks.start : blocks.stop]
-
-
-async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(
-    local: Parts, client: SegmentClient, torrent: SegmentTorrent
-) -> None:
-    """Digest and index are not enough. A deleted blob is not served at all."""
-
-    async def status(path: str, wanted: str = "bytes=0-0") -> int:
-        async with client.get(at, path, {"Range": wanted}) as answer:
-            return answer.status
-
-    right = segment_path(torrent.digest, 0, torrent.info_hash)
-    async with serving(local.segment_server()) as at:
-        assert await status(right) == 206
-        assert await status(right, f"bytes={torrent.segment.length}-") == 416
-        assert await status(segment_path(torrent.digest, 0, InfoHash(bytes(20)))) == 404
-        for digest, index in ((torrent.digest, 1), (torrent.digest, 999), (digest_of(b""), 0)):
-            assert await status(segment_path(digest, index, torrent.info_hash)) == 404
-        assert await local.cache.drop(torrent.digest)
-        assert await status(right) == 404
+async def holder(peers: Peers) -> Peer:
+    """A node that has `DATA`."""
+    peer = await peers.add()
+    await ingest(peer.cache, DATA)
+    return peer
 
 
 @asynccontextmanager
-async def not_reading(
-    app: web.Application, path: str
-) -> AsyncIterator[tuple[PeerAddress, socket.socket]]:
-    """Serve ``app`` to a client that requests ``path``, and reads only the status."""
-    with socket.socket() as listener, socket.socket() as silent:
-        for each, option in ((listener, socket.SO_SNDBUF), (silent, socket.SO_RCVBUF)):
-            each.setsockopt(socket.SOL_SOCKET, option, 4096)  # its socket buffer is full
-        listener.bind((LOOPBACK, 0))
-        async with serving(app, listener=listener) as at:
-            with silent:  # the server waits for its handlers when it stops
-                silent.connect((LOOPBACK, at.http_port))
-                silent.sendall(f"GET {path} HTTP/1.1\r\nHost: {LOOPBACK}\r\n\r\n".encode())
-                assert await asyncio.to_thread(silent.recv, 11) == b"HTTP/1.1 20"
-                yield at, silent
+async def asking(peer: Peer, *requests: TransferRequest) -> AsyncIterator[asyncio.StreamReader]:
+    """A connection on which ``requests`` were sent."""
+    tls = peer.identity.ssl_context(server=False) if peer.identity else None
+    reader, writer = await open_stream(peer.address.port, Preface.TRANSFER, tls)
+    try:
+        writer.write(b"".join(each.encode() for each in requests))
+        yield reader
+    finally:
+        writer.transport.abort()
 
 
-async def test_a_client_that_does_not_read_blocks_no_other_and_its_upload_ends_with_it(
-    local: Parts, client: SegmentClient, torrent: SegmentTorrent
+async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+    kind, length = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
+    return kind, await reader.readexactly(length)
+
+
+@pytest.mark.parametrize("size", [1, PIECE, 9 * MIB + 1])
+async def test_a_blob_arrives_verified_over_one_connection(peers: Peers, size: int) -> None:
+    """Both ends count its bytes."""
+    data = content(size)
+    sender = await peers.add()
+    node = await peers.add()
+    digest = await ingest(sender.cache, data)
+    file = await node.begin(data)
+    await node.fetch(sender.address, file, data)
+    await file.run(file.verify)
+    assert read_now(file) == data
+    assert sender.accepted == 1
+    assert node.traffic.take_recent().received == {(digest, sender.address): size}
+    await until(lambda: total(sender.metrics.peer_upload_bytes) == size)
+
+
+async def test_an_idle_connection_keeps_no_blob_open_and_serves_the_next_one(
+    peers: Peers, holder: Peer
 ) -> None:
-    """The listener does not count a closed connection, so nothing else would limit open files."""
-    path = segment_path(torrent.digest, 0, torrent.info_hash)
-    async with not_reading(local.segment_server(), path) as (at, silent):
-        assert local.cache.is_in_use(torrent.digest)
-        assert await read(client, at, torrent) == DATA[: FIRST.stop]
-        silent.shutdown(socket.SHUT_WR)
-        await until(lambda: not local.cache.is_in_use(torrent.digest), what="the upload to end")
+    node = await peers.add()
+    blobs = [content(PIECE, seed) for seed in range(2)]
+    for data in blobs:
+        await ingest(holder.cache, data)
+    await node.fetch(holder.address, await node.begin(DATA), DATA)
+    await until(lambda: not holder.cache.is_in_use(DIGEST), what="the upload to end")
+    for data in blobs:
+        await node.fetch(holder.address, await node.begin(data), data)
+    assert (holder.accepted, node.receiver.active) == (1, 0)
 
 
-async def test_a_probe_that_nobody_reads_takes_little_memory_and_ends(local: Parts) -> None:
-    """Anybody may request one."""
-    transports: list[asyncio.Transport | None] = []
-
-    async def note(request: web.Request, _: web.StreamResponse) -> None:
-        transports.append(request.transport)
-
-    app = local.segment_server(timeout_s=0.5)
-    app.on_response_prepare.append(note)
-    async with not_reading(app, PROBE_PATH):
-        (transport,) = transports
-        assert transport is not None
-        assert transport.get_write_buffer_size() < MIB // 4
-        await until(lambda: transport.is_closing(), what="the connection to close")
-
-
-async def test_only_a_few_probes_are_sent_at_a_time(local: Parts, client: SegmentClient) -> None:
-    async with serving(local.segment_server(upload=1)) as at, AsyncExitStack() as stack:
-        answers = [await stack.enter_async_context(client.get(at, PROBE_PATH)) for _ in range(17)]
-        assert [each.status for each in answers] == [200] * 16 + [429]
-
-
-async def test_a_segment_of_a_modified_file_is_never_completed(
-    local: Parts, tmp_path: Path
+@pytest.mark.parametrize("span", [FIRST, ByteRange(PIECE, 4 * PIECE)], ids=["segment", "part"])
+async def test_any_pieces_of_any_span_are_verified_against_its_root(
+    peers: Peers, holder: Peer, span: ByteRange
 ) -> None:
-    """The file belongs to containerd, so it can change at any time."""
-    async with segment_client() as client:
-        torrents, digest = await local.seed(DATA), digest_of(DATA)
-        path = tmp_path / "blob"
-        path.write_bytes(DATA)
-        file = ExternalBlob(digest=digest, path=path, identity=FileIdentity.of(path.stat()))
-        await local.cache.drop(digest)
-        local.cache.add_external(file)
-        local.downloads.seeding.add_committed(digest, torrents)
-        async with serving(local.segment_server()) as at:
-            torrent = max(torrents, key=lambda each: each.segment.piece_length)
-            start, blocks = torrent.segment.start, ByteRange(BLOCK, 3 * BLOCK)
-            assert await read(client, at, torrent, blocks) == DATA[start:][BLOCK : 3 * BLOCK]
-            path.write_bytes(bytes(len(DATA)))
-            with pytest.raises(Unavailable):
-                await read(client, at, torrent, blocks)
+    """The second request does without the hashes."""
+    node = await peers.add()
+    file = await node.begin(DATA)
+    for run in (ByteRange(2 * PIECE, 3 * PIECE), ByteRange(PIECE, 2 * PIECE)):
+        await node.receive(holder.address, file, [(run, root_for(DATA, span))])
+    assert list(file.have()) == [ByteRange(PIECE, 3 * PIECE)]
 
 
-@pytest.mark.parametrize("fault", ["disconnect", "stall", "trickle", "404", "short"])
-async def test_a_request_fails_if_the_peer_does_not_send_the_range(
-    client: SegmentClient, torrent: SegmentTorrent, fault: str
+@only_plain
+@pytest.mark.parametrize("place", ["partial", "external"])
+async def test_a_node_offers_all_that_it_has(peers: Peers, tmp_path: Path, place: str) -> None:
+    sender = await peers.add()
+    node = await peers.add()
+    if place == "partial":
+        await suspend(sender.cache, DATA, FIRST)
+    else:
+        FileStore(sender.cache, tmp_path).add(DATA)
+    file = await node.begin(DATA)
+    await node.fetch(sender.address, file, DATA, FIRST)
+    assert read_now(file) == DATA[: FIRST.stop]
+
+
+async def test_pieces_pass_along_a_chain_while_they_arrive(peers: Peers) -> None:
+    """Its first node has no byte when the others ask."""
+    chain = [await peers.add() for _ in range(3)]
+    files = [await each.begin(DATA) for each in chain]
+    async with AsyncExitStack() as stack:
+        for file in files:
+            file.want_all()
+            stack.enter_context(file.downloading())
+        fetches = asyncio.gather(
+            chain[1].fetch(chain[0].address, files[1], DATA),
+            chain[2].fetch(chain[1].address, files[2], DATA),
+        )
+        await until(lambda: chain[0].accepted and chain[1].accepted)
+        files[0].expect(FIRST, hashes_of(DATA, FIRST))
+        await fill(files[0], DATA, ByteRange(0, PIECE))
+        await until(lambda: files[2].received == PIECE, what="the first piece")
+        await fill(files[0], DATA)
+        await fetches
+    await files[2].run(files[2].verify)
+    assert read_now(files[2]) == DATA
+
+
+async def test_a_sender_waits_only_while_its_own_download_runs(peers: Peers) -> None:
+    sender = await peers.add()
+    file = await sender.begin(DATA)
+    file.want_all()
+    async with AsyncExitStack() as stack:
+        with file.downloading():
+            reader = await stack.enter_async_context(asking(sender, REQUEST))
+            assert await read_frame(reader) == (Frame.WAITING, b"")
+        while (kind := (await read_frame(reader))[0]) == Frame.WAITING:
+            pass
+    assert kind == Frame.MISSING
+
+
+async def test_a_damaged_piece_does_not_leave_its_node(peers: Peers, holder: Peer) -> None:
+    flip_bit(holder.cache.directory(DIGEST) / "data", 2 * PIECE)
+    node = await peers.add()
+    file = await node.begin(DATA)
+    with pytest.raises(Missing, match=f"lacks the piece at {2 * PIECE}"):
+        await node.fetch(holder.address, file, DATA)
+    assert read_now(file) == DATA[: 2 * PIECE]
+    await until(lambda: not holder.cache.is_whole(DIGEST), what="the damage to be noted")
+
+
+@only_plain
+async def test_a_child_gets_no_pieces_of_other_bytes_than_its_root_names(peers: Peers) -> None:
+    """A seeder has announced other bytes. The registry then sends the right ones."""
+    other = content(len(DATA), 1)
+    sender = await peers.add()
+    file = await sender.begin(DATA)
+    file.want_all()
+    file.expect(FIRST, hashes_of(other, FIRST))
+    with file.downloading():
+        async with asking(sender, replace(REQUEST, root=root_for(other, FIRST))) as reader:
+            assert (await read_frame(reader))[0] == Frame.HASHES
+            await fill(file, DATA, FIRST)
+            while (kind := (await read_frame(reader))[0]) == Frame.WAITING:
+                pass
+    assert kind == Frame.MISSING
+
+
+WITHOUT_ACCESS: list[dict[str, Any]] = [
+    {"root": replace(ROOT, hash=bytes(32))},
+    {"root": replace(ROOT, hash=bytes(32)), "has_hashes": True},
+    {"root": replace(ROOT, stop=PIECE), "wanted": ByteRange(0, PIECE)},
+    {"root": Root(0, 0, root_for(DATA, ByteRange(0, 0)).hash), "wanted": ByteRange(0, 0)},
+    {"root": replace(ROOT, stop=2**64 - 1)},
+    {"root": root_for(DATA, ByteRange(0, len(DATA))), "wanted": ByteRange(0, len(DATA))},
+    {"wanted": ByteRange(FIRST.stop, FIRST.stop + PIECE)},
+    {"wanted": ByteRange(0, FIRST.stop + PIECE)},
+    {"wanted": ByteRange(1, PIECE)},
+    {"wanted": ByteRange(PIECE, 0)},
+    {"size": len(DATA) + 1},
+    {"size": 2**64 - 1},
+    {"digest": digest_of(b"unknown")},
+]
+
+
+async def test_only_who_knows_the_root_of_a_span_gets_its_pieces(holder: Peer) -> None:
+    """A refusal does not tell whether the blob is there. The connection stays usable."""
+    requests = [replace(REQUEST, **each) for each in WITHOUT_ACCESS]
+    async with asking(holder, *requests, REQUEST) as reader:
+        frames = [await read_frame(reader) for _ in requests]
+        assert set(frames) == {(Frame.MISSING, b"it does not have these pieces")}
+        assert await read_frame(reader) == (Frame.HASHES, hashes_of(DATA, FIRST))
+        assert await read_frame(reader) == (Frame.DATA, DATA[: FIRST.stop])
+
+
+@only_plain
+async def test_a_request_of_another_version_is_told_so(holder: Peer) -> None:
+    async with asking(holder, replace(REQUEST, version=MAX_VERSION + 1)) as reader:
+        assert b"upgrade the older one" in (await read_frame(reader))[1]
+
+
+async def test_a_peer_that_does_not_read_blocks_no_other_and_its_upload_ends_with_it(
+    peers: Peers, holder: Peer
 ) -> None:
-    async def answer(request: web.Request) -> web.StreamResponse:
-        if fault in ("404", "short"):
-            return web.Response(status=404 if fault == "404" else 206, body=bytes(7))
-        layer = base64.b64encode(torrent.layer).decode()
-        response = web.StreamResponse(status=206, headers={PIECE_LAYER: layer})
-        response.content_length = 4 * BLOCK
-        await response.prepare(request)
-        await response.write(DATA[: 2 * BLOCK])
-        while request.transport is not None:
-            if fault == "disconnect":
-                request.transport.close()
-            elif fault == "trickle":
-                await response.write(b"0")
-            await asyncio.sleep(0.1)
-        return response
-
-    async with serving(answer) as at, segment_client(silence_s=0.5) as impatient:
-        with pytest.raises(Unavailable):
-            await read(impatient, at, torrent, ByteRange(0, 4 * BLOCK))
-    with pytest.raises(Unavailable, match="refused"):
-        await read(client, at, torrent)
+    node = await peers.add()
+    async with asking(holder, *[REQUEST] * 200) as reader:
+        await read_frame(reader)
+        await node.fetch(holder.address, await node.begin(DATA), DATA)
+        assert holder.cache.is_in_use(DIGEST)
+    await until(lambda: not holder.cache.is_in_use(DIGEST), what="the upload to end")
 
 
-async def test_a_cluster_key_admits_its_nodes_only(local: Parts, torrent: SegmentTorrent) -> None:
-    """The nodes use mutual TLS."""
-    key = new_key()
-    ours, theirs = NodeIdentity(key), NodeIdentity(key)
-    other_cluster = NodeIdentity(new_key()).ssl_context(server=False)
-    async with serving(local.segment_server(), ours.ssl_context(server=True)) as at:
-        async with segment_client(theirs.ssl_context(server=False)) as client:
-            for _ in range(2):
-                assert await read(client, at, torrent) == DATA[: FIRST.stop]
-        for tls in (None, other_cluster):
-            async with segment_client(tls) as client:
-                with pytest.raises(Unavailable):
-                    await read(client, at, torrent)
+@only_plain
+async def test_one_host_gets_a_bounded_number_of_threads(peers: Peers) -> None:
+    sender = await peers.add()
+    file = await sender.begin(DATA)
+    file.want_all()
+    async with AsyncExitStack() as stack:
+        stack.enter_context(file.downloading())
+        connections = (asking(sender, REQUEST) for _ in range(MAX_THREADS_OF_HOST + 3))
+        readers = [await stack.enter_async_context(each) for each in connections]
+        answers = await asyncio.gather(*(each.read(1) for each in readers))
+    assert answers.count(b"") == 3
+
+
+@pytest.mark.parametrize("limit", ["upload", "download"])
+async def test_a_transfer_keeps_the_limit_of_either_end(
+    peers: Peers, holder: Peer, limit: str
+) -> None:
+    node = await peers.add()
+    (holder if limit == "upload" else node).traffic.change(**{limit: 5 * MIB})
+    began = monotonic()
+    await node.fetch(holder.address, await node.begin(DATA), DATA)
+    assert monotonic() - began > 0.29
+
+
+@only_plain
+@pytest.mark.parametrize("limit", ["upload", "download"])
+async def test_a_transfer_can_be_left_while_it_waits_for_a_limit(
+    peers: Peers, holder: Peer, limit: str
+) -> None:
+    """Its pieces can be claimed again at once."""
+    node = await peers.add()
+    traffic = (holder if limit == "upload" else node).traffic
+    traffic.change(**{limit: 1})
+    file = await node.begin(DATA)
+    async with background(node.fetch(holder.address, file, DATA), name="fetch"):
+        await until(lambda: getattr(traffic, limit).has_waiters, what="the limit to apply")
+    traffic.change(**{limit: 0})
+    await node.fetch(holder.address, file, DATA)
+    assert not file.missing(file.range)
+
+
+async def test_transfers_that_are_cancelled_at_any_time_leave_nothing_behind(
+    peers: Peers, holder: Peer
+) -> None:
+    node = await peers.add()
+    file = await node.begin(DATA)
+    for turn in range(40):
+        async with background(node.fetch(holder.address, file, DATA), name="fetch"):
+            await asyncio.sleep(turn / 10_000)
+        file.want_all()
+        await until(lambda: file.needed(file.range) == file.missing(file.range), interval=0.001)
+    await node.fetch(holder.address, file, DATA)
+    await file.run(file.verify)
+    assert read_now(file) == DATA
+    assert (file.received, node.receiver.active) == (len(DATA), 0)
+
+
+@only_tls
+@pytest.mark.parametrize("key", [None, new_key()], ids=["no key", "other key"])
+async def test_a_cluster_key_admits_its_nodes_only(
+    peers: Peers, holder: Peer, key: KeyRing | None
+) -> None:
+    node = await peers.add_with(key)
+    file = await node.begin(DATA)
+    with pytest.raises(Unavailable):
+        await node.fetch(holder.address, file, DATA)
+    assert not total(holder.metrics.peer_upload_bytes)
+
+
+@only_tls
+@pytest.mark.parametrize("end", ["sender", "receiver"])
+async def test_a_connection_is_not_used_after_its_key_was_removed(
+    peers: Peers, holder: Peer, end: str
+) -> None:
+    """It is in use at that moment."""
+    node = await peers.add()
+    file = await node.begin(DATA)
+    node.traffic.change(download=1)
+    async with background(node.fetch(holder.address, file, DATA, FIRST), name="fetch") as first:
+        await until(lambda: node.traffic.download.has_waiters, what="the transfer to begin")
+        identity = (holder if end == "sender" else node).identity
+        assert identity is not None
+        identity.use(new_key())
+        node.traffic.change(download=0)
+        await first
+    with pytest.raises(Unavailable):
+        await node.fetch(holder.address, file, DATA)
+    assert file.received == FIRST.length

@@ -1,91 +1,164 @@
-"""The client, over real channels on loopback."""
+"""Calls over real HTTP on loopback: to our own server, and to others that misbehave."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import socket
-from collections.abc import AsyncIterator
-from types import SimpleNamespace
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing, asynccontextmanager, suppress
 
-import grpc.aio
 import pytest
-from msgspec.structs import replace
+from aiohttp import web
+from msgspec.structs import asdict, replace
 
-from eagle_node.common.errors import (
-    Denied,
-    EagleError,
-    NoSpace,
-    Unavailable,
-    Unreachable,
-)
+from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, Unreachable
 from eagle_node.common.net import Address
-from eagle_node.common.ranges import ByteRange
-from eagle_node.registry.credentials import ANONYMOUS, Credentials
-from eagle_node.rpc.client import AVOID_S, SeederClient
-from eagle_node.rpc.messages import FetchReply, HeartbeatEvent, InlineEvent, LayoutEvent, methods
-from tests.unit.rpc.examples import (
+from eagle_node.common.values import digest_of
+from eagle_node.peer.client import AVOID_S, SeederClient
+from eagle_node.peer.protocol import (
+    EXPIRED_S,
+    MAX_PREFETCHED,
+    MAX_VERSION,
+    FetchCall,
+    Header,
+    Heartbeat,
+    ManifestCall,
+    ManifestReply,
+    Permission,
+    PrefetchCall,
+    Reply,
+    Root,
+    Roots,
+    encode_reply,
+)
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.registry.images import BlobDescriptor
+from eagle_node.registry.names import Tag
+from eagle_node.registry.responses import MAX_MANIFEST, BlobPermission, Manifest
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import new_key
+from eagle_node.security.trust import Trust
+from eagle_node.tracker.messages import PeerAddress
+from tests.support import http
+from tests.unit.peer.examples import (
     BLOB,
-    BYTES,
-    FILE,
-    FOUND,
-    LAYERS,
-    MANIFEST,
-    PERMISSION,
-    QUERY,
-    RANGE,
-    REPLIES,
+    FETCH,
+    FIRST,
     REPOSITORY,
-    REQUEST,
     RIGHT,
-    ROOTS,
-    Handler,
-    generated_modules,
-    patient_client,
+    Seeder,
+    address_of,
     serving,
 )
 
-NOBODY, OTHER = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
+NOBODY = Address("127.0.0.1", 1)
+OTHER = Address("127.0.0.1", 2)
 """Ports that refuse connections."""
-PROMPT_S = 15
-"""Less than gRPC's own connect timeout of 20 s."""
+QUERY = ManifestQuery(REPOSITORY, Tag("latest"), "GET", ("a/b", "c/d"), RIGHT, no_cache=True)
+HEADER = Header(
+    size=7, node=PeerAddress(node_id=FETCH.node.node_id, host="10.9.9.9", port=9), age_s=1
+)
 
 
 @pytest.fixture
 async def client() -> AsyncIterator[SeederClient]:
-    async with patient_client() as client:
+    async with SeederClient("caller", silence_s=3600) as client:
         yield client
 
 
-async def fetch_all(client: SeederClient, seeder: Address) -> list[FetchReply]:
-    return [reply async for reply in client.fetch(seeder, REQUEST)]
+async def fetch_all(client: SeederClient, seeder: Address) -> list[Reply]:
+    """The replies, without the heartbeats of a slow machine."""
+    return [each async for each in client.stream(seeder, FETCH, RIGHT) if each != Heartbeat()]
 
 
-async def fetch_first(client: SeederClient, seeder: Address) -> Any:
+async def fetch_first(client: SeederClient, seeder: Address) -> AsyncGenerator[Reply, None]:
     """A stream whose first reply has arrived."""
-    replies = client.fetch(seeder, REQUEST)
-    assert await anext(replies) == REPLIES[0]
+    replies = client.stream(seeder, FETCH, RIGHT)
+    assert await anext(replies) == FIRST
     return replies
 
 
-async def test_requests_and_replies_arrive_unchanged(client: SeederClient) -> None:
-    async with serving(handler := Handler(*REPLIES)) as seeder:
-        assert await fetch_all(client, seeder) == list(REPLIES)
-        assert await client.manifest(seeder, QUERY) == replace(MANIFEST, source="peers")
-        assert await client.check_blob(seeder, BLOB, RIGHT) == PERMISSION
-        assert await client.roots(seeder, BLOB, ANONYMOUS) == ROOTS
-        await client.prefetch(seeder, REPOSITORY, LAYERS, RIGHT)
-        replies = client.resolve(seeder, FILE, RIGHT)
-        assert [reply async for reply in replies] == [HeartbeatEvent(received=0), FOUND]
-    others = [(BLOB, RIGHT), (BLOB, ANONYMOUS), (REPOSITORY, LAYERS, RIGHT), (FILE, RIGHT)]
-    assert handler.asked == [REQUEST, QUERY, *others]
+@asynccontextmanager
+async def sending(parts: Iterable[bytes], *, hangs: bool = False) -> AsyncIterator[Address]:
+    """A server that answers a call with these bytes."""
+    may_end = asyncio.Event()
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        with suppress(ConnectionError):
+            for part in parts:
+                await response.write(part)
+                await asyncio.sleep(0)
+        if hangs:
+            await may_end.wait()
+        return response
+
+    async with http.web_server(web.post("/{path:.*}", answer)) as url:
+        yield address_of(url)
+        may_end.set()
+
+
+async def test_a_call_and_its_replies_arrive_unchanged(client: SeederClient) -> None:
+    replies = [FIRST, Roots(roots=(Root(0, 1 << 33, bytes(range(32))),))]
+    seeder = Seeder(*replies)
+    async with serving(seeder) as at:
+        assert await fetch_all(client, at) == replies
+    ((call, caller),) = seeder.calls
+    assert replace(call, authorization=b"") == replace(FETCH, version=MAX_VERSION, node_id="caller")
+    assert (caller.host, caller.credentials) == ("127.0.0.1", RIGHT)
+
+
+async def test_a_header_names_the_address_that_has_answered(client: SeederClient) -> None:
+    """A node cannot make its callers dial another host."""
+    async with serving(Seeder(HEADER)) as at:
+        (header,) = await fetch_all(client, at)
+    assert header == replace(HEADER, node=replace(HEADER.node, host=at.host, port=at.port))
+
+
+async def test_the_largest_manifest_arrives_with_its_permission(client: SeederClient) -> None:
+    reply = ManifestReply(
+        digest=BLOB.digest,
+        media_type="a/b",
+        size=MAX_MANIFEST,
+        body=bytes(MAX_MANIFEST),
+        stale=True,
+        warnings=('299 - "moving"',),
+    )
+    seeder = Seeder(reply)
+    async with serving(seeder) as at:
+        assert await client.manifest(at, QUERY) == Manifest(**asdict(reply), source="peers")
+    call = seeder.calls[0][0]
+    assert isinstance(call, ManifestCall)
+    assert (call.reference, call.accept, call.no_cache) == ("latest", QUERY.accept, True)
+
+
+async def test_a_check_needs_a_permission_as_its_reply(client: SeederClient) -> None:
+    async with serving(Seeder(Permission(size=1 << 33, age_s=0.007, stale=True), FIRST)) as at:
+        found = await client.check_blob(at, BLOB, ANONYMOUS)
+    assert found == BlobPermission(size=1 << 33, age_s=0.007, stale=True)
+    async with serving(Seeder(FIRST)) as at:
+        with pytest.raises(Unavailable, match="sent no Permission"):
+            await client.check_blob(at, BLOB, ANONYMOUS)
+
+
+async def test_a_prefetch_names_the_first_blobs_of_a_huge_image(client: SeederClient) -> None:
+    blobs = [BlobDescriptor(digest=digest_of(b"%d" % size), size=size) for size in range(1000)]
+    seeder = Seeder()
+    async with serving(seeder) as at:
+        await client.prefetch(at, REPOSITORY, blobs, RIGHT)
+    call = seeder.calls[0][0]
+    assert isinstance(call, PrefetchCall)
+    assert [each.size for each in call.blobs] == list(range(MAX_PREFETCHED))
 
 
 @pytest.mark.parametrize(
     "error",
     [
-        Denied("token wanted\nfor ü", status=401, code="UNAUTHORIZED", challenge='Bearer a="ü"'),
+        Denied("token wanted for ü", status=401, code="UNAUTHORIZED", challenge='Bearer a="ü"'),
         Denied("", status=404, code="BLOB_UNKNOWN"),
         Unavailable("origin is down"),
     ],
@@ -93,80 +166,120 @@ async def test_requests_and_replies_arrive_unchanged(client: SeederClient) -> No
 async def test_a_seeders_error_is_raised_after_its_replies(
     client: SeederClient, error: EagleError
 ) -> None:
-    async with serving(Handler(REPLIES[0], error=error)) as seeder:
-        replies = await fetch_first(client, seeder)
+    async with serving(Seeder(FIRST, error=error)) as at:
+        replies = await fetch_first(client, at)
         with pytest.raises(EagleError) as raised:
             await anext(replies)
     assert (raised.type, vars(raised.value)) == (type(error), vars(error))
     assert str(error) in str(raised.value)
 
 
-async def test_a_seeders_no_space_error_becomes_unavailable(client: SeederClient) -> None:
-    async with serving(Handler(error=NoSpace("the disk is full"))) as seeder:
-        with pytest.raises(Unavailable, match=f"{seeder}: the disk is full") as raised:
-            await fetch_all(client, seeder)
+async def test_a_seeders_full_disk_is_not_taken_for_the_callers(client: SeederClient) -> None:
+    async with serving(Seeder(error=NoSpace("the disk is full"))) as at:
+        with pytest.raises(Unavailable, match="the disk is full") as raised:
+            await fetch_all(client, at)
     assert raised.type is Unavailable
 
 
-async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
-    handler = Handler(REPLIES[0], hang=True)
-    async with serving(handler) as seeder, patient_client(heartbeat_timeout_s=0.2) as client:
-        with pytest.raises(Unreachable, match=f"{seeder} is silent"):
-            await anext(await fetch_first(client, seeder))
-        await handler.ended.wait()
+async def test_an_untrusted_node_neither_grants_nor_denies() -> None:
+    async with SeederClient(trust=Trust.NONE) as client:
+        async with serving(Seeder(HEADER)) as at:
+            (header,) = await fetch_all(client, at)
+        assert isinstance(header, Header)
+        assert header.age_s == EXPIRED_S
+        for seeder in (Seeder(Permission()), Seeder(error=Denied("no", status=403, code="X"))):
+            async with serving(seeder) as at:
+                with pytest.raises(Unavailable):
+                    await client.check_blob(at, BLOB, ANONYMOUS)
 
 
-async def test_the_first_reply_has_no_timeout() -> None:
-    """The seeder may be hashing the blob."""
-    async with serving(Handler(hang=True)) as at, patient_client(heartbeat_timeout_s=0.1) as client:
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(fetch_all(client, at), 0.5)
+async def test_only_nodes_of_the_cluster_are_answered() -> None:
+    key = new_key()
+    seeder = Seeder(FIRST)
+    async with serving(seeder, identity=NodeIdentity(key)) as at:
+        for identity in (NodeIdentity(new_key()), None):
+            async with SeederClient(identity=identity) as client:
+                with pytest.raises(Unavailable):
+                    await fetch_all(client, at)
+        assert not seeder.calls
+        async with SeederClient(identity=NodeIdentity(key)) as client:
+            assert await fetch_all(client, at) == [FIRST]
 
 
-async def test_closing_a_stream_cancels_the_handler(client: SeederClient) -> None:
-    async with serving(handler := Handler(REPLIES[0], hang=True)) as seeder:
-        await (await fetch_first(client, seeder)).aclose()
-        await handler.ended.wait()
+async def test_a_busy_seeder_sends_heartbeats_until_its_caller_leaves(client: SeederClient) -> None:
+    seeder = Seeder(hangs=True)
+    async with serving(seeder) as at:
+        async with aclosing(client.stream(at, FETCH, RIGHT)) as replies:
+            assert await anext(replies) == Heartbeat()
+        await seeder.ended.wait()
 
 
-async def test_cancelling_the_reader_cancels_the_handler(client: SeederClient) -> None:
-    async with serving(handler := Handler(REPLIES[0], hang=True)) as seeder:
-        replies = await fetch_first(client, seeder)
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(anext(replies), 0.01)
-        await handler.ended.wait()
-
-
-async def test_a_caller_disconnect_is_not_logged_as_an_error(
+async def test_a_caller_that_leaves_is_no_error_in_the_log(
     client: SeederClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving(Handler(REPLIES[0], *[InlineEvent(data=bytes(1 << 20))] * 8)) as seeder:
-        for _ in range(20):
-            await (await fetch_first(client, seeder)).aclose()
+    async with serving(Seeder(FIRST, *[ManifestReply(body=bytes(1 << 20))] * 8)) as at:
+        for _ in range(10):
+            await (await fetch_first(client, at)).aclose()
     assert [each for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
-async def test_closing_the_client_ends_its_streams_with_an_error_not_a_cancellation() -> None:
-    async with serving(Handler(REPLIES[0], hang=True)) as seeder:
-        async with patient_client() as client:
-            reader = asyncio.ensure_future(anext(await fetch_first(client, seeder)))
-            await asyncio.sleep(0)
-        with pytest.raises(Unavailable):
-            await reader
+async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
+    async with (
+        sending([encode_reply(FIRST)], hangs=True) as at,
+        SeederClient(silence_s=0.5) as client,
+    ):
+        with pytest.raises(Unreachable, match=f"{at} does not answer"):
+            await fetch_all(client, at)
 
 
-async def test_a_refusing_port_fails_all_callers_at_once(client: SeederClient) -> None:
-    calls = asyncio.gather(*(fetch_all(client, NOBODY) for _ in range(8)), return_exceptions=True)
-    assert set(map(type, await asyncio.wait_for(calls, PROMPT_S))) == {Unreachable}
+@pytest.mark.parametrize(
+    ("parts", "why"),
+    [
+        pytest.param([b"<html>\n"], "broken reply", id="no JSON"),
+        pytest.param([b'{"type":"Header","size":-1}\n'], "broken reply", id="invalid"),
+        pytest.param([encode_reply(FIRST)[:-2]], "it is cut", id="cut"),
+        pytest.param(itertools.repeat(b" " * (1 << 20)), "more than", id="endless"),
+    ],
+)
+async def test_a_broken_reply_ends_the_call(
+    client: SeederClient, parts: Iterable[bytes], why: str
+) -> None:
+    async with sending(parts) as at:
+        with pytest.raises(Unavailable, match=why):
+            await fetch_all(client, at)
 
 
-async def test_an_unresponsive_port_fails_within_the_connect_timeout_and_comes_last() -> None:
+async def test_a_reply_that_trickles_has_a_deadline() -> None:
+    seconds = itertools.count()
+    client = SeederClient(clock=lambda: next(seconds))
+    async with sending(itertools.repeat(b" ")) as at, client:
+        with pytest.raises(Unavailable, match="for one reply"):
+            await fetch_all(client, at)
+
+
+async def test_an_unknown_reply_is_only_a_sign_of_life(client: SeederClient) -> None:
+    async with sending([b'{"type":"Newer"}\n{"type":"Heartbeat","received":7,"newer":1}\n']) as at:
+        assert [each async for each in client.stream(at, FETCH, RIGHT)] == [Heartbeat(), FIRST]
+
+
+async def test_a_redirect_is_not_followed(client: SeederClient) -> None:
+    """The call has the client's credentials."""
+
+    async def redirect(_: web.Request) -> web.Response:
+        raise web.HTTPTemporaryRedirect(f"http://{NOBODY}/")
+
+    async with http.web_server(web.post(FetchCall.PATH, redirect)) as url:
+        with pytest.raises(Unavailable, match="is no seeder: it answers 307"):
+            await fetch_all(client, address_of(url))
+
+
+async def test_a_frozen_seeder_is_unreachable_and_comes_last() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        silent = Address(*listener.getsockname())
-        async with SeederClient(connect_timeout_s=0.2) as client, asyncio.timeout(PROMPT_S):
+        frozen = Address(*listener.getsockname())
+        async with SeederClient(silence_s=0.2) as client:
             with pytest.raises(Unreachable):
-                await client.manifest(silent, QUERY)
-            assert client.live_first([silent, OTHER]) == [OTHER, silent]
+                await client.manifest(frozen, QUERY)
+            assert client.live_first([frozen, OTHER]) == [OTHER, frozen]
 
 
 async def test_a_dead_seeder_comes_last_for_some_seconds() -> None:
@@ -180,72 +293,15 @@ async def test_a_dead_seeder_comes_last_for_some_seconds() -> None:
 
 
 @pytest.mark.parametrize("failed_calls", [0, 3])
-async def test_a_seeder_that_dies_is_unreachable_only_until_its_restart(
+async def test_a_seeder_is_unreachable_only_until_its_restart(
     client: SeederClient, failed_calls: int
 ) -> None:
-    """Neither a lost connection nor a failed attempt leaves a back-off behind."""
-    async with serving(Handler(REPLIES[0], hang=True)) as seeder:
-        replies = await fetch_first(client, seeder)
-    with pytest.raises(Unreachable):
-        await anext(replies)
+    """Neither a kept connection nor a failed attempt leaves a back-off behind."""
+    async with serving(Seeder(FIRST)) as at:
+        await fetch_all(client, at)
     for _ in range(failed_calls):
         with pytest.raises(Unreachable):
-            await fetch_all(client, seeder)
-    async with serving(Handler(*REPLIES), port=seeder.port):
-        assert await fetch_all(client, seeder) == list(REPLIES)
-
-
-async def test_the_next_seeder_continues_a_range_with_its_own_credentials(
-    client: SeederClient,
-) -> None:
-    broken, whole = Handler(error=Unavailable("broken off")), Handler()
-    wanted = ByteRange(RANGE.start, RANGE.stop + RANGE.length)
-    async with serving(broken) as first, serving(whole) as second:
-        sent: dict[Address, Credentials] = {NOBODY: RIGHT, first: RIGHT, second: ANONYMOUS}
-        chunks = client.read(list(sent), BLOB, sent.__getitem__, wanted, read_timeout_s=30)
-        assert [chunk async for chunk in chunks] == [*BYTES, *BYTES]
-    assert broken.asked == [(BLOB, RIGHT, wanted)]
-    assert whole.asked == [(BLOB, ANONYMOUS, ByteRange(RANGE.stop, wanted.stop))]
-
-
-async def test_a_read_without_seeders_is_unavailable(client: SeederClient) -> None:
-    with pytest.raises(Unavailable, match="no seeder is known"):
-        await anext(client.read([], BLOB, lambda _: RIGHT, RANGE, read_timeout_s=30))
-
-
-@pytest.fixture
-async def other_seeder() -> AsyncIterator[Address]:
-    """Another implementation, on protoc's code. It sends no trailers, and lacks most methods."""
-    messages, stubs = generated_modules()
-
-    async def fetch(request: Any, _: Any) -> AsyncIterator[Any]:
-        yield messages.FetchReply()  # an event of a later release
-        yield messages.FetchReply(layout={"size": len(request.blob.digest), "version": 1})
-
-    async def roots(request: Any, context: Any) -> None:
-        await context.abort(grpc.StatusCode.NOT_FOUND, request.repository)
-
-    async def unimplemented(_: Any, context: Any) -> None:
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found")
-
-    server = grpc.aio.server()
-    handlers = dict.fromkeys(methods(), unimplemented) | {"Fetch": fetch, "Roots": roots}
-    stubs.add_SeederServicer_to_server(SimpleNamespace(**handlers), server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    yield Address("127.0.0.1", port)
-    await server.stop(None)
-
-
-async def test_unknown_events_are_ignored(client: SeederClient, other_seeder: Address) -> None:
-    assert await fetch_all(client, other_seeder) == [LayoutEvent(size=71, version=1, age_ms=0)]
-
-
-async def test_statuses_without_a_trailer_are_understood(
-    client: SeederClient, other_seeder: Address
-) -> None:
-    with pytest.raises(Denied, match=REPOSITORY.name) as raised:
-        await client.roots(other_seeder, BLOB, ANONYMOUS)
-    assert raised.value.status == 404
-    with pytest.raises(Unavailable, match="Method not found"):
-        await client.check_blob(other_seeder, BLOB, RIGHT)
+            await fetch_all(client, at)
+    async with serving(Seeder(FIRST), port=at.port):
+        assert await fetch_all(client, at) == [FIRST]
+        assert client.live_first([at, OTHER]) == [at, OTHER]

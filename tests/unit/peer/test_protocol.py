@@ -1,181 +1,139 @@
-"""The contract: it is read as protoc reads it, and messages and errors arrive unchanged."""
+"""Messages and errors arrive unchanged, and within their bounds."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from contextlib import suppress
 
+import msgspec
 import pytest
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from hypothesis import given
 from hypothesis import strategies as st
 
+from eagle_node.common import json
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
     DigestMismatch,
     EagleError,
+    Malformed,
     NoResponse,
-    NoSpace,
-    StartError,
     Unavailable,
+    Unverifiable,
+)
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import digest_of
+from eagle_node.peer import protocol
+from eagle_node.peer.protocol import (
+    EXPIRED_S,
+    Error,
+    Reply,
+    Root,
+    TransferRequest,
+    age_on_wire,
+    decode_reply,
+    encode_reply,
 )
 from eagle_node.registry.names import BadName
-from eagle_node.rpc.messages import (
-    FetchReply,
-    HeartbeatEvent,
-    InlineEvent,
-    LayoutEvent,
-    Method,
-    SegmentEvent,
-    decode_error,
-    encode_error,
-    event_fields,
-    event_of,
-    file_descriptor,
-    message,
-    methods,
-    parsed,
-    serialized,
-)
-from tests.unit.rpc.examples import generated_modules
+from tests.fuzz.examples import changed, examples
+from tests.unit.peer.examples import BLOB, FETCH
 
-u32, u64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
-events = st.one_of(
-    st.builds(LayoutEvent, size=u64, version=u32, bittorrent_port=u32, http_port=u32, age_ms=u64),
-    st.builds(SegmentEvent, index=u32, root=st.binary(max_size=32)),
-    st.builds(InlineEvent, data=st.binary(), age_ms=u64),
-    st.builds(HeartbeatEvent, received=u64, queued=st.booleans()),
-)
-texts, headers = st.text(max_size=200), st.none() | st.text(min_size=1, max_size=200)
+REPLIES = [
+    each
+    for each in vars(protocol).values()
+    if isinstance(each, type) and issubclass(each, Reply) and each is not Reply
+]
+u64 = st.integers(0, 2**64 - 1)
+texts = st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=200)
+headers = st.none() | texts
 statuses = st.integers(400, 599)
+KEPT = (BadDigest, NoResponse, Unavailable, Unverifiable, DigestMismatch)
 errors = st.one_of(
     st.builds(Denied, texts, status=statuses, code=texts, challenge=headers, retry_after=headers),
-    *(st.builds(c, texts) for c in (BadDigest, NoSpace, NoResponse, Unavailable, DigestMismatch)),
+    *(st.builds(kind, texts) for kind in KEPT),
 )
 
 
-def test_the_file_is_read_as_protoc_reads_it() -> None:
-    """Names, numbers, types, oneofs and methods are the same."""
-    compiled = FileDescriptorProto.FromString(generated_modules()[0].DESCRIPTOR.serialized_pb)
-    assert list(methods().values()) == [
-        Method(
-            f"/{compiled.package}.{service.name}/{method.name}",
-            method.input_type.rpartition(".")[2],
-            method.output_type.rpartition(".")[2],
-            method.server_streaming,
-        )
-        for service in compiled.service
-        for method in service.method
-    ]
-    compiled.ClearField("service")
-    compiled.name = "metainfo.proto"
-    assert compiled == file_descriptor()
+def arrived(error: EagleError) -> EagleError:
+    """``error`` at the caller."""
+    reply = decode_reply(encode_reply(Error.of(error)))
+    assert isinstance(reply, Error)
+    return reply.exception()
 
 
-def test_importing_the_package_imports_neither_grpc_nor_protobuf() -> None:
-    imports = "import sys, eagle_node.rpc.client, eagle_node.rpc.server"
-    program = f"{imports}; assert not {{'grpc', 'google.protobuf'}} & set(sys.modules)"
+def test_the_package_imports_neither_grpc_nor_libtorrent() -> None:
+    imports = "import sys; from eagle_node.peer import client, receiver, sender, server"
+    program = (
+        f"{imports}; assert not {{'grpc', 'google.protobuf', 'libtorrent'}} & set(sys.modules)"
+    )
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@given(events)
-def test_events_arrive_unchanged(event: FetchReply) -> None:
-    raw = serialized(message("FetchReply", **event_fields(event)))
-    assert event_of(parsed("FetchReply", raw)) == event
+@pytest.mark.parametrize("kind", REPLIES)
+def test_each_reply_is_one_line_and_arrives_unchanged(kind: type[Reply]) -> None:
+    for fields in examples(kind):
+        reply = msgspec.convert(fields, kind)
+        (line,) = encode_reply(reply).splitlines()
+        assert decode_reply(line) == reply
 
 
-@given(st.sampled_from(sorted({method.reply for method in methods().values()})), st.binary())
-def test_any_bytes_are_a_message_or_a_value_error(name: str, data: bytes) -> None:
-    with suppress(ValueError):
-        parsed(name, data)
+@pytest.mark.parametrize("kind", [*REPLIES, *protocol.Call.__subclasses__()])
+def test_no_field_takes_a_text_of_any_length(kind: type[msgspec.Struct]) -> None:
+    long = "A" * (6 << 20)
+    for document in changed(examples(kind)[0], [long]):
+        if len(body := msgspec.json.encode(document)) > len(long):
+            with pytest.raises(ValueError, match=kind.__name__):
+                json.decode(body, kind)
 
 
-@pytest.mark.parametrize(
-    ("kind", "field"),
-    [
-        (described.name, field.name)
-        for described in file_descriptor().message_type
-        for field in described.field
-        if field.type in (field.TYPE_STRING, field.TYPE_BYTES) and field.name != "metainfo"
-    ],
-)
-def test_5_mib_in_any_field_are_neither_read_nor_sent(kind: str, field: str) -> None:
-    is_repeated = not isinstance(getattr(message(kind), field), str | bytes)
-    long = b"a" * (5 << 20)
-    made = message(kind, **{field: [long] if is_repeated else long})
-    with pytest.raises(ValueError, match=f"{field}: longer than"):
-        parsed(kind, made.SerializeToString())
-    with pytest.raises(Unavailable, match="exceeds the limits of other nodes"):
-        serialized(made)
+@pytest.mark.parametrize("line", [b"", b"[]", b"{}", b'{"type":7}', b'{"type":"Roots"}'])
+def test_a_line_that_is_no_reply_is_malformed(line: bytes) -> None:
+    with pytest.raises(Malformed):
+        decode_reply(line)
+
+
+def test_a_call_shows_no_field_in_a_log() -> None:
+    assert BLOB.registry not in f"{FETCH} {FETCH!r}"
 
 
 @given(errors)
 def test_errors_arrive_with_the_same_class_text_and_fields(error: EagleError) -> None:
-    arrived = decode_error(*encode_error(error))
-    assert (type(arrived), str(arrived), vars(arrived)) == (type(error), str(error), vars(error))
-
-
-@pytest.mark.parametrize(
-    ("error", "status"),
-    [
-        (401, "UNAUTHENTICATED"),
-        (403, "PERMISSION_DENIED"),
-        (404, "NOT_FOUND"),
-        (416, "OUT_OF_RANGE"),
-        (429, "RESOURCE_EXHAUSTED"),
-        (503, "UNAVAILABLE"),
-        (451, "FAILED_PRECONDITION"),
-        (BadDigest, "INVALID_ARGUMENT"),
-        (BadName, "INVALID_ARGUMENT"),
-        (DigestMismatch, "DATA_LOSS"),
-        (NoSpace, "RESOURCE_EXHAUSTED"),
-        (Unavailable, "UNAVAILABLE"),
-        (NoResponse, "UNAVAILABLE"),
-        (StartError, "UNKNOWN"),
-    ],
-)
-def test_each_error_has_a_status(error: int | type[EagleError], status: str) -> None:
-    """Clients that do not read our trailer learn what happened from the status."""
-    raised = Denied("no", status=error, code="X") if isinstance(error, int) else error("no")
-    assert encode_error(raised)[0] == status
-
-
-@pytest.mark.parametrize(
-    ("status", "http"), [("UNAUTHENTICATED", 401), ("PERMISSION_DENIED", 403), ("NOT_FOUND", 404)]
-)
-def test_a_denial_status_without_a_trailer_is_denied(status: str, http: int) -> None:
-    error = decode_error(status, "no", b"")
-    assert (type(error), vars(error)["status"]) == (Denied, http)
-
-
-@pytest.mark.parametrize(
-    "trailer", [b"", b"\xff", serialized(message("Error", kind="denied", status=200))]
-)
-@pytest.mark.parametrize("status", ["UNAVAILABLE", "RESOURCE_EXHAUSTED", "INTERNAL", "UNKNOWN"])
-def test_another_status_without_a_valid_trailer_is_unavailable(status: str, trailer: bytes) -> None:
-    assert type(decode_error(status, "", trailer)) is Unavailable
-
-
-@given(st.sampled_from(["UNKNOWN", "NOT_FOUND", "CANCELLED"]), texts, st.binary(max_size=100))
-def test_any_trailer_decodes_to_an_error(status: str, text: str, trailer: bytes) -> None:
-    assert isinstance(decode_error(status, text, trailer), EagleError)
+    found = arrived(error)
+    assert (type(found), str(found), vars(found)) == (type(error), str(error), vars(error))
 
 
 def test_an_error_with_an_http_status_arrives_as_a_denial() -> None:
-    error = decode_error(*encode_error(BadName("A/B is no name")))
+    error = arrived(BadName("A/B is no name"))
     assert isinstance(error, Denied)
     assert (error.status, error.code, str(error)) == (400, "NAME_INVALID", "A/B is no name")
 
 
 def test_a_long_challenge_is_left_out_rather_than_cut() -> None:
-    """Errors fit into gRPC's metadata whatever the origin sent."""
     sent = Denied("x" * 10_000, status=401, code="UNAUTHORIZED", challenge="c" * 10_000)
-    assert sum(map(len, encode_error(sent))) < 8_000
-    assert vars(decode_error(*encode_error(sent)))["challenge"] is None
+    assert vars(arrived(sent))["challenge"] is None
 
 
-def test_text_with_surrogates_can_be_sent() -> None:
-    """File names with undecodable bytes, for one, end up in messages."""
-    assert encode_error(Unavailable("bad \udcff name"))[1] == "bad ? name"
+def test_an_error_brings_no_surrogate_and_no_control_character() -> None:
+    """File names with undecodable bytes end up in messages, and a challenge in a header."""
+    error = arrived(Denied("bad \udcff \x1b", status=401, code="X", challenge="a\r\nB: c"))
+    assert f"{error}{vars(error)['challenge']}".isprintable()
+
+
+@given(st.floats(allow_nan=False))
+def test_a_permission_never_gets_younger_on_the_wire(age_s: float) -> None:
+    assert max(0, min(age_s, EXPIRED_S)) - 1e-6 <= age_on_wire(age_s) <= EXPIRED_S
+
+
+@given(
+    st.builds(
+        TransferRequest,
+        digest=st.binary().map(digest_of),
+        size=u64,
+        root=st.builds(Root, u64, u64, st.binary(min_size=32, max_size=32)),
+        wanted=st.builds(ByteRange, u64, u64),
+        has_hashes=st.booleans(),
+    )
+)
+def test_a_transfer_request_has_one_length_and_arrives_unchanged(request: TransferRequest) -> None:
+    assert len(request.encode()) == 106
+    assert TransferRequest.decode(request.encode()) == request

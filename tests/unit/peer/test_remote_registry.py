@@ -18,7 +18,10 @@ from eagle_node.common.errors import (
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import RegistryApi
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
+from eagle_node.peer.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
+from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -30,13 +33,10 @@ from eagle_node.registry.credentials import (
     basic,
 )
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.messages import HeartbeatEvent
-from eagle_node.rpc.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 from eagle_node.security.trust import Trust
+from eagle_node.upstream.upstreams import Upstreams
 
 REPOSITORY = Repository("r.test", "team/app")
 BLOB = BlobRef(REPOSITORY, digest_of(b"{}"))
@@ -73,7 +73,7 @@ class Gateway(RegistryApi):
         return Manifest(digest=BLOB.digest, body=b"{}", size=found.size)
 
     async def resolve(self, _: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
-        yield HeartbeatEvent(received=1)
+        yield Heartbeat(received=1)
         if await self.check_blob(BLOB, credentials) is not None:
             yield FOUND
 
@@ -98,8 +98,12 @@ class Seeders(list[Gateway]):
     async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
         return await self[SEEDERS.index(seeder)].manifest(query)
 
-    def resolve(self, seeder: Address, file: FileRef, credentials: Credentials) -> Any:
-        return self[SEEDERS.index(seeder)].resolve(file, credentials)
+    async def stream(
+        self, seeder: Address, call: ResolveCall, credentials: Credentials
+    ) -> AsyncGenerator[Any, None]:
+        file = FileRef(call.registry, call.url_path)
+        async for each in self[SEEDERS.index(seeder)].resolve(file, credentials):
+            yield Resolved(digest=each.digest, size=each.size) if each == FOUND else each
 
 
 class Node:
@@ -124,6 +128,7 @@ class Node:
         )
         self.registry = RegistryViaSeeder(
             cast(RegistryClient, self.direct),
+            cast(Upstreams, self.direct),
             cast(SeederClient, self.gateways),
             self.gateways[own or 0],
             order=self._order,

@@ -2,93 +2,112 @@
 
 from __future__ import annotations
 
+import base64
+import json
+from pathlib import Path
 from typing import Any
 
-import grpc.aio
 import pytest
 
-from eagle_node.common.errors import StartError, Unavailable
-from eagle_node.common.layout import LAYOUT_VERSION
-from eagle_node.registry.credentials import ANONYMOUS
-from eagle_node.rpc.messages import AUTHORIZATION, FetchRequest
-from eagle_node.rpc.server import RpcCaller
-from tests.unit.rpc.examples import (
-    BLOB,
-    METAINFO,
-    REPLIES,
-    Handler,
-    generated_modules,
-    raw_call,
-    serving,
+from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.config.values import RegistryConfig
+from eagle_node.peer.protocol import (
+    MAX_CALL,
+    MAX_VERSION,
+    BlobName,
+    CheckCall,
+    Error,
+    ManifestReply,
+    Reply,
+    decode_reply,
 )
+from eagle_node.peer.server import Caller
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.security.trust import Trust
+from tests.support import http
+from tests.unit.peer.examples import BLOB, FIRST, Seeder, serving
 
-NAMED = {"registry": BLOB.repository.registry, "repository": "library/eagle", "digest": BLOB.digest}
+NAME = {"registry": BLOB.registry, "repository": BLOB.repository.name, "digest": BLOB.digest}
+CHECK = {"version": MAX_VERSION, "blob": NAME}
 
 
-async def refusal(name: str, request: Any, **options: Any) -> str:
-    """The status of a call that does not reach the handler."""
-    handler = Handler()
-    async with serving(handler) as seeder:
-        with pytest.raises(grpc.aio.AioRpcError) as raised:
-            await raw_call(seeder, name, request, **options)
-    assert handler.asked == []
-    return str(raised.value.code().name)
+async def last_reply(seeder: Seeder, call: Any) -> Reply | None:
+    """That of a `CheckCall`, which is given as bytes or as fields."""
+    body = call if isinstance(call, bytes) else json.dumps(call).encode()
+    async with serving(seeder) as at:
+        response = await http.request("POST", f"http://{at}{CheckCall.PATH}", data=body)
+    assert response.status == 200
+    return decode_reply(response.body.splitlines()[-1])
+
+
+async def test_a_call_without_credentials_is_anonymous_and_may_have_newer_fields() -> None:
+    seeder = Seeder(FIRST)
+    assert await last_reply(seeder, CHECK | {"newer": [1]}) == FIRST
+    assert seeder.calls[0][1].credentials == ANONYMOUS
 
 
 @pytest.mark.parametrize(
-    ("name", "sent"),
+    ("call", "why"),
     [
-        ("Fetch", {"blob": NAMED | {"digest": "md5"}, "layout_version": LAYOUT_VERSION}),
-        ("Fetch", {"blob": NAMED | {"digest": ""}, "layout_version": LAYOUT_VERSION}),
-        ("Read", {"blob": NAMED | {"registry": ""}}),
-        ("Read", {"blob": NAMED | {"repository": ""}}),
-        ("Read", {"blob": NAMED | {"url_path": "no/path"}}),
-        ("CheckBlob", NAMED | {"registry": "http://r.test"}),
-        ("Prefetch", {"registry": "r.test", "repository": "../etc"}),
-        ("Prefetch", {"registry": "r.test", "repository": "a", "blobs": [{"digest": ""}]}),
-        ("Manifest", {"registry": "r.test", "repository": "a", "reference": "a b"}),
-        ("ResolveFile", {"registry": "r.test", "url_path": "/a\nb"}),
-        *((name, b"\xff") for name in ("Fetch", "Prefetch", "GetMetaInfo")),
+        pytest.param(b"", "Content-Length", id="empty"),
+        pytest.param(b"\xff", "malformed", id="garbage"),
+        pytest.param(b" " * (MAX_CALL + 1), "at most", id="long"),
+        pytest.param(CHECK | {"blob": NAME | {"digest": "md5"}}, "digest", id="digest"),
+        pytest.param(
+            CHECK | {"authorization": base64.b64encode(bytes(17 << 10)).decode()},
+            "authorization",
+            id="long credentials",
+        ),
+        pytest.param({"version": MAX_VERSION + 1}, "upgrade the older one", id="newer"),
+        pytest.param({"blob": NAME}, "version 0", id="no version"),
     ],
 )
-async def test_invalid_names_and_garbage_are_refused(name: str, sent: Any) -> None:
-    assert await refusal(name, sent) == "INVALID_ARGUMENT"
+async def test_an_invalid_call_is_not_answered_and_not_a_denial(call: Any, why: str) -> None:
+    """The caller then asks another seeder."""
+    seeder = Seeder()
+    error = await last_reply(seeder, call)
+    assert isinstance(error, Error)
+    assert type(error.exception()) is Unavailable
+    assert why in error.text
+    assert not seeder.calls
 
 
-async def test_oversized_credentials_are_refused() -> None:
-    metadata = ((AUTHORIZATION, bytes(17 << 10)),)
-    assert await refusal("CheckBlob", NAMED, metadata=metadata) == "INVALID_ARGUMENT"
+async def test_a_reply_with_a_header_that_is_not_unicode_becomes_an_error() -> None:
+    assert isinstance(await last_reply(Seeder(ManifestReply(media_type="\udcff")), CHECK), Error)
 
 
-async def test_another_layout_version_is_unavailable() -> None:
-    """The peer then asks another seeder."""
-    assert await refusal("Fetch", {"blob": NAMED, "layout_version": 99}) == "UNAVAILABLE"
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"registry": ""},
+        {"registry": "http://r.test"},
+        {"repository": ""},
+        {"repository": "../etc"},
+        {"url_path": "no/path"},
+        {"url_path": "/a\nb"},
+    ],
+)
+def test_invalid_names_are_refused(fields: dict[str, Any]) -> None:
+    with pytest.raises(EagleError):
+        Caller("192.0.2.7").blob(BlobName(**(NAME | fields)))
 
 
 @pytest.mark.parametrize("host", ["192.0.2.7", "2001:db8::7"])
 def test_another_host_cannot_ask_for_a_registry_on_loopback(host: str) -> None:
     with pytest.raises(Unavailable, match="localhost:5000 is another registry on each host"):
-        RpcCaller(host, ANONYMOUS).registry("localhost:5000")
-    assert RpcCaller(host, ANONYMOUS).registry("registry.example") == "registry.example"
-    assert RpcCaller("127.0.0.1", ANONYMOUS).registry("localhost:5000") == "localhost:5000"
+        Caller(host).registry("localhost:5000")
+    assert Caller(host).registry("registry.example") == "registry.example"
+    assert Caller("127.0.0.1").registry("localhost:5000") == "localhost:5000"
 
 
-async def test_generated_clients_are_answered_as_anonymous_ones() -> None:
-    (messages, stubs), handler, url = generated_modules(), Handler(*REPLIES), "https://r/v2/a"
-    fetch = messages.FetchRequest(blob=NAMED, layout_version=LAYOUT_VERSION, urgent_segments=[3])
-    options = [("grpc.max_receive_message_length", 64 << 20)]
-    async with serving(handler) as at, grpc.aio.insecure_channel(str(at), options) as channel:
-        reply = await stubs.MetaInfoStub(channel).GetMetaInfo(messages.MetaInfoRequest(url=url))
-        events = [event async for event in stubs.SeederStub(channel).Fetch(fetch)]
-        check = await stubs.SeederStub(channel).CheckBlob(fetch.blob)
-    request = FetchRequest(blob=BLOB, credentials=ANONYMOUS, urgent_segments=(3,))
-    assert handler.asked == [url, request, (BLOB, ANONYMOUS)]
-    assert [e.WhichOneof("event") for e in events] == ["layout", "heartbeat", "segment", "inline"]
-    assert (reply.metainfo, events[0].layout.size, check.size) == (METAINFO, 1 << 33, 1 << 33)
-
-
-async def test_a_port_in_use_is_an_error() -> None:
-    """gRPC would let two servers share a port by default."""
-    async with serving(Handler()) as seeder:
-        with pytest.raises(StartError, match="--seeder-port"):
-            await serving(Handler(), port=seeder.port).__aenter__()
+@pytest.mark.parametrize("name", ["alias.test", "real.test:8443"])
+def test_only_a_member_may_cause_use_of_a_client_certificate(name: str) -> None:
+    registry = RegistryConfig(
+        name="alias.test",
+        url="https://real.test",
+        client_cert_file=Path("client.pem"),
+        client_key_file=Path("client.key"),
+    )
+    assert Caller("192.0.2.7", trust=Trust.KEY, registries=[registry]).registry(name) == name
+    with pytest.raises(Unavailable, match="client certificate"):
+        Caller("192.0.2.7", registries=[registry]).registry(name)
