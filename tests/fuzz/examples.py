@@ -54,7 +54,7 @@ def _examples(about: Any) -> list[Any]:
         case inspect.EnumType():
             return [next(iter(about.cls)).value]
         case inspect.IntType():
-            return [1]
+            return [max(1, about.ge or 0)]
         case inspect.FloatType():
             return [1.5]
         case inspect.BoolType():

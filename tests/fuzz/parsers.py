@@ -6,9 +6,10 @@ of its input (`tests/unit/test_parsers.py`).
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from types import SimpleNamespace
@@ -28,16 +29,21 @@ from zeroconf.asyncio import AsyncServiceInfo
 from eagle_node.api import schema
 from eagle_node.api.routes import ROUTES
 from eagle_node.api.server import parse_query
+from eagle_node.bittorrent.metainfo import Metainfo
+from eagle_node.cache.files import Header
+from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cluster.arp import announcements, parse_advertisement, parse_arp
 from eagle_node.cluster.discovery import MDNS_SERVICE, addresses_of, cluster_token
+from eagle_node.common import json
 from eagle_node.common.errors import EagleError
 from eagle_node.common.http_server import csrf_error
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
-from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_ranges
+from eagle_node.common.ranges import ByteRange, TooManyRanges, Unsatisfiable, resolve_ranges
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
-from eagle_node.download.segment_client import BadResponse, parse_response_head
+from eagle_node.peer import protocol
+from eagle_node.peer.server import Caller
 from eagle_node.preheat import webhooks
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.proxy.files import HEADER, parse_url
@@ -49,12 +55,9 @@ from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
 from eagle_node.registry.responses import RequestedRange
 from eagle_node.registry.transport import end_to_end, next_url
-from eagle_node.rpc.messages import decode_error, methods, parsed, serialized
-from eagle_node.rpc.messages import message as message_of
 from eagle_node.runtimes import containerd, docker, rancher
 from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
-from eagle_node.torrent import metainfo
 from eagle_node.tracker import messages as tracker_messages
 from eagle_node.tracker.bittorrent import parse_announce, parse_scrape
 from eagle_node.tracker.messages import Holder, NodeInfo, Summary
@@ -73,7 +76,6 @@ _MDNS = AsyncServiceInfo(
     addresses=[IPv4Address("192.0.2.7").packed],
 )
 _SIZE = 200 << 10
-_TORRENT = metainfo.torrent_from_piece_layer(b"7" * 32 * 13, _DIGEST, layout_of(_SIZE).segments[0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,22 +146,9 @@ def _configuration(runtime: Runtime, path: str, *seeds: str) -> Parser:
     )
 
 
-def _fill(made: Any) -> Any:
-    """Give every field of a protobuf message a value."""
-    texts: dict[str, object] = {"digest": _DIGEST, "node_id": "ab" * 16}
-    for field in made.DESCRIPTOR.fields:
-        values = getattr(made, field.name)
-        if field.message_type is not None:
-            _fill(values.add() if field.is_repeated else values)
-            continue
-        is_text = field.type in (field.TYPE_BYTES, field.TYPE_STRING)
-        default = b"7" if field.type == field.TYPE_BYTES else "7"
-        value = texts.get(field.name, default) if is_text else 1
-        if field.is_repeated:
-            values.append(value)
-        else:
-            setattr(made, field.name, value)
-    return made
+def _cache_header(text: bytes) -> object:
+    """With a right CRC too, which a fuzzer would hardly find."""
+    return Header.decode(text) or Header.decode(b"%08x %b" % (zlib.crc32(text), text))
 
 
 def _manifest(body: bytes) -> object:
@@ -317,9 +306,13 @@ _FILES: Mapping[str, Parser] = {
         rancher.config(Runtime.K3S),
         "mirrors:\n  docker.io:\n    endpoint:\n      - https://a.test\n",
     ),
+    "cache-header": Parser(
+        read=_cache_header,
+        seeds=(*map(msgspec.json.encode, examples(Header)), Header(size=_SIZE).encode()),
+        refuses=(),
+    ),
     "piece-hashes": Parser(
-        read=lambda data: metainfo.unpack_torrents(data, _DIGEST, _SIZE),
-        seeds=(metainfo.pack_torrents([_TORRENT]),),
+        read=partial(PieceHashes, layout_of(_SIZE)), seeds=(b"7" * 64 + bytes(32),), refuses=()
     ),
 }
 _CONTROL: Mapping[str, Parser] = {
@@ -347,15 +340,6 @@ _WIRE: Mapping[str, Parser] = {
         read=lambda data: parse_advertisement(data, 255),
         seeds=tuple(each[54:] for each in announcements(bytes(6), IPv6Address("2001:db8::1"))),
     ),
-    "segment-response": Parser(
-        read=parse_response_head,
-        refuses=(BadResponse,),
-        seeds=(b"HTTP/1.1 206 OK\r\nContent-Length: 7\r\nAvailable-Bytes: 3\r\nPiece-Layer: AAAA",),
-    ),
-    "piece-layer": Parser(
-        read=partial(metainfo.add_piece_layer, replace(_TORRENT, layer=b"")),
-        seeds=(_TORRENT.layer,),
-    ),
     "gossip": Parser(read=gossip.one_input, seeds=gossip.SEEDS),
     "raft": Parser(read=leases.one_input, seeds=leases.SEEDS),
 }
@@ -377,16 +361,48 @@ def _mdns_seed() -> bytes:
     return packet.packets()[0]
 
 
-def _protobuf(kind: str, read: Callable[[bytes], object], refuses: type[Exception]) -> Parser:
-    """A message of the metainfo service."""
-    return Parser(read=read, seeds=(serialized(_fill(message_of(kind))),), refuses=(refuses,))
+def _call(kind: type[protocol.Call]) -> Parser:
+    """A call to a seeder, and the blob that it names."""
+
+    def read(data: bytes) -> object:
+        call = json.decode(data, kind)
+        with suppress(EagleError):
+            return Caller("192.0.2.7").blob(call.blob) if hasattr(call, "blob") else call
+        return None
+
+    seeds = tuple(map(msgspec.json.encode, examples(kind)))
+    return Parser(read=read, seeds=seeds, refuses=(ValueError,))
 
 
-_RPC = sorted({kind for method in methods().values() for kind in (method.request, method.reply)})
-_SEEDER: Mapping[str, Parser] = {
-    "Error": _protobuf("Error", partial(decode_error, "UNKNOWN", ""), EagleError),
-    # Callers answer a ValueError with its text.
-    **{kind: _protobuf(kind, partial(parsed, kind), ValueError) for kind in _RPC},
+def _reply(kind: type[protocol.Reply]) -> Parser:
+    """A line of a seeder's response, and the error in it."""
+
+    def read(line: bytes) -> object:
+        reply = protocol.decode_reply(line)
+        return reply.exception() if isinstance(reply, protocol.Error) else reply
+
+    return Parser(read=read, seeds=tuple(map(msgspec.json.encode, examples(kind))))
+
+
+def _transfer_request(data: bytes) -> object:
+    """A sender reads so many bytes, and judges their numbers by a blob's layout."""
+    size = protocol.TransferRequest.LAYOUT.size
+    request = protocol.TransferRequest.decode(data[:size].ljust(size, b"\0"))
+    return [layout_of(_SIZE).is_span(each) for each in (request.root.span, request.wanted)]
+
+
+_TRANSFER = protocol.TransferRequest(
+    digest=_DIGEST, size=_SIZE, root=protocol.Root(0, _SIZE, bytes(32)), wanted=ByteRange(0, _SIZE)
+)
+_REPLIES = (*protocol.Reply.__subclasses__(), *protocol.Permission.__subclasses__())
+_PEER: Mapping[str, Parser] = {
+    **{kind.__name__: _call(kind) for kind in protocol.Call.__subclasses__()},
+    **{f"reply-{kind.__name__}": _reply(kind) for kind in _REPLIES},
+    "transfer-request": Parser(read=_transfer_request, seeds=(_TRANSFER.encode(),), refuses=()),
+    "metainfo": Parser(
+        read=partial(Metainfo.decode, digest=_DIGEST, size=_SIZE),
+        seeds=(Metainfo(_DIGEST, _SIZE, b"7" * 20 * 13).encode(),),
+    ),
 }
 
 
@@ -398,7 +414,7 @@ GROUPS: Mapping[str, Mapping[str, Parser]] = {
     "control": _CONTROL,
     "tracker": _TRACKER,
     "wire": {**_WIRE, "mdns": Parser(read=_mdns, seeds=(_mdns_seed(),))},
-    "seeder": _SEEDER,
+    "peer": _PEER,
 }
 """Parsers by group and name."""
 PARSERS = {name: parser for group in GROUPS.values() for name, parser in group.items()}
