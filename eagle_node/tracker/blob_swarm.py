@@ -119,10 +119,9 @@ class BlobSwarm:
         """Add a downloader. Its plans leave out the peers that have ``failed``."""
         self.used = now
         member = self._member(record)
-        member.failed, ranges_only = failed, request.ranges_only
-        had_ranges_only = member.group is not None and member.group.ranges_only
+        member.failed = failed
         is_serving = member.is_seeder and member.children
-        if not is_serving and (not member.is_downloading or had_ranges_only != ranges_only):
+        if not is_serving and not member.is_downloading:
             self._compare_all()
             self._groups.leave(member)
             if member.segments is None:
@@ -133,14 +132,14 @@ class BlobSwarm:
             member.progressed = now
             self._holders.place(member)
             self._groups.reassign(member.node_id)  # its children took it for complete
-            self._groups.enter(member, now, is_slow=self._is_slow(member), ranges_only=ranges_only)
+            self._groups.enter(member, now, is_slow=self._is_slow(member))
 
     def demote(self, member: SwarmMember) -> None:
         """After one complaint a downloader moves to the end of its group, after two to a slow one.
 
         Its child takes its position. Otherwise both would share their parent's uplink.
         """
-        if member.group is None or not (member.group.is_regular and member.is_downloading):
+        if member.group is None or member.group.is_slow or not member.is_downloading:
             return
         if len(member.record.complaints) >= _BAN_COMPLAINTS:
             self._groups.move(member, is_slow=True)
@@ -225,7 +224,7 @@ class BlobSwarm:
         group, is_slow = member.group, self._is_slow(member)
         if is_slow and member.segments is None and member.children:
             self._groups.reassign(member.node_id)
-        if member.is_downloading and group and not group.ranges_only and group.is_slow != is_slow:
+        if member.is_downloading and group and group.is_slow != is_slow:
             self._groups.move(member, is_slow=is_slow)
 
     def _check_throughput(
@@ -239,7 +238,7 @@ class BlobSwarm:
                 self._update_rate(member)
         elif 0 < member.required_rate <= min_rate:
             self._require_rate(member, 0.0)
-        elif member.group is not None and member.group.is_regular:
+        elif member.group is not None and not member.group.is_slow:
             self._check_lag(member, history, now)
 
     def _check_lag(self, member: SwarmMember, history: ThroughputHistory, now: float) -> None:

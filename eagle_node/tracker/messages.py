@@ -141,8 +141,6 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     stalled: tuple[CheckedNodeId, ...] = ()
     """Peers that gave it no progress."""
     unreachable: tuple[UnreachablePeer, ...] = ()
-    ranges_only: bool = False
-    """It wants only parts of the blob, so it cannot be a parent."""
     segments_done: Size = 0
     """Segments that it has."""
     seeder: Text = ""

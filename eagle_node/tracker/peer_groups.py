@@ -87,8 +87,6 @@ class PeerGroup(Struct, eq=False, kw_only=True):
     zone: str
     is_slow: bool
     """Its members are slow. Faster groups download from it only if they have no other source."""
-    ranges_only: bool
-    """Its only member wants parts of the blob, so it cannot be a source."""
     trees: StripedTrees
     is_closed: bool = False
     """A member has finished. New members would be too far behind."""
@@ -96,11 +94,6 @@ class PeerGroup(Struct, eq=False, kw_only=True):
     """Its source: an earlier group, or a node; None if there is none yet."""
     downstream: list[PeerGroup] = []
     """The groups that download from this one."""
-
-    @property
-    def is_regular(self) -> bool:
-        """Whether its members want the whole blob at the usual rate."""
-        return not (self.is_slow or self.ranges_only)
 
     def set_upstream(self, upstream: PeerGroup | NodeId | None) -> None:
         if isinstance(self.upstream, PeerGroup):
@@ -254,7 +247,7 @@ class GroupScheduler:
         self._generation_began = -math.inf
         self._last_number = 0
 
-    def enter(self, member: SwarmMember, now: float, *, is_slow: bool, ranges_only: bool) -> None:
+    def enter(self, member: SwarmMember, now: float, *, is_slow: bool) -> None:
         """Add a downloader to an open group, or to a new one at the end of the chain.
 
         Nodes that come from another tracker are sorted by how much they have.
@@ -262,7 +255,7 @@ class GroupScheduler:
         if now - self._generation_began > open_for_s(self._size, self.median_rate):
             self._generation += 1
             self._generation_began = now
-        group = self._join_group(member, is_slow=is_slow, ranges_only=ranges_only)
+        group = self._join_group(member, is_slow=is_slow)
         behind = member.segments_done - max(2, int(_LEAD * segment_count(self._size)))
         moved = group.trees.advance(
             member.node_id, lambda other: self.members[other].segments_done <= behind
@@ -285,7 +278,7 @@ class GroupScheduler:
     def move(self, member: SwarmMember, *, is_slow: bool) -> None:
         """Move a member to the end of a slow group, or of a regular one."""
         self.leave(member)
-        self._join_group(member, is_slow=is_slow, ranges_only=False)
+        self._join_group(member, is_slow=is_slow)
 
     def move_to_end(self, node_id: NodeId, group: PeerGroup) -> None:
         """Move a member to the end of its group. Its child takes its position."""
@@ -320,18 +313,17 @@ class GroupScheduler:
             assert not isinstance(group.upstream, PeerGroup) or group in group.upstream.downstream
             assert not isinstance(group.upstream, str) or group.upstream in self.members
 
-    def _join_group(self, member: SwarmMember, *, is_slow: bool, ranges_only: bool) -> PeerGroup:
+    def _join_group(self, member: SwarmMember, *, is_slow: bool) -> PeerGroup:
         node = member.record.info
-        group = None if ranges_only else self._open_group(member, is_slow=is_slow)
+        group = self._open_group(member, is_slow=is_slow)
         if group is None:
             self._last_number += 1
             seeder_zones = {each.record.info.zone for each in self.holders.seeders.values()}
-            is_last, is_remote = is_slow or ranges_only, node.zone not in seeder_zones
+            is_remote = node.zone not in seeder_zones
             group = PeerGroup(
-                order=(self._generation, is_last, is_remote, self._last_number),
+                order=(self._generation, is_slow, is_remote, self._last_number),
                 zone=node.zone,
                 is_slow=is_slow,
-                ranges_only=ranges_only,
                 trees=StripedTrees(CHAIN),
             )
             self._groups.append(group)
@@ -359,8 +351,7 @@ class GroupScheduler:
         fitting = [
             group
             for group in current
-            if (group.zone, group.is_slow) == (node.zone, is_slow)
-            and not (group.ranges_only or group.is_closed)
+            if (group.zone, group.is_slow) == (node.zone, is_slow) and not group.is_closed
         ]
         is_parallel = is_slow and all(group.zone == node.zone for group in current)
         if len(fitting) < (fan_out(member.record.rate, self.median_rate) if is_parallel else 1):
@@ -417,7 +408,7 @@ class GroupScheduler:
         first = self.members[next(iter(group.trees))].record
         near = islice(self.holders.near(first.info), _MAX_CANDIDATES)
         holders = [each for each in near if each.node_id not in group.trees]
-        earlier = (g for g in reversed(self._groups) if g.order < group.order and not g.ranges_only)
+        earlier = (g for g in reversed(self._groups) if g.order < group.order)
         ranks: dict[PeerGroup | NodeId, SourceRank] = {}
         for holder in (*holders, *self.holders.seeders.values()):
             ranks[holder.node_id] = self._rank_holder(holder, group, first)
@@ -440,7 +431,8 @@ class GroupScheduler:
         )
 
     def _rank_group(self, other: PeerGroup, group: PeerGroup, first: NodeRecord) -> SourceRank:
-        load, capacity = sum(each.is_regular for each in other.downstream), SpareCapacity.FAST
+        load = sum(not each.is_slow for each in other.downstream)
+        capacity = SpareCapacity.FAST
         if group.is_slow and other.is_slow:
             capacity = SpareCapacity.NONE if other.downstream else SpareCapacity.SLOW
         elif group.is_slow and (

@@ -162,7 +162,7 @@ async def test_a_long_poll_moves_to_a_newly_elected_tracker_that_ranks_first(
     await first.announce(holds(node(2), digest))
     revision = (await first.client.plan(request(1, digest=digest))).revision
     asked = request(1, digest=digest, known_revision=revision)
-    poll = asyncio.create_task(first.client.plan(asked, segments=segments))
+    poll = asyncio.create_task(first.client.plan(asked, segments_done=segments.__len__))
     await asyncio.sleep(0)
     first.client.trackers = [first.url, second.url]
     segments.update(range(30))

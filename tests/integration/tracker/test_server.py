@@ -163,7 +163,7 @@ async def test_clients_find_each_other_once_a_node_offers_a_torrent(server: Runn
         return lt.bdecode(response.body)
 
     assert await get("announce", 7001) == {b"failure reason": b"unknown torrent", b"interval": 30}
-    await server.client.announce(Announcement(node=node(1, host="127.0.0.1", port=7000)))
+    await server.client.announce(Announcement(node=node(1, host="127.0.0.1", torrent_port=7000)))
     await get("announce", 7000)
     reply = await get("announce", 7001)
     assert (reply[b"peers"], reply[b"interval"]) == (bytes([127, 0, 0, 1]) + (7000).to_bytes(2), 30)

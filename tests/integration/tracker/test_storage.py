@@ -89,12 +89,11 @@ async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
     return (await engine.read(lambda connection: list(connection.execute(query))))[0]
 
 
-async def test_the_latest_segments_and_port_of_a_holding_are_stored(table: HolderStorage) -> None:
-    """Also when nothing but the port has changed."""
-    for segments, port in ((NOTHING, 0), (None, 0), (None, 61009), (None, 0)):
-        await store(table, holds(node(1), segments=segments, port=port))
+async def test_the_latest_segments_of_a_holding_are_stored(table: HolderStorage) -> None:
+    for segments in (NOTHING, None, NOTHING):
+        await store(table, holds(node(1), segments=segments))
         (row,) = await look_up(table)
-        assert (row.node_id, row.segments, row.port) == (node_id(1), segments, port)
+        assert (row.node_id, row.segments) == (node_id(1), segments)
     assert await holders(table, blob("other")) == {}
 
 
@@ -246,8 +245,9 @@ async def test_a_move_is_remembered_through_a_restart(table: HolderStorage) -> N
 
 async def test_a_full_queue_defers_announcements() -> None:
     """The node is asked again once there is room. The queue is written only in the block."""
-    table, segments = HolderStorage(SqliteEngine(None)), pack([], segment_count(MAX_SIZE))
-    blobs = (HeldBlob(digest=BLOB, size=MAX_SIZE, segments=segments, port=n) for n in range(8192))
+    table = HolderStorage(SqliteEngine(None))
+    bitmaps = (pack([index], segment_count(MAX_SIZE)) for index in range(8192))
+    blobs = (HeldBlob(digest=BLOB, size=MAX_SIZE, segments=each) for each in bitmaps)
     large = Announcement(node=node(2), blobs=tuple(blobs))
     while table.queued < MAX_QUEUED:
         await table.apply(large)

@@ -36,7 +36,7 @@ def number_of(node_id: NodeId) -> int:
 
 def node(number: int, **fields: Any) -> NodeInfo:
     host = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
-    return replace(NodeInfo(node_id=node_id(number), host=host, port=61007, zone="a"), **fields)
+    return replace(NodeInfo(node_id=node_id(number), host=host, port=14301, zone="a"), **fields)
 
 
 def nodes(numbers: Iterable[int], **fields: Any) -> list[NodeInfo]:

@@ -209,34 +209,11 @@ def test_a_new_peer_group_leaves_the_others_at_the_holders_of_their_zones() -> N
     assert (tracker.parents(2, 3), tracker.changed()) == ([51, 50], {3})
 
 
-def test_a_new_peer_group_takes_the_only_holder_from_a_node_that_wants_ranges() -> None:
-    tracker = Tracker(50)
-    tracker.plan(2, ranges_only=True)
-    tracker.join(3)
-    assert tracker.parents(3, 2) == [50, 3]
-
-
 def test_a_local_peer_group_is_preferred_to_an_idle_holder_in_another_zone() -> None:
     tracker = cold(*nodes((2, 3, 4), zone="b"))
     tracker.holds(node(50, zone="c"))
     tracker.join(node(5, zone="b"))
     assert tracker.parents(5) == [4]
-
-
-def test_a_node_that_wants_only_ranges_has_no_children() -> None:
-    tracker = cold(2, 3)
-    tracker.plan(9, ranges_only=True)
-    tracker.join(4, 5)
-    tracker.now = LATE
-    tracker.join(6, 7)
-    assert tracker.parents(2, 3, 4, 5, 6, 7, 9) == [1, 2, 3, 4, 5, 6, 5]
-
-
-def test_a_node_that_wanted_ranges_joins_a_peer_group_for_the_whole_blob() -> None:
-    tracker = cold()
-    tracker.plan(2, ranges_only=True)
-    tracker.join(2, 3)
-    assert tracker.parents(3) == [2]
 
 
 @pytest.mark.parametrize("count", [16, 64])

@@ -131,12 +131,12 @@ def test_groups_do_not_see_each_other() -> None:
 
 
 def test_a_stored_holder_is_used_if_it_lives_in_the_same_group() -> None:
-    """It keeps its port. A bitmap for another size is ignored."""
+    """A bitmap for another size is ignored."""
     tracker = announced(node(1), node(2, group="red"), node(4))
-    stored = [Holding(node_id=node_id(number), port=6969) for number in (1, 2, 3)]
+    stored = [Holding(node_id=node_id(number)) for number in (1, 2, 3)]
     tracker.state.load(KEY, [*stored, Holding(node_id=node_id(4), segments=b"\x80")], 0.0)
     ((peer,),) = tracker.plan(9).stripes
-    assert (peer.node_id, peer.http_port) == (node_id(1), 6969)
+    assert peer.node_id == node_id(1)
     assert tracker.state.swarms[KEY].members.keys() == {node_id(1), node_id(9)}
 
 
@@ -150,16 +150,13 @@ def test_the_revision_of_a_plan_depends_on_its_parents_and_their_addresses() -> 
     assert len({first.revision, moved.revision, tracker.plan(2, 1).revision}) == 3
 
 
-def test_a_blob_may_be_offered_over_http_only() -> None:
-    """Only the plans for that blob say so. The children are notified of a new revision."""
-    tracker = Tracker(node(1, http_port=6969))
-    tracker.holds(1, blob("other"))
-    before, _ = tracker.plan(2), tracker.changed()
-    tracker.holds(1, port=6969)
-    assert tracker.changed() == {2}
-    plans = before, tracker.plan(2), tracker.plan(2, digest=blob("other"))
-    assert [plan.stripes[0][0].is_http_only for plan in plans] == [False, True, False]
-    assert plans[1].revision != before.revision
+@pytest.mark.parametrize(("source", "members"), [(50, {2, 50}), (1, {1, 2, 50}), (77, {1, 2, 50})])
+def test_a_node_with_roots_from_a_holder_needs_no_seeder(source: int, members: set[int]) -> None:
+    """The seeder lacks the blob, and will not fetch it. So it must be nobody's parent."""
+    tracker = Tracker(50)
+    tracker.announce(node(1, seeder=True))
+    tracker.plan(2, seeder=node_id(source))
+    assert tracker.state.swarms[KEY].members.keys() == set(map(node_id, members))
 
 
 def test_a_dropped_finished_or_unknown_node_has_a_current_plan_without_stripes() -> None:
@@ -292,7 +289,6 @@ class AnyHistory(RuleBasedStateMachine):
         digest=digests,
         stalled=st.sets(numbers, max_size=3),
         unreachable=st.sets(numbers, max_size=1),
-        ranges_only=st.sampled_from([False, False, True]),
         size=st.sampled_from([SIZE, SIZE, SIZE, 1 << 20]),
     )
     def joins(self, number: int, stalled: set[int], unreachable: set[int], **wanted: Any) -> None:
