@@ -66,8 +66,7 @@ class Site:
         return NodeInfo(
             node_id=NodeId(digest_of(b"%d" % number)[-32:]),
             host=f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}",
-            port=61007,
-            http_port=6969,
+            port=14301,
             zone=f"zone-{number // 40 % 3}",
             rack=f"rack-{number // 40}",
         )

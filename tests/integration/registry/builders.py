@@ -18,9 +18,9 @@ from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
+from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import client_credentials
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.storage import conformance

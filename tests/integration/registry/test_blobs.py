@@ -15,8 +15,9 @@ from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
-from eagle_node.registry.responses import MAX_MANIFEST
+from eagle_node.registry.responses import MAX_MANIFEST, RequestedRange
 from eagle_node.registry.transport import USER_AGENT
+from eagle_node.upstream.web import WebUpstream
 from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
@@ -172,8 +173,10 @@ async def test_a_chunked_blob_is_read_twice_without_the_right_size_from_its_mani
 async def test_a_url_signed_for_get_is_checked_with_get(servers: Servers, status: int) -> None:
     """A registry's own denial of a HEAD is final."""
     origin, client = await servers.connect(get_only(status))
-    assert await client.file_state(SIGNED, ANONYMOUS) == FileState(size=SIZE, validator='"1"')
-    assert await check(client, blob=SIGNED.blob(BLOB.digest)) == SIZE
+    assert await WebUpstream(client).resolve(SIGNED, ANONYMOUS) == FileState(
+        size=SIZE, validator='"1"'
+    )
+    assert (await WebUpstream(client).check(SIGNED.blob(BLOB.digest), ANONYMOUS)).size == SIZE
     assert {seen.headers.get("Range") for seen in origin.requests} == {None, "bytes=0-0"}
     with pytest.raises(Denied if status < 500 else Unavailable, match=f"answered {status}"):
         await check(client)
@@ -183,16 +186,16 @@ async def test_a_url_signed_for_get_is_checked_with_get(servers: Servers, status
 async def test_a_signed_url_is_denied_if_head_and_get_are_denied(servers: Servers) -> None:
     origin, client = await servers.connect(respond(403))
     with pytest.raises(Denied, match="answered 403"):
-        await client.file_state(SIGNED, ANONYMOUS)
+        await WebUpstream(client).resolve(SIGNED, ANONYMOUS)
     assert origin.methods == ["HEAD", "GET"]
 
 
 async def test_a_signed_url_without_a_size_fails_after_three_requests(servers: Servers) -> None:
     origin, client = await servers.connect(get_only(403, lambda request: chunked(request, b"")))
     with pytest.raises(Unavailable, match="does not report the size"):
-        await client.open_file(SIGNED, start=0, credentials=ANONYMOUS).__aenter__()
+        await WebUpstream(client).open(SIGNED, ANONYMOUS, RequestedRange()).__aenter__()
     assert origin.methods == ["GET", "HEAD", "GET"]
-    assert (await client.file_state(SIGNED, ANONYMOUS)).size is None
+    assert (await WebUpstream(client).resolve(SIGNED, ANONYMOUS)).size is None
 
 
 async def test_a_manifest_must_have_the_requested_and_reported_digest(servers: Servers) -> None:

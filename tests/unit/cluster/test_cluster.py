@@ -31,7 +31,6 @@ FOREIGN = JoinFailure("a node with another cluster key", "give both the same")
 
 def member(node_id: NodeId, meta: NodeMetadata | None = None, **fields: Any) -> Member:
     """A member that can have every role, at 10.0.0.10 and so on."""
-    fields = {"seeder_port": 55008} | fields
     address = Address(f"10.0.0.{int(node_id[0], 16)}", 14301)
     return Member(
         id=RawId(bytes.fromhex(node_id)), address=address, meta=meta or NodeMetadata(**fields)
@@ -52,13 +51,8 @@ def test_leases_decide_the_holders_and_the_virtual_ip_leads_to_a_tracker() -> No
     assert found.holders == {Role.TRACKER: {B}, Role.SEEDER: {C, D}}
     assert found.addresses == {
         Role.TRACKER: {Address("10.0.0.10", 14301), Address("10.0.0.11", 14301)},
-        Role.SEEDER: {Address("10.0.0.12", 55008), Address("10.0.0.13", 55008)},
+        Role.SEEDER: {Address("10.0.0.12", 14301), Address("10.0.0.13", 14301)},
     }
-
-
-def test_a_seeder_without_a_port_of_its_own_is_at_the_peer_port() -> None:
-    seeder = member(A, seeder_port=0)
-    assert holders_of({A: seeder}).addresses[Role.SEEDER] == {seeder.address}
 
 
 def test_a_dead_member_is_no_holder_although_its_lease_lasts() -> None:

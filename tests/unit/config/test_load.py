@@ -101,7 +101,7 @@ def test_client_commands_default_to_the_file_of_the_service(file: Path) -> None:
 def test_a_flag_replaces_the_whole_list_of_a_variable() -> None:
     variables = {"EAGLE_NODE_SEEDER": "a b:7", "EAGLE_NODE_P2P_URL_PATTERN": r"a,b \d{2,3}"}
     config = loaded("seeder=10.0.0.3 role=auto", None, **variables)
-    assert config.seeder == (Address("10.0.0.3", 55008),)
+    assert config.seeder == (Address("10.0.0.3", 14301),)
     assert config.p2p_url_pattern == ("a,b", r"\d{2,3}")
 
 
@@ -175,7 +175,7 @@ def test_conflicting_options_are_named_in_the_error(flags: str, expected: str) -
         ("torrent-port", "0", 0),
         ("only-configured-registries", "true", True),
         ("source-timeout", "2.5", 2.5),
-        ("seeder", '["10.0.0.1", "a:7"]', (Address("10.0.0.1", 55008), Address("a", 7))),
+        ("seeder", '["10.0.0.1", "a:7"]', (Address("10.0.0.1", 14301), Address("a", 7))),
         ("tracker", '["http://a/", "https://[::1]"]', ("http://a:14301", "https://[::1]:14301")),
         ("tracker", '"http://10.0.0.1:6969"', ("http://10.0.0.1:6969",)),
         ("data-dir", '"data"', Path("/etc/data")),

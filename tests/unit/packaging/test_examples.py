@@ -59,7 +59,7 @@ def test_the_example_nodes_form_a_cluster() -> None:
     first, other = (loaded(EXAMPLES / f"config/{name}-node.toml") for name in ("first", "other"))
     assert first.roles == frozenset(Role)
     assert other.roles == {Role.PROXY, Role.PEER}
-    assert other.seeder == (Address(first.advertise, first.seeder_port),)
+    assert other.seeder == (Address(first.advertise, first.peer_port),)
     assert other.tracker == (f"http://{first.advertise}:{first.peer_port}",)
     (registry,) = other.registry
     assert registry.ca_file == EXAMPLES / "config" / "registry-ca.pem"

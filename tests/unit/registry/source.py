@@ -11,14 +11,13 @@ from msgspec.structs import replace
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
-from eagle_node.registry.authorization import RegistryApi
+from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
     ClientCredentials,
     Credentials,
 )
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 

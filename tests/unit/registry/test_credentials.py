@@ -30,6 +30,7 @@ from eagle_node.registry.credentials import (
     parse_docker_config,
     parse_helper_reply,
 )
+from eagle_node.registry.files import FileRef
 
 Install = Callable[[str], None]
 KEYS = st.sampled_from(["auths", "credHelpers", "credsStore", "auth", "a.test", "username"])
@@ -310,11 +311,11 @@ async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_on
 
 def test_a_signed_url_is_a_credential() -> None:
     """It is not sent to untrusted seeders."""
-    signed = "/a?X-Amz-Signature=5f"
+    signed = FileRef("files.example", "/a?X-Amz-Signature=5f")
     trust = trust_of()
-    assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
-    assert trust.may_see_url(THERE, "/a?version=2")
-    assert trust_of(encrypted=True).may_see_url(THERE, signed)
+    assert [trust.may_see_name(each, signed) for each in (HERE, THERE)] == [True, False]
+    assert trust.may_see_name(THERE, FileRef("files.example", "/a?version=2"))
+    assert trust_of(encrypted=True).may_see_name(THERE, signed)
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:

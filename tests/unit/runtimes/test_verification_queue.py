@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from eagle_node.cache.reader import FileIdentity
+from eagle_node.cache.external import FileIdentity
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.runtimes.verification_queue import RETRY_S, VerificationQueue, VerificationState
 

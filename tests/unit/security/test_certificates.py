@@ -14,16 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc.aio
 import libtorrent as lt
 import pytest
 
-from eagle_node.common.errors import Unavailable
-from eagle_node.rpc.client import SeederClient
-from eagle_node.security.certificates import FFDHE2048, NodeIdentity, authority_of
+from eagle_node.bittorrent.session import close_connections
+from eagle_node.security.certificates import FFDHE2048, SERVER_NAME, NodeIdentity, authority_of
 from eagle_node.security.cluster_key import KeyRing
-from eagle_node.torrent.session import close_connections
 from tests.support import http
-from tests.unit.rpc.examples import REPLIES, REQUEST, Handler, serving
 
 KEY = KeyRing(primary=bytes(range(32)))
 FOREIGN = KeyRing(primary=bytes(range(1, 33)))
@@ -98,18 +96,25 @@ async def test_nodes_at_neighbouring_steps_of_a_key_rotation_accept_each_other()
 
 
 async def test_only_nodes_of_the_cluster_are_served_over_grpc() -> None:
-    async def fetch(identity: NodeIdentity | None) -> list[object]:
-        async with SeederClient(identity=identity) as client:
-            return [each async for each in client.fetch(seeder, REQUEST)]
+    async def is_served(identity: NodeIdentity | None) -> bool:
+        """The server has no methods, and says so only to whom it has accepted."""
+        options = [("grpc.ssl_target_name_override", SERVER_NAME)]
+        channel = grpc.aio.insecure_channel(target)
+        if identity is not None:
+            channel = grpc.aio.secure_channel(target, identity.grpc_channel_credentials(), options)
+        async with channel:
+            code = await channel.unary_unary("/a/b")(b"").code()
+        return bool(code == grpc.StatusCode.UNIMPLEMENTED)
 
-    handler = Handler(*REPLIES)
-    foreign = NodeIdentity(KeyRing(primary=FOREIGN.primary, others=(KEY.primary,)))
-    async with serving(handler, credentials=NodeIdentity(KEY).grpc_server_credentials()) as seeder:
-        for identity in (foreign, None):
-            with pytest.raises(Unavailable):
-                await fetch(identity)
-        assert handler.asked == []
-        assert await fetch(NodeIdentity(KEY)) == list(REPLIES)
+    server = grpc.aio.server()
+    port = server.add_secure_port("127.0.0.1:0", NodeIdentity(KEY).grpc_server_credentials())
+    target = f"127.0.0.1:{port}"
+    await server.start()
+    try:
+        identities = (NodeIdentity(SWAPPED), None, NodeIdentity(KEY))
+        assert [await is_served(each) for each in identities] == [False, False, True]
+    finally:
+        await server.stop(None)
 
 
 class TorrentNode:

@@ -41,7 +41,6 @@ texts = st.text(st.characters(codec="utf-8"), max_size=12)
 metas = st.builds(
     NodeMetadata,
     roles=st.lists(st.sampled_from(["peer", "seeder", "vip"]), max_size=3).map(tuple),
-    seeder_port=st.integers(0, 65535),
     upload_rate=st.integers(0, 1 << 60),
     zone=texts,
     name=texts,
