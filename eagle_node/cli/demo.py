@@ -11,6 +11,7 @@ import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 from msgspec import Struct
@@ -27,7 +28,7 @@ from eagle_node.cli.output import Exit, new_console, own_command, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest
+from eagle_node.common.values import Digest, short_digest
 from eagle_node.config.config import ENVIRONMENT_PREFIX
 from eagle_node.registry.names import ImageReference, Repository, Tag
 
@@ -56,7 +57,7 @@ class DemoPull(Struct, frozen=True):
 
 
 def demo(arguments: argparse.Namespace) -> Exit:
-    """Run the demo; exits with 0 if it finds no `faults`."""
+    """Run the demo; exits with 0 if it finds no `faults`. A failed start raises `StartError`."""
     console = new_console(stderr=arguments.json)
     directory = Path(tempfile.mkdtemp(prefix="eagle-node-demo-"))
     try:
@@ -72,36 +73,54 @@ def demo(arguments: argparse.Namespace) -> Exit:
 async def _demo(arguments: argparse.Namespace, directory: Path, console: Console) -> Exit:
     console.print("making an image …")
     registry = await asyncio.to_thread(DemoRegistry, directory, arguments.size)
-    size, layers = format_size(registry.size), len(registry.sizes) - 1
-    console.print(f"image: {size} in {layers} layers, {registry.digest[:19]}…")
-    async with registry.served() as url, AsyncExitStack() as stack:
-        console.print(f"registry at {url}; starting {arguments.nodes} nodes …")
-        flags = ["--registry", f"{_REPOSITORY.registry}={url}"]
-        flags += ["--log-level", "debug"] if arguments.keep else []
-        first = await _start_node(stack, directory / "node-1", flags)  # it has every role
-        flags += ["--role", "proxy,peer", "--seeder", f"127.0.0.1:{first['seeder']}"]
-        flags += ["--tracker", f"http://127.0.0.1:{first['tracker']}"]
-        homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
-        others = await gather_or_cancel(_start_node(stack, home, flags) for home in homes)
-        console.print("pulling the image through all nodes at once …")
-        pulls = await _pull_through([first, *others])
-    found = list(faults(registry, pulls))
+    size = format_size(registry.size)
+    layers = len(registry.sizes) - 1
+    console.print(f"image: {size} in {layers} layers, sha256:{short_digest(registry.digest)}…")
+    transports = [arguments.transport] if arguments.transport else ["http", "bittorrent"]
+    if not arguments.transport and find_spec("libtorrent") is None:
+        console.print("only the transport http is shown: libtorrent has no build for this Python")
+        transports = ["http"]
+    runs = []
+    found: list[str] = []
+    for transport in transports:
+        console.print(f"--transport {transport}: {arguments.nodes} nodes pull it at once …")
+        registry.sent.clear()
+        pulls = await _run_wave(registry, arguments, directory / transport, transport)
+        console.print(_table(registry, pulls))
+        found += faults(registry, pulls)
+        runs.append(_document(transport, registry, pulls))
     if arguments.json:
-        print_json(_document(registry, pulls, found))
-    console.print(_table(registry, pulls))
+        image = {"digest": registry.digest, "size_bytes": registry.size, "blobs": layers + 1}
+        print_json({"image": image, "runs": runs, "faults": found})
     for fault in found:
         console.print(f"error: {fault}", style="bold red")
     if found:
         return Exit.FAILURE
-    result = "all digests match, and the registry sent each blob once."
-    console.print(f"{len(pulls)} nodes have {size} each, {result}", style="bold green")
+    result = "all digests match, and the registry sent each blob once for all of them."
+    console.print(f"{arguments.nodes} nodes have {size} each, {result}", style="bold green")
     return Exit.OK
+
+
+async def _run_wave(
+    registry: DemoRegistry, arguments: argparse.Namespace, directory: Path, transport: str
+) -> list[DemoPull]:
+    async with registry.served() as url, AsyncExitStack() as stack:
+        flags = ["--registry", f"{_REPOSITORY.registry}={url}", "--transport", transport]
+        if arguments.keep:
+            flags += ["--log-level", "debug"]
+        first = await _start_node(stack, directory / "node-1", flags)  # it has every role
+        address = f"127.0.0.1:{first['peer']}"
+        flags += ["--role", "proxy,peer", "--seeder", address, "--tracker", f"http://{address}"]
+        homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
+        others = await gather_or_cancel(_start_node(stack, home, flags) for home in homes)
+        return await _pull_through([first, *others])
 
 
 async def _start_node(stack: AsyncExitStack, home: Path, flags: Sequence[str]) -> dict[str, int]:
     """Run a node until ``stack`` closes. Returns its ports once it is ready, or `StartError`."""
-    await asyncio.to_thread(home.mkdir)
-    data, log = home / "data", home / "node.log"
+    await asyncio.to_thread(home.mkdir, parents=True)
+    data = home / "data"
+    log = home / "node.log"
     argv = [*own_command(), "run", "--data-dir", str(data), *_LOOPBACK, *flags]
     # The variables of this program are meant for another node.
     env = {
@@ -146,7 +165,8 @@ async def _stop(process: Process) -> None:
 
 async def _pull_through(nodes: Sequence[Mapping[str, int]]) -> list[DemoPull]:
     """Pull through the nodes with these ports, all at once."""
-    pulls, results = [], await gather_or_cancel(_pull(ports["proxy"]) for ports in nodes)
+    results = await gather_or_cancel(_pull(ports["proxy"]) for ports in nodes)
+    pulls = []
     for number, ports in enumerate(nodes):
         async with ApiClient(f"http://127.0.0.1:{ports['api']}") as api:
             traffic = (await api.status()).traffic
@@ -176,7 +196,7 @@ def faults(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Iterator[str]:
             yield f"{pull.name} says that it served fewer bytes than its client got"
     for digest, size in registry.sizes.items():
         if (sent := registry.sent[digest]) != size:
-            yield f"the registry sent {sent / size:.2f} copies of blob {digest[7:19]}"
+            yield f"the registry sent {sent / size:.2f} copies of blob {short_digest(digest)}"
 
 
 def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:
@@ -197,8 +217,7 @@ def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:
     return table
 
 
-def _document(registry: DemoRegistry, pulls: Sequence[DemoPull], found: list[str]) -> object:
-    image = {"digest": registry.digest, "size_bytes": registry.size, "blobs": len(registry.sizes)}
+def _document(transport: str, registry: DemoRegistry, pulls: Sequence[DemoPull]) -> object:
     nodes = [
         {
             "name": pull.name,
@@ -210,4 +229,4 @@ def _document(registry: DemoRegistry, pulls: Sequence[DemoPull], found: list[str
         for pull in pulls
     ]
     sent = registry.sent.total()
-    return {"image": image, "registry_sent_bytes": sent, "nodes": nodes, "faults": found}
+    return {"transport": transport, "registry_sent_bytes": sent, "nodes": nodes}

@@ -163,7 +163,7 @@ async def test_a_host_with_many_connections_closes_its_own() -> None:
     connections.close_waiting()
 
 
-Send = Callable[[web.StreamResponse, BodyWriter], Awaitable[None]]
+Send = Callable[[BodyWriter], Awaitable[None]]
 
 
 @asynccontextmanager
@@ -175,8 +175,9 @@ async def answered_by(
     async def answer(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Length": str(size)})
         await response.prepare(request)
-        with BodyWriter(request, response) as body:
-            await send(response, body)
+        with suppress(ConnectionError):
+            async with BodyWriter(request, response) as body:
+                await send(body)
         return response
 
     identity = NodeIdentity(KeyRing(primary=bytes(32)))
@@ -190,16 +191,19 @@ async def answered_by(
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_thread_and_the_event_loop_write_one_body_in_turns(has_tls: bool) -> None:
-    async def send(response: web.StreamResponse, body: BodyWriter) -> None:
-        for start in (0, 4 << 20):
-            await response.write(CONTENT[start : start + (4 << 20) - 7])
-            await body.flush()
-            await start_thread(body.write, memoryview(CONTENT)[start + (4 << 20) - 7 :][:7])
-        await start_thread(body.write, memoryview(CONTENT)[8 << 20 :])
+async def test_threads_write_a_body_and_its_last_byte_follows_the_block(has_tls: bool) -> None:
+    may_end = asyncio.Event()
+
+    async def send(body: BodyWriter) -> None:
+        for part in (CONTENT[:7], CONTENT[7:]):
+            await start_thread(body.write, memoryview(part))
+        await may_end.wait()
 
     async with answered_by(send, len(CONTENT), has_tls) as response:
-        assert await response.read() == CONTENT
+        assert await response.content.readexactly(len(CONTENT) - 1) == CONTENT[:-1]
+        assert not response.content.read_nowait()
+        may_end.set()
+        assert await response.content.read() == CONTENT[-1:]
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
@@ -212,9 +216,10 @@ async def test_a_blocked_write_ends_with_its_client_or_its_block(has_tls: bool, 
         while True:
             body.write(memoryview(CONTENT))
 
-    async def send(_: web.StreamResponse, body: BodyWriter) -> None:
+    async def send(body: BodyWriter) -> None:
         threads.put_nowait(start_thread(write_for_ever, body))
         await may_end.wait()
+        raise ConnectionAbortedError
 
     async with answered_by(send, 1 << 40, has_tls) as response:
         assert await response.content.readexactly(10) == CONTENT[:10]
