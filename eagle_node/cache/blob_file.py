@@ -569,10 +569,9 @@ class BlobFile:
     def release(self, writer: Writer) -> None:
         """End the claim of ``writer``, for `Writer.close`."""
         with self._lock:
-            if writer.is_open and not writer.is_busy:
-                self._claimed.discard(ByteRange(writer.offset, writer.run.stop))
-            writer.is_open = False
-        self.changed.notify()
+            if writer.is_open:
+                writer.is_open = False
+                self._unclaim_if_closed(writer)
 
     @contextmanager
     def _changing(self, writer: Writer) -> Iterator[None]:
@@ -587,9 +586,12 @@ class BlobFile:
         finally:
             with self._lock:
                 writer.is_busy = False
-                if not writer.is_open:
-                    self._claimed.discard(ByteRange(writer.offset, writer.run.stop))
-                    self.changed.notify()
+                self._unclaim_if_closed(writer)
+
+    def _unclaim_if_closed(self, writer: Writer) -> None:
+        if not writer.is_open and not writer.is_busy:
+            self._claimed.discard(ByteRange(writer.offset, writer.run.stop))
+            self.changed.notify()
 
     def _save_hashes(self, run: ByteRange) -> None:
         if self._is_trusted and not self._is_verified and (hashes := self.hashes(run)):

@@ -93,6 +93,7 @@ class RegistryViaSeeder(Struct, frozen=True):
     _changed_until: BoundedDict[Repository, float] = field(default_factory=_bounded_dict)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see."""
         return await self.registry_client.effective_credentials(registry, credentials)
 
     def repository_changed(self, repository: Repository) -> None:
@@ -100,6 +101,8 @@ class RegistryViaSeeder(Struct, frozen=True):
         self._changed_until[repository] = self.clock() + CHANGED_S
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """Whether ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
+
         async def ask(seeder: Address, sent: Credentials) -> BlobPermission:
             if self.forwarding.is_own(seeder):
                 return await self.gateway.check_blob(blob, sent)
@@ -112,6 +115,8 @@ class RegistryViaSeeder(Struct, frozen=True):
         return await self._request(seeders, blob.registry, credentials, ask, direct)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
+        """A verified manifest. Raises `Denied`, `Unavailable` or `Unverifiable`."""
+
         async def ask(seeder: Address, sent: Credentials) -> Manifest:
             found = await self._manifest_from(seeder, replace(query, credentials=sent))
             verify_manifest(query, found)

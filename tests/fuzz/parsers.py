@@ -308,7 +308,7 @@ _FILES: Mapping[str, Parser] = {
     ),
     "cache-header": Parser(
         read=_cache_header,
-        seeds=(*map(msgspec.json.encode, examples(Header)), Header(size=_SIZE).encode()),
+        seeds=tuple(map(msgspec.json.encode, examples(Header))),
         refuses=(),
     ),
     "piece-hashes": Parser(

@@ -18,7 +18,7 @@ from tests.support import http
 from tests.support.origin import NAME
 from tests.support.registry import Credentials, docker_registry
 
-OWNER = Credentials("owner", "secret")
+OWNER = Credentials(user="owner", password="secret")
 """Only this user may read."""
 DIGEST = digest_of(CONTENT)
 ABSENT = digest_of(b"absent")

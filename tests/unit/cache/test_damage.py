@@ -53,6 +53,11 @@ def change_size(directory: Path) -> None:
     path.write_bytes(path.read_bytes().replace(b"%d" % len(DATA), b"%d" % (len(DATA) + 1), 1))
 
 
+def change_both_files(directory: Path) -> None:
+    for path in directory.iterdir():
+        flip_bit(path, HEADER)
+
+
 def reports_of(cache: BlobCache) -> asyncio.Queue[Digest]:
     """The blobs whose damage is reported from now on."""
     reports: asyncio.Queue[Digest] = asyncio.Queue()
@@ -134,9 +139,7 @@ async def test_damaged_hashes_are_computed_again_once(
         pytest.param(lambda at: (at / "data").unlink(), id="deleted file"),
         pytest.param(shutil.rmtree, id="deleted directory"),
         pytest.param(lambda at: shutil.rmtree(at.parent.parent), id="deleted cache"),
-        pytest.param(
-            lambda at: [flip_bit(each, HEADER) for each in at.iterdir()], id="bytes and hashes"
-        ),
+        pytest.param(change_both_files, id="bytes and hashes"),
     ],
 )
 async def test_a_lost_blob_is_a_miss_and_can_be_cached_again(

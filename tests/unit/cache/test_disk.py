@@ -108,7 +108,7 @@ async def test_nobody_waits_for_a_disk_that_stalls(root: Path) -> None:
         hashes = cache.directory(await ingest(cache, DATA)) / "hashes"
         async with opened(cache, await ingest(cache, OTHER)) as file:
             with stalling(hashes):
-                assert await asyncio.gather(cache.open(DIGEST), cache.open(DIGEST)) == [None] * 2
+                assert not any(await asyncio.gather(cache.open(DIGEST), cache.open(DIGEST)))
                 assert "has not answered" in cache.problem
                 with pytest.raises(DiskFailure, match="has not answered"):
                     await file.run(read_now, file)

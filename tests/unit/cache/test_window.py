@@ -128,7 +128,7 @@ async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: Blob
 async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: BlobCache) -> None:
     cache.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
-        assert not file.is_windowed
+        assert cache.is_kept(file)
         async with feeding(file, DATA):
             assert await read(file) == DATA
         assert file.is_windowed

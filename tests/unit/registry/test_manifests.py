@@ -11,11 +11,10 @@ from msgspec.structs import replace
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
-    ManifestQuery,
     ManifestStore,
     TagResponse,
     manifest_bytes,

@@ -196,9 +196,9 @@ def test_a_slow_border_between_zones_makes_no_node_slow() -> None:
 
 
 def test_a_node_that_shares_its_parent_is_not_taken_for_slow() -> None:
-    """Node 9 uploads to a later group, and to a slow node."""
+    """Node 9 uploads to a later group, and to another zone."""
     wave = Wave()
-    wave.plan(node(11, upload_rate=SLOW))
+    wave.join(node(11, zone="b"))
     wave.now = 10.0
     wave.join(10)
     wave.links[10], wave.received[10] = SLOW, 0.0
