@@ -3,7 +3,8 @@
 ``reader``            sends a blob to a client; opens it again if its file fails
 ``manager``           checks the permission, and opens the blob's file
 ``downloads``         runs one task for each file that lacks pieces, and ends it in time
-``from_peers``        fetches from other nodes: roots from ``seeders``, bytes along the ``plan``
+``from_peers``        fetches from other nodes: ``roots`` from ``seeders``, bytes along the ``plan``
+``swarm``             what a download knows of these nodes, and which of them it trusts
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``download``          what these share
 

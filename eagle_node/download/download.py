@@ -32,6 +32,10 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
     """False: only the ranges that are read are fetched."""
     may_use_peers: bool = True
 
+    def is_same_client(self, other: BlobRequest) -> bool:
+        """Whether one permission of the origin covers both."""
+        return self.blob == other.blob and self.credentials == other.credentials
+
 
 class Download:
     """Fills one file for all who want it. `Downloads` runs it."""
@@ -70,8 +74,7 @@ class Download:
             self._is_whole = request.is_whole
             if self.has_begun and request != self.first:
                 self.file.want_all(request.is_whole)
-        known = ((each.blob, each.credentials) for each in self._requests)
-        if (request.blob, request.credentials) not in known:
+        if not any(map(request.is_same_client, self._requests)):
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
 
@@ -102,6 +105,21 @@ class Download:
         """It changes with each sign of progress."""
         return self._signs + (self.file.progress if self.has_begun else 0)
 
+    @property
+    def received(self) -> int:
+        """Bytes that its file has got since it was opened."""
+        return self.file.received if self.has_begun else 0
+
+    @property
+    def is_waited_for(self) -> bool:
+        """Whether its sources are behind."""
+        return not self.has_begun or self.file.is_waited_for
+
+    def notify(self, *_: object) -> None:
+        """Wake the tasks that follow its file. It serves as a callback."""
+        if self.has_begun:
+            self.file.changed.notify()
+
     def note_progress(self) -> None:
         """No byte has come, but the wait has a good reason and an end."""
         self._signs += 1
@@ -109,14 +127,19 @@ class Download:
     async def begin(self, size: int, age_s: float = math.inf) -> BlobFile:
         """The file; it is made at the first call. ``age_s`` is that of the client's permission.
 
-        Raises `Unavailable` if the size is impossible, or differs from an earlier one.
+        Raises `Unavailable` if the size is impossible or differs from an earlier one, or if the
+        download has ended.
         """
         if not self.has_begun:
             file = await self._cache.create(self.digest, size, self.first.origins[0])
-            self.authorized_at = monotonic() - age_s
-            file.want_all(self._is_whole)
-            self.use(file)
-            self._cache.release(file)
+            try:
+                if self.finished.done():
+                    raise Unavailable(f"the download of {self.digest} has ended")
+                self.authorized_at = monotonic() - age_s
+                file.want_all(self._is_whole)
+                self.use(file)
+            finally:
+                self._cache.release(file)
             await self._wait_for_reader()
         if self.file.size != size:
             raise Unavailable(

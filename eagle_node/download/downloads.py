@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile
@@ -41,8 +42,8 @@ _LINGER_AFTER_REPAIR_S = 1.0
 _AVOID_PEERS_S = 30.0
 """After other nodes have failed, further ranges come from the origin for so long."""
 _WATCH_S = 0.5
-_CANCEL_S = 2.0
-"""The sources of an ended download get so long to stop."""
+_CANCELLATIONS = 4
+"""The sources of an ended download are cancelled so often. Then they are left behind."""
 
 
 class Downloads:
@@ -104,9 +105,8 @@ class Downloads:
             download.use(file)
         self._running.setdefault(download.digest, []).append(download)
         name = f"download-{short_digest(download.digest)}"
-        filling = asyncio.create_task(self._fill(download, size), name=name)
-        filling.add_done_callback(retrieve_error)
-        self._tasks.spawn(self._supervise(download, filling), name=f"watch-{name}")
+        task = self._tasks.spawn(self._supervise(download, size, name), name=f"watch-{name}")
+        task.add_done_callback(partial(self._end_if_cancelled, download))
         for listener in self.on_start:
             listener(download)
         return download
@@ -118,68 +118,80 @@ class Downloads:
         started_at = monotonic()
         if size is not None:
             await download.begin(size)
-        is_repair = download.has_begun and download.file.is_verified
         sources = _Sources(download, self._origin, self._peers, self._metrics, self.fell_back)
-        while True:
-            await sources.fetch()
-            file = download.file
-            if file.wants_all or not file.missing(file.range):
-                await file.run(file.verify)
-            if file.is_verified:
-                await self._cache.commit(file)
-            if file.is_verified and not is_repair:
-                seconds = monotonic() - started_at
-                self._metrics.blob_seconds.observe(seconds)
-                log.debug(
-                    "%s: %s from %s in %.1f s",
-                    file.digest,
-                    format_size(file.size),
-                    file.source,
-                    seconds,
-                )
-                if not file.is_windowed and not file.wanted():
+        if not (download.has_begun and download.file.is_verified):
+            while not await self._fetch_and_verify(download, sources):
+                if not await _more_is_wanted(download.file, self._linger_s):
                     return
-                is_repair = True
-            is_brief = is_repair and not file.is_windowed
-            if not await _more_is_wanted(
-                file, _LINGER_AFTER_REPAIR_S if is_brief else self._linger_s
-            ):
+            self._note_success(download.file, monotonic() - started_at)
+            if not download.file.is_windowed and not download.file.wanted():
                 return
+        # What follows are repairs, or the readers that lag behind in a window.
+        file = download.file
+        linger_s = self._linger_s if file.is_windowed else _LINGER_AFTER_REPAIR_S
+        while await _more_is_wanted(file, linger_s):
+            await self._fetch_and_verify(download, sources)
+
+    async def _fetch_and_verify(self, download: Download, sources: _Sources) -> bool:
+        """Fetch what is wanted now. Returns whether the blob is verified, and so committed."""
+        await sources.fetch()
+        file = download.file
+        if file.wants_all or not file.missing(file.range):
+            await file.run(file.verify)
+        if not file.is_verified:
+            return False
+        await self._cache.commit(file)
+        return True
+
+    def _note_success(self, file: BlobFile, seconds: float) -> None:
+        self._metrics.blob_seconds.observe(seconds)
+        size = format_size(file.size)
+        log.debug("%s: %s from %s in %.1f s", file.digest, size, file.source, seconds)
 
     # The deadline
 
-    async def _supervise(self, download: Download, filling: asyncio.Task[None]) -> None:
-        error: EagleError | None = Unavailable(f"the download of {download.digest} was cancelled")
+    async def _supervise(self, download: Download, size: int | None, name: str) -> None:
+        filling = asyncio.create_task(self._fill(download, size), name=name)
+        filling.add_done_callback(retrieve_error)
         try:
             await self._watch(download, filling)
-            error = None
-        except EagleError as failure:
-            error = failure
-            self._note_failure(download, failure)
+            self._end(download, None)
+        except EagleError as error:
+            self._note_failure(download, error)
+            self._end(download, error)
         finally:
-            filling.cancel()
-            self._running[download.digest].remove(download)
-            if not self._running[download.digest]:
-                del self._running[download.digest]
-            download.end(error)
-            if not filling.done():
-                await asyncio.wait([filling], timeout=_CANCEL_S)
+            await _stop(filling)
 
     async def _watch(self, download: Download, filling: asyncio.Task[None]) -> None:
         """Wait for ``filling``. Only time in which this process runs counts."""
         progress = download.progress
         quiet_s = 0.0
         while not (await asyncio.wait([filling], timeout=_WATCH_S))[0]:
-            is_waited_for = not download.has_begun or download.file.is_waited_for
-            quiet_s = quiet_s + _WATCH_S if is_waited_for and download.progress == progress else 0.0
-            progress = download.progress
+            quiet_s += _WATCH_S
+            if download.progress != progress or not download.is_waited_for:
+                progress = download.progress
+                quiet_s = 0.0
             if quiet_s >= self._deadline_s:
                 raise NoProgress(f"{download.digest} has made no progress for {quiet_s:.0f} s")
             if download.has_begun and quiet_s > _WATCH_S:
                 download.file.check_disk()
         if filling.cancelled():
-            raise Unavailable(f"the download of {download.digest} was cancelled")
-        filling.result()
+            raise _cancelled(download)
+        if isinstance(error := filling.exception(), EagleError):
+            raise error
+        if error is not None:
+            raise _unexpected(download, error)
+
+    def _end(self, download: Download, error: EagleError | None) -> None:
+        self._running[download.digest].remove(download)
+        if not self._running[download.digest]:
+            del self._running[download.digest]
+        download.end(error)
+
+    def _end_if_cancelled(self, download: Download, _: object) -> None:
+        """A task that is cancelled before its first step runs none of its code."""
+        if not download.finished.done():
+            self._end(download, _cancelled(download))
 
     def _note_failure(self, download: Download, error: EagleError) -> None:
         self._metrics.blob_failures.labels(type(error).__name__).inc()
@@ -241,12 +253,36 @@ class _Sources:
         except NotShared as reason:
             log.debug("%s comes from its origin: %s", download.digest, reason)
         except Unavailable as error:
-            log.warning("%s: %s; falling back to the registry", download.digest, error)
-            self._metrics.fallbacks.labels("registry").inc()
-            self._fell_back.notify()
+            self._note_fallback(error)
+        except EagleError:
+            raise
+        except Exception as error:  # noqa: BLE001 - a runtime does not fall back after a 200
+            self._note_fallback(_unexpected(download, error))
         self._from_peers = None
         self._avoid_peers_until = monotonic() + _AVOID_PEERS_S
         return False
+
+    def _note_fallback(self, error: Unavailable) -> None:
+        log.warning("%s: %s; falling back to the registry", self._download.digest, error)
+        self._metrics.fallbacks.labels("registry").inc()
+        self._fell_back.notify()
+
+
+def _cancelled(download: Download) -> Unavailable:
+    return Unavailable(f"the download of {download.digest} was cancelled")
+
+
+def _unexpected(download: Download, error: BaseException) -> Unavailable:
+    """Log the traceback of a bug. Returns the error for clients."""
+    log.error("a source of %s has failed", download.digest, exc_info=error)
+    return Unavailable(f"a source of {download.digest} has raised {type(error).__name__}")
+
+
+async def _stop(filling: asyncio.Task[None]) -> None:
+    """A `TaskGroup` loses a cancellation if one of its tasks fails at the same time."""
+    for _ in range(_CANCELLATIONS):
+        if filling.cancel():
+            await asyncio.wait([filling], timeout=_WATCH_S)
 
 
 async def _more_is_wanted(file: BlobFile, timeout_s: float) -> bool:

@@ -216,8 +216,7 @@ class OriginFetch:
 
     def _disconnected(self, task: asyncio.Task[None]) -> None:
         del self._connections[task]
-        if self._download.has_begun:
-            self._download.file.changed.notify()
+        self._download.notify()
 
     def _stream(self, wanted: RequestedRange) -> ResumingStream:
         download = self._download

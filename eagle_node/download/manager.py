@@ -60,6 +60,11 @@ class DownloadManager:
         """Whether the blob is cached or being downloaded, from whatever origin."""
         return digest in self.cache or digest in self.downloads
 
+    def has_copy_for(self, request: BlobRequest) -> bool:
+        """Whether the blob is cached, and the request's origin has sent it."""
+        digest = request.blob.digest
+        return digest in self.cache and self.cache.came_from(digest, request.origins)
+
     async def request(
         self,
         blob: BlobRef,
@@ -148,25 +153,23 @@ class DownloadManager:
 
         A download that this client has started tells it soon, so the origin is not asked twice.
         """
-        blob, credentials = request.blob, request.credentials
         download = self.downloads.opening(request)
-        is_own = download and (download.first.blob, download.first.credentials) == (
-            blob,
-            credentials,
-        )
-        if download and is_own and self._authorizations.get(blob, credentials) is None:
+        if (
+            download is not None
+            and download.first.is_same_client(request)
+            and self._authorizations.get(request.blob, request.credentials) is None
+        ):
             download.add_client(request)
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
-        return await self._authorizations.check(blob, credentials)
+        return await self._authorizations.check(request.blob, request.credentials)
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for an authorized client; None if it is unknown. It fetches nothing."""
         request = await self.request(blob, credentials)
         permission = await self.authorize(request)
-        is_here = blob.digest in self.cache and self.cache.came_from(blob.digest, request.origins)
-        return (
-            self.cache.size(blob.digest) if permission.size is None and is_here else permission.size
-        )
+        if permission.size is None and self.has_copy_for(request):
+            return self.cache.size(blob.digest)
+        return permission.size
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         """Download a blob into the cache. A cached one needs no permission: nobody reads it.
@@ -178,7 +181,11 @@ class DownloadManager:
         with await self.open(await self.request(blob, credentials)) as opened:
             await opened.wait_whole()
         if blob.digest not in self.cache:
-            raise NoSpace(self.cache.problem or f"the cache is too small for {blob}")
+            raise _no_space(self.cache, blob)
+
+
+def _no_space(cache: BlobCache, blob: BlobRef) -> NoSpace:
+    return NoSpace(cache.problem or f"the cache is too small for {blob}")
 
 
 class OpenBlob:
@@ -210,11 +217,9 @@ class OpenBlob:
 
     async def wait_whole(self) -> None:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
-        while not self.file.is_verified or self.file.missing(self.file.range):
+        while not self._is_whole:
             if self.file.is_windowed:
-                raise NoSpace(
-                    self._cache.problem or f"the cache is too small for {self.request.blob}"
-                )
+                raise _no_space(self._cache, self.request.blob)
             try:
                 with self.file.cursor(Reading.FETCH, self.file.range, is_whole=True):
                     await self._wait_for(self.download())
@@ -226,10 +231,14 @@ class OpenBlob:
         file = self.file
         async for _ in file.changed.changes():
             if download.finished.done():
-                return download.finished.result()
-            if file.is_windowed or (file.is_verified and not file.missing(file.range)):
-                return None
-        return None
+                download.finished.result()
+                return
+            if file.is_windowed or self._is_whole:
+                return
+
+    @property
+    def _is_whole(self) -> bool:
+        return self.file.is_verified and not self.file.missing(self.file.range)
 
     async def reopen(self, error: EagleError, *, has_served: bool) -> None:
         """Replace the file after ``error``, or raise that if another file would not help.
@@ -237,12 +246,9 @@ class OpenBlob:
         ``has_served``: the client has got bytes of the file.
         """
         file = self.file
-        blames_peers = isinstance(error, NoProgress) or not file.is_trusted
-        if isinstance(error, DigestMismatch):
-            blames_peers |= file.source == "peers" and not has_served
-        is_replaceable = isinstance(error, DiskFailure | DigestMismatch | NoProgress)
-        may_help = isinstance(error, DiskFailure) or (blames_peers and self.request.may_use_peers)
-        if not (is_replaceable and may_help) or self._reopened >= _MAX_REOPENED:
+        blames_peers = self._blames_peers(error, has_served=has_served)
+        may_help = blames_peers or isinstance(error, DiskFailure)
+        if not may_help or self._reopened >= _MAX_REOPENED:
             raise error
         self._reopened += 1
         if blames_peers:
@@ -252,3 +258,13 @@ class OpenBlob:
         self.file = await self._manager.open_file(self.request, file.size)
         if self.file.size != file.size:
             raise Unavailable(f"the size of {file.digest} has changed")
+
+    def _blames_peers(self, error: EagleError, *, has_served: bool) -> bool:
+        """Whether a download from the origin alone may succeed after ``error``."""
+        if not self.file.is_trusted:  # no client has its bytes, whoever has started the download
+            return isinstance(error, DigestMismatch | NoProgress | DiskFailure)
+        if not self.request.may_use_peers:
+            return False
+        if isinstance(error, DigestMismatch):
+            return self.file.source == "peers" and not has_served
+        return isinstance(error, NoProgress)

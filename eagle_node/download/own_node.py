@@ -92,6 +92,11 @@ class OwnNode:
         elected = self.cluster.roles if self.cluster is not None else frozenset()
         return self._config.roles | elected
 
+    @property
+    def has_elections(self) -> bool:
+        """Whether a seeder that has failed gets a successor."""
+        return self.cluster is not None
+
     def other_hosts(self) -> Set[str]:
         """IP addresses of the other members; empty without a cluster."""
         return self.cluster.other_hosts() if self.cluster is not None else frozenset()

@@ -95,8 +95,9 @@ class Prefetcher:
         assert len(self._prefetched) <= MAX_BLOBS
 
     def _is_open(self, blob: BlobRef) -> bool:
-        """Whether a blob still has to be prefetched."""
-        return blob.digest in self._prefetched and not self._manager.has(blob.digest)
+        """Whether a blob still has to be prefetched. A part of it shows that ranges are read."""
+        is_here = self._manager.has(blob.digest) or self._manager.cache.has_any(blob.digest)
+        return blob.digest in self._prefetched and not is_here
 
     async def _fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         async with self._slots:

@@ -108,7 +108,8 @@ class BlobReader:
     async def _send_from(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
         fruitless = 0
         while cursor.unread.length:
-            download = self._blob.download() if file.lacks(cursor) else None
+            needs_download = file.lacks(cursor) or not file.is_trusted
+            download = self._blob.download() if needs_download else None
             before = cursor.offset
             await file.run(self._copy, file, cursor, write)
             if not cursor.unread.length:

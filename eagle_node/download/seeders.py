@@ -18,7 +18,7 @@ from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import EagleError, Unavailable, Unreachable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
@@ -79,6 +79,7 @@ class Peers(Struct, frozen=True, kw_only=True):
     window: int
     """``--parallel-segments``."""
     torrents: Torrents | None = None
+    election_s: float = ELECTION_S
 
     def owners(self, blob: BlobRef) -> list[Address]:
         """All seeders that may fetch ``blob`` for this node, in the order to ask them."""
@@ -113,23 +114,36 @@ class RootSource(Struct, frozen=True):
         return f"{'node' if self.is_holder else 'seeder'} {self.address}"
 
 
+class _Election(Struct, frozen=True):
+    """The wait for a new seeder."""
+
+    until: float
+    received: int
+    """The download's bytes at its start. Only more bytes begin a new wait: an answer does not."""
+
+
 class Seeders:
     """The order of the nodes that one download asks."""
 
-    def __init__(self, peers: Peers, blob: BlobRef, clock: Clock = monotonic) -> None:
+    def __init__(self, peers: Peers, download: Download) -> None:
         self._peers = peers
-        self._blob = blob
-        self._clock = clock
+        self._download = download
+        self._blob = download.request.blob
         self._failed: dict[RootSource, EagleError] = {}
         """The latest last."""
         self._holders: list[RootSource] | None = None
         """None until a seeder has referred to them, or a tracker was asked."""
-        self._waiting_since: float | None = None
+        self._election: _Election | None = None
 
     @property
     def accepts_referral(self) -> bool:
         """Whether no holder was tried yet."""
         return self._holders is None
+
+    @property
+    def has_own_turn(self) -> bool:
+        """Whether this node is a seeder, to which others turn after those that it has asked."""
+        return any(map(self._peers.own_node.is_self, self._peers.owners(self._blob)))
 
     def has_role(self, source: RootSource) -> bool:
         """Whether a node that is asked as a seeder still is one."""
@@ -143,10 +157,6 @@ class Seeders:
         ]
         self._holders = [RootSource(each, is_holder=True) for each in named[:MAX_HOLDERS]]
 
-    def answered(self) -> None:
-        """A node has answered, so no election is waited for."""
-        self._waiting_since = None
-
     def failed(self, source: RootSource, error: EagleError) -> None:
         """Do not ask ``source`` again, unless it was unreachable and nobody else is left."""
         self._failed.pop(source, None)
@@ -154,7 +164,7 @@ class Seeders:
 
     async def next(self, *, may_use_holders: bool) -> RootSource:
         """The node to ask. Raises `Unavailable` if none is left, `NotShared` if there was none."""
-        retry_at = self._clock() + _RETRY_S
+        retry_at = monotonic() + _RETRY_S
         while True:
             owners = self._peers.owners(self._blob)
             before = list(takewhile(lambda each: not self._peers.own_node.is_self(each), owners))
@@ -166,8 +176,8 @@ class Seeders:
             if may_use_holders and self._holders is None:
                 await self._look_up_holders()
                 continue
-            self._check_election(is_seeder=len(before) < len(owners))
-            if self._clock() >= retry_at and (retried := self._to_retry(seeders)):
+            self._check_election()
+            if monotonic() >= retry_at and (retried := self._to_retry(seeders)):
                 return retried
             await asyncio.sleep(_POLL_S)
 
@@ -178,20 +188,20 @@ class Seeders:
         whole = [each.peer for each in found if each.segments is None]
         self.refer([each for each in whole if each.address not in asked])
 
-    def _check_election(self, *, is_seeder: bool) -> None:
+    def _check_election(self) -> None:
         """Raise unless a new seeder is worth waiting for."""
         errors = [error for source, error in self._failed.items() if not source.is_holder]
         if not errors:
-            raise NotShared("this node is its seeder" if is_seeder else "no seeder is known")
-        if (
-            is_seeder
-            or self._peers.own_node.cluster is None
-            or not isinstance(errors[-1], Unreachable)
-        ):
+            raise NotShared(
+                "this node is its seeder" if self.has_own_turn else "no seeder is known"
+            )
+        is_dead = isinstance(errors[-1], Unreachable)
+        if self.has_own_turn or not (is_dead and self._peers.own_node.has_elections):
             raise Unavailable(str(errors[-1]))
-        if self._waiting_since is None:
-            self._waiting_since = self._clock()
-        if self._clock() - self._waiting_since >= ELECTION_S:
+        received = self._download.received
+        if self._election is None or self._election.received != received:
+            self._election = _Election(monotonic() + self._peers.election_s, received)
+        if monotonic() >= self._election.until:
             raise Unavailable(f"{errors[-1]}; no new seeder was elected")
 
     def _to_retry(self, seeders: Sequence[RootSource]) -> RootSource | None:

@@ -1,6 +1,6 @@
 """Asks registries and web servers once for all nodes.
 
-A file's digest is known only after the download. So the file is downloaded into a temporary file,
+A file's digest is known only after the download. So the file is downloaded into temporary files,
 hashed, and added to the cache as a blob. It is not downloaded again while its `FileState.validator`
 is unchanged.
 """
@@ -13,12 +13,14 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobFiles
 from eagle_node.common.errors import Denied, DiskFailure, EagleError, NoSpace, Unavailable
-from eagle_node.common.tasks import SingleFlight, background
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import SingleFlight, background, run_to_end
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, Origin
 from eagle_node.download.from_origin import ResumingStream
@@ -34,6 +36,8 @@ from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRan
 from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
+_FIRST_PART = 2 << 20
+"""Bytes of a file's first temporary file: whole pieces, whatever their size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,79 +154,130 @@ class FileResolver:
             raise Unavailable(
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
-        temporary = None
-        async with AsyncExitStack() as stack:
-            stack.callback(self._received.pop, file.name, None)
-            try:
-                temporary = await stack.enter_async_context(self._cache.temporary_file(state.size))
-            except DiskFailure as error:
-                log.warning("file %s: not cached: %s", file, error)
-            digest = await self._read(file, credentials, state.size, temporary)
+        async with _Spool(self._cache, file, state.size) as spool:
+            digest = await self._read(file, credentials, state.size, spool)
             if await self._upstreams.of(file).resolve(file, credentials) != state:
                 raise Unavailable(f"file {file} changed while it was read; ask again")
-            origin = self._upstreams.origins(file.blob(digest))[0]
-            await self._cache.add_origin(digest, origin)
-            if temporary is not None and digest not in self._cache:
-                await self._add_to_cache(digest, state.size, origin, temporary)
-        found = FileDigest(digest=digest, size=state.size)
-        await self._store.record_fetch(file.name, found, state.validator)
+            found = FileDigest(digest=digest, size=state.size)
+            await run_to_end(self._keep(file, state, found, spool), name="keep file")
         log.info("file %s is %s", file, digest)
         return found
 
     async def _read(
-        self, file: FileRef, credentials: Credentials, size: int, temporary: BlobFiles | None
+        self, file: FileRef, credentials: Credentials, size: int, spool: _Spool
     ) -> Digest:
-        """Download and hash the file, and write it to ``temporary`` while that works."""
+        """Download and hash the file."""
         hashed = hashlib.sha256()
         source = self._upstreams.source(file, credentials)
         stream = ResumingStream(
             source, RequestedRange(), size=size, retries=self._retries, subject=f"file {file}"
         )
-        async with stream:
-            while (offset := stream.offset) < size:
-                data = await stream.read(size - offset)
-                await start_thread(hashed.update, data)
-                self._received[file.name] = stream.offset
-                try:
-                    if temporary is not None:
-                        await temporary.disk.run(temporary.write, data, offset)
-                except DiskFailure as error:
-                    log.warning("file %s: not cached: %s", file, error)
-                    temporary = None
+        try:
+            async with stream:
+                while stream.offset < size:
+                    data = await stream.read(size - stream.offset)
+                    await start_thread(hashed.update, data)
+                    self._received[file.name] = stream.offset
+                    await spool.append(data)
+        finally:
+            self._received.pop(file.name, None)
         return Digest(f"sha256:{hashed.hexdigest()}")
 
-    async def _add_to_cache(
-        self, digest: Digest, size: int, origin: Origin, temporary: BlobFiles
+    async def _keep(
+        self, file: FileRef, state: FileState, found: FileDigest, spool: _Spool
     ) -> None:
-        """A failure only means that the file is downloaded again when it is asked for."""
-        file = await self._cache.create(digest, size, origin)
+        origin = self._upstreams.origins(file.blob(found.digest))[0]
+        await self._cache.add_origin(found.digest, origin)
+        if found.digest not in self._cache:
+            await spool.add_to_cache(found.digest, origin)
+        await self._store.record_fetch(file.name, found, state.validator)
+
+
+class _Spool:
+    """The bytes of a file whose digest is not known yet; an async context manager.
+
+    Each temporary file doubles its space, so a size that is only stated evicts nothing. After a
+    failure it keeps nothing: the file is downloaded again when it is asked for.
+    """
+
+    def __init__(self, cache: BlobCache, file: FileRef, size: int) -> None:
+        self._cache = cache
+        self._file = file
+        self._size = size
+        self._stack = AsyncExitStack()
+        self._parts: list[tuple[ByteRange, BlobFiles]] = []
+        self._offset = 0
+        self._has_failed = False
+
+    async def __aenter__(self) -> Self:
+        if 0 < self._cache.limit < 2 * self._size:
+            await self._give_up(NoSpace("it takes more than half of --cache-size"))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def append(self, data: memoryview) -> None:
+        """Write the next bytes."""
         try:
-            with file.downloading():
-                await _copy(temporary, file)
-            await self._cache.commit(file)
-        except EagleError as error:
-            log.warning("file %s: not cached: %s", digest, error)
-            self._cache.discard(file, DiskFailure(str(error)))
-        finally:
-            self._cache.release(file)
+            while data and not self._has_failed:
+                run, part = await self._last_part()
+                fitting = data[: run.stop - self._offset]
+                await part.disk.run(part.write, fitting, self._offset - run.start)
+                self._offset += len(fitting)
+                data = data[len(fitting) :]
+        except DiskFailure as error:
+            await self._give_up(error)
 
-
-async def _copy(temporary: BlobFiles, file: BlobFile) -> None:
-    buffer = memoryview(bytearray(file.buffer_size(file.range)))
-
-    def copy(writer: Writer) -> None:
-        while writer.left:
-            data = buffer[: writer.left]
-            if temporary.read(data, writer.offset) < len(data):
-                raise DiskFailure("its temporary file cannot be read")
-            writer.write(data, is_from_origin=True)
-
-    async for _ in file.changed.changes():
-        if file.is_windowed:
-            raise NoSpace("the cache has no room for it")
-        if not (missing := file.missing(file.range)):
-            await file.run(file.verify)
+    async def add_to_cache(self, digest: Digest, origin: Origin) -> None:
+        """Make it the blob ``digest``, if all bytes are here."""
+        if self._has_failed:
             return
-        if (writer := await file.claim(missing[0])) is not None:
-            with writer:
-                await file.run(copy, writer)
+        blob = await self._cache.create(digest, self._size, origin)
+        try:
+            with blob.downloading():
+                await self._fill(blob)
+            await self._cache.commit(blob)
+        except EagleError as error:
+            self._cache.discard(blob, DiskFailure(str(error)))
+            await self._give_up(error)
+        finally:
+            self._cache.release(blob)
+
+    async def _last_part(self) -> tuple[ByteRange, BlobFiles]:
+        """The one with room for the next byte."""
+        if not self._parts or self._parts[-1][0].stop == self._offset:
+            run = ByteRange(self._offset, min(self._size, max(_FIRST_PART, 2 * self._offset)))
+            part = await self._stack.enter_async_context(self._cache.temporary_file(run.length))
+            self._parts.append((run, part))
+        return self._parts[-1]
+
+    async def _give_up(self, error: EagleError) -> None:
+        log.warning("file %s: not cached: %s", self._file, error)
+        self._has_failed = True
+        self._parts.clear()
+        await self._stack.aclose()
+
+    async def _fill(self, blob: BlobFile) -> None:
+        """A client's download may fill parts of the blob meanwhile."""
+        async for _ in blob.changed.changes():
+            if blob.is_windowed:
+                raise NoSpace("the cache has no room for it")
+            if not (missing := blob.missing(blob.range)):
+                await blob.run(blob.verify)
+                return
+            start = missing[0].start
+            run, part = next(each for each in self._parts if start < each[0].stop)
+            if (writer := await blob.claim(ByteRange(start, run.stop))) is not None:
+                with writer:
+                    await blob.run(_copy, part, run.start, writer)
+
+
+def _copy(part: BlobFiles, start: int, writer: Writer) -> None:
+    """Fill ``writer`` from a file that has the blob from ``start`` on; blocks."""
+    buffer = memoryview(bytearray(writer.file.buffer_size(writer.run)))
+    while writer.left:
+        data = buffer[: writer.left]
+        if part.read(data, writer.offset - start) < len(data):
+            raise DiskFailure("its temporary file cannot be read")
+        writer.write(data, is_from_origin=True)

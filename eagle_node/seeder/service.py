@@ -9,18 +9,17 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, contextmanager
 from itertools import islice
 
 from msgspec import Struct
 
-from eagle_node.cache.blob_file import BlobFile, Reading
-from eagle_node.common.errors import DiskFailure, Unavailable
+from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
-from eagle_node.download.download import BlobRequest
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
@@ -38,6 +37,7 @@ from eagle_node.peer.protocol import (
     Permission,
     PrefetchCall,
     Referral,
+    Reply,
     ResolveCall,
     Resolved,
     Root,
@@ -150,7 +150,7 @@ class RootService:
         )
         log.debug("node %s requests %s", call.node_id, blob)
         await self._cache.look_outside(blob.digest)
-        if not self._has_whole(request):
+        if not self._manager.has_copy_for(request):
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
             if call.accepts_referral and (holders := await self._holders(call)):
@@ -162,21 +162,11 @@ class RootService:
             wanted = _wanted(call, opened.file)
             if call.stop is None and len(opened.file.layout.segments) > 1:
                 await self._announcer.report_soon(blob.digest)
-            spans = deque(opened.file.layout.split(wanted))
-            header: Header | None = self._header(call, opened, wanted)
-            while True:
-                try:
-                    async with aclosing(self._send(call, opened, spans, header)) as replies:
-                        async for reply in replies:
-                            yield reply
-                    return
-                except DiskFailure as error:
-                    await opened.reopen(error, has_served=False)
-                    header = None
-
-    def _has_whole(self, request: BlobRequest) -> bool:
-        digest = request.blob.digest
-        return digest in self._cache and self._cache.came_from(digest, request.origins)
+            header = self._header(call, opened, wanted)
+            stream = _RootStream(call, opened, wanted, self._scheduler)
+            async with aclosing(stream.replies(header)) as replies:
+                async for reply in replies:
+                    yield reply
 
     async def _holders(self, call: FetchCall) -> tuple[PeerAddress, ...]:
         """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
@@ -197,41 +187,84 @@ class RootService:
             peers=() if call.stop is None else self._readers.add(call, opened.file, wanted),
         )
 
-    async def _send(
-        self, call: FetchCall, opened: OpenBlob, spans: deque[ByteRange], header: Header | None
-    ) -> Replies:
-        """Send the roots of ``spans``, and remove them. The cursor comes before the header."""
-        file = opened.file
-        if not file.can_hold_segments and file.missing(file.range):
-            raise Unavailable(self._cache.problem or f"its cache is too small for {file.digest}")
+
+class _RootStream:
+    """The replies to one authorized `FetchCall`."""
+
+    def __init__(
+        self, call: FetchCall, opened: OpenBlob, wanted: ByteRange, scheduler: OriginScheduler
+    ) -> None:
+        self._call = call
+        self._opened = opened
+        self._scheduler = scheduler
+        self._spans = deque(opened.file.layout.split(wanted))
+        """Those whose roots are not sent yet."""
+
+    async def replies(self, header: Header) -> Replies:
+        """``header``, then roots and heartbeats. A file that fails is replaced, if that helps."""
+        first: list[Reply] = [header]
+        while True:
+            file = self._opened.file
+            if not file.can_hold_segments and file.missing(file.range):
+                raise NoSpace(f"its cache has no room for {file.digest}")
+            try:
+                with self._fetching(file) as cursor:  # the caller's transfers find its pieces
+                    while first:
+                        yield first.pop()
+                    async with aclosing(self._follow(file, cursor)) as replies:
+                        async for reply in replies:
+                            yield reply
+                return
+            except EagleError as error:
+                if self._may_vouch(file) and not isinstance(error, DiskFailure):
+                    raise  # the caller may have wrong roots
+                await self._opened.reopen(error, has_served=False)
+
+    @contextmanager
+    def _fetching(self, file: BlobFile) -> Iterator[Cursor]:
+        """The spans that are left are fetched during the block."""
+        spans = self._spans
         wanted = ByteRange(spans[0].start, spans[-1].stop) if spans else ByteRange(0, 0)
-        is_whole = opened.request.is_whole and wanted.start == 0
+        is_whole = self._opened.request.is_whole and wanted.start == 0
         with file.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor, ExitStack() as stack:
             if file.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
-            download = opened.download() if file.lacks(cursor) else None
-            if header is not None:
-                yield header
-            if call.wants_all_roots and _may_vouch(call, file):
-                for reply in _in_replies(_known_roots(file)):
+                self._opened.download()
+            yield cursor
+
+    async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:
+        if self._call.wants_all_roots and self._may_vouch(file):
+            for reply in _in_replies(_known_roots(file)):
+                yield reply
+        download = None
+        heartbeat_at = monotonic() + _TICK_S
+        async for _ in file.changed.changes(_TICK_S):
+            if download is not None and download.finished.done():
+                download.finished.result()
+            file.check_disk()
+            download = self._opened.download() if file.lacks(cursor) else None
+            if self._may_vouch(file):
+                for reply in _in_replies(self._take_ready(file)):
                     yield reply
-            heartbeat_at = monotonic() + _TICK_S
-            async for _ in file.changed.changes(_TICK_S):
-                if download is not None and download.finished.done():
-                    download.finished.result()
-                download = opened.download() if file.lacks(cursor) else None
-                for reply in _in_replies(
-                    _take_ready(spans, file) if _may_vouch(call, file) else []
-                ):
-                    yield reply
-                if not spans and download is None:
-                    return
-                if not _may_vouch(call, file) and not opened.request.is_whole:
-                    raise Unavailable("its bytes come from nodes that it does not trust")
-                if monotonic() >= heartbeat_at:
-                    heartbeat_at = monotonic() + _TICK_S
-                    is_queued = download in self._scheduler.queued
-                    yield Heartbeat(received=file.progress, is_queued=is_queued)
+            elif not self._opened.request.is_whole:
+                raise Unavailable("its bytes come from nodes that it does not trust")
+            if not self._spans and download is None:
+                return
+            if monotonic() >= heartbeat_at:
+                heartbeat_at = monotonic() + _TICK_S
+                is_queued = download in self._scheduler.queued
+                yield Heartbeat(received=file.progress, is_queued=is_queued)
+
+    def _may_vouch(self, file: BlobFile) -> bool:
+        return file.is_trusted or self._call.accepts_untrusted
+
+    def _take_ready(self, file: BlobFile) -> list[Root]:
+        """The next roots, as far as they are known."""
+        roots = []
+        while self._spans and (root := file.root(self._spans[0])) is not None:
+            span = self._spans.popleft()
+            roots.append(Root(span.start, span.stop, root))
+        return roots
 
 
 def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
@@ -239,19 +272,6 @@ def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
     if not call.start <= stop <= file.size or (call.start == stop and file.size):
         raise BadName(f"{file.digest} has no bytes {call.start} to {stop}")
     return file.layout.aligned(ByteRange(call.start, stop))
-
-
-def _may_vouch(call: FetchCall, file: BlobFile) -> bool:
-    return file.is_trusted or call.accepts_untrusted
-
-
-def _take_ready(spans: deque[ByteRange], file: BlobFile) -> list[Root]:
-    """The roots at the start of ``spans`` that are known."""
-    roots = []
-    while spans and (root := file.root(spans[0])) is not None:
-        span = spans.popleft()
-        roots.append(Root(span.start, span.stop, root))
-    return roots
 
 
 def _known_roots(file: BlobFile) -> list[Root]:

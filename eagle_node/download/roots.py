@@ -1,0 +1,267 @@
+"""Gets the roots for one fetch: calls a seeder, and the next one if that fails or stalls.
+
+The node that answers is also the last parent of the fetch. If it fails as that, it is called
+again, which makes a seeder fetch what it has lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing
+from typing import Any
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import WrongPiece
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    DiskFailure,
+    EagleError,
+    Unavailable,
+    Unreachable,
+)
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import Subtasks, background, monotonic
+from eagle_node.common.tracing import peer_attributes, span
+from eagle_node.download.seeders import NotShared, RootSource
+from eagle_node.download.swarm import Swarm
+from eagle_node.peer.protocol import BlobName, FetchCall, Header, Heartbeat, Referral, Roots
+from eagle_node.peer.receiver import MIN_PROGRESS, Missing
+from eagle_node.tracker.messages import PeerAddress
+
+log = logging.getLogger(__name__)
+_STRIKES = 3
+"""Timeouts that a seeder is allowed, whose origin may be slow."""
+_UNTRUSTED_TIMEOUTS = 5
+"""Timeouts for which an untrusted node's heartbeats count without a new root."""
+_FORMER_SEEDER_S = 2.0
+"""How long a former seeder may send nothing new. It may be waiting for its successor."""
+_TICK_S = 0.25
+
+
+class Answer(Struct, frozen=True):
+    """A node that has sent its header."""
+
+    source: RootSource
+    header: Header
+
+
+class RootFetch:
+    """Adds the roots of ``run``, or of the whole blob, to ``swarm``. The calls run in ``tasks``.
+
+    They fail with `Denied` and other errors for which no other node would help. The file's
+    ``changed`` signal follows them.
+    """
+
+    def __init__(
+        self, swarm: Swarm, tasks: Subtasks, run: ByteRange | None, *, wants_all_roots: bool
+    ) -> None:
+        self._swarm = swarm
+        self._download = swarm.download
+        self._tasks = tasks
+        self._run = run
+        self._wants_all_roots = wants_all_roots
+        self.answer: Answer | None = None
+        """That of the node that was asked last, unless it has failed since."""
+        self._asking: asyncio.Task[None] | None = None
+        self._last_error: Unavailable | None = None
+        """Why no node is left to ask."""
+        self._strikes = 0
+        self._received_at_strike = 0
+
+    async def first_answer(self) -> Answer:
+        """Ask, and wait until a header has opened the file. Raises `Unavailable` if none comes."""
+        asking = self._ask()
+        events: list[asyncio.Future[Any]] = [self._download.opened, asking]
+        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+        if self._download.has_begun:
+            async for _ in self._download.file.changed.changes():
+                if self.answer is not None or asking.done():
+                    break
+        if self.answer is None:
+            raise self._last_error or Unavailable("no seeder has answered")
+        return self.answer
+
+    async def wait_finished(self) -> None:
+        """Wait until a node has sent all roots and has all bytes, or none is left to ask."""
+        if self._asking is not None:
+            await asyncio.wait([self._asking])
+
+    def ask_if_stuck(self, *, lacks_parent: bool) -> None:
+        """Ask if a parent or the next root is missing. Raises `Unavailable` if no node is left."""
+        is_asking = self._asking is not None and not self._asking.done()
+        if is_asking or not (lacks_parent or self._lacks_root()):
+            return
+        if self._last_error is not None:
+            raise self._last_error
+        self._ask()
+
+    def parent_failed(self, parent: PeerAddress, error: EagleError) -> None:
+        """If that is the node that has answered, ask it again, or else the next one."""
+        if self.answer is None or parent.address != self.answer.header.node.address:
+            return
+        received = self._download.file.received
+        min_progress = 1 if isinstance(error, Missing) else 4 * MIN_PROGRESS
+        if received - self._received_at_strike >= min_progress:
+            self._strikes = 0
+        self._strikes += 1
+        self._received_at_strike = received
+        if isinstance(error, Unreachable | WrongPiece) or self._strikes >= _STRIKES:
+            self._swarm.seeders.failed(self.answer.source, error)
+            self._strikes = 0
+        self.answer = None
+        self._ask()
+
+    def _lacks_root(self) -> bool:
+        wanted = self._swarm.next_wanted(self._run)
+        return wanted is not None and self._swarm.root_at(wanted) is None
+
+    def _ask(self) -> asyncio.Task[None]:
+        if self._asking is not None:
+            self._asking.cancel()
+        self._asking = self._tasks.start(self._ask_in_turn(), name="roots")
+        self._asking.add_done_callback(self._download.notify)
+        return self._asking
+
+    async def _ask_in_turn(self) -> None:
+        """Ask one node after the other, until one has sent all roots."""
+        swarm = self._swarm
+        while True:
+            try:
+                source = await swarm.seeders.next(may_use_holders=swarm.may_use_holders)
+            except Unavailable as error:
+                if swarm.seeders.has_own_turn:  # its parents may be waiting for it
+                    raise
+                self._last_error = error
+                return
+            try:
+                if await self._read_in_time(source):
+                    return
+            except EagleError as error:
+                self.answer = None
+                self._raise_if_final(source, error)
+                self._give_up(source, error)
+
+    def _raise_if_final(self, source: RootSource, error: EagleError) -> None:
+        """Raise if no other node would help."""
+        if isinstance(error, DiskFailure):
+            raise error
+        if source.is_holder:
+            return
+        if isinstance(error, Denied):
+            if self._swarm.hides_credentials(source.address):
+                raise NotShared(f"it is private: {error}")
+            raise error
+        if isinstance(error, DigestMismatch) and self._download.received:
+            raise error  # the pieces so far are wrong, too
+
+    def _give_up(self, source: RootSource, error: EagleError) -> None:
+        reason = str(error) if str(source.address) in str(error) else f"{source}: {error}"
+        log.info("%s: %s", self._download.digest, reason)
+        kind = Unreachable if isinstance(error, Unreachable) else Unavailable
+        self._swarm.seeders.failed(source, kind(reason))
+
+    async def _read_in_time(self, source: RootSource) -> bool:
+        """As `_read`. Raises `Unavailable` if the node stalls, whatever it sends meanwhile."""
+        log.debug("%s: asking %s", self._download.digest, source)
+        patience = _Patience(self._swarm, source)
+        about = {**self._swarm.request.blob.attributes, **peer_attributes(source.address)}
+        with span("seeder stream", "client", about):
+            async with background(self._read(source, patience), name="seeder stream") as reading:
+                while not (await asyncio.wait([reading], timeout=_TICK_S))[0]:
+                    patience.tick()
+                return reading.result()
+
+    async def _read(self, source: RootSource, patience: _Patience) -> bool:
+        """Make one call. False after a referral. Raises the node's error, or `Unavailable`."""
+        swarm = self._swarm
+        call = self._call(source)
+        credentials = swarm.credentials_for(source.address)
+        replies = swarm.peers.client.stream(source.address, call, credentials)
+        has_header = False
+        async with aclosing(replies):
+            async for reply in replies:
+                match reply:
+                    case Referral() if call.accepts_referral and not has_header:
+                        swarm.seeders.refer(reply.holders)
+                        return False
+                    case Header() if not has_header:
+                        has_header = True
+                        await swarm.begin(source, reply)
+                        self.answer = Answer(source, reply)
+                        self._download.notify()
+                        patience.renew()
+                    case Roots() if has_header:
+                        if swarm.add_roots(reply.roots):
+                            patience.renew()
+                    case Heartbeat():
+                        patience.note_heartbeat(reply)
+        if not has_header or self._lacks_root():
+            raise Unavailable("it has not sent all roots")
+        return True
+
+    def _call(self, source: RootSource) -> FetchCall:
+        swarm = self._swarm
+        return FetchCall(
+            blob=BlobName.of(swarm.request.blob),
+            node=swarm.peers.own_node.info(),
+            start=self._start(),
+            stop=self._run.stop if self._run else None,
+            wants_all_roots=self._wants_all_roots,
+            accepts_referral=swarm.may_use_holders and swarm.seeders.accepts_referral,
+            accepts_untrusted=not swarm.trusts(source),
+            only_cached=source.is_holder,
+        )
+
+    def _start(self) -> int:
+        """Where the roots are to begin. The whole blob has those of whole segments."""
+        wanted = self._swarm.next_wanted(self._run) if self._download.has_begun else None
+        if self._run is not None:
+            return (wanted or self._run).start
+        return self._download.file.layout.at(wanted.start).start if wanted else 0
+
+
+class _Patience:
+    """Decides whether a node is worth waiting for. Only time in which this process runs counts."""
+
+    def __init__(self, swarm: Swarm, source: RootSource) -> None:
+        self._swarm = swarm
+        self._download = swarm.download
+        self._source = source
+        self._timeout_s = swarm.peers.receiver.timeout_s
+        self._quiet_s = 0.0
+        self._its_bytes = 0
+        self._own_bytes = self._download.received
+        self.renew()
+
+    def renew(self) -> None:
+        """The node has sent something new."""
+        self._renewed_at = monotonic()
+        self._note_progress()
+
+    def note_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """The node's progress at its origin counts, and so does its place in a queue."""
+        is_recent = monotonic() - self._renewed_at < _UNTRUSTED_TIMEOUTS * self._timeout_s
+        if not (self._swarm.trusts(self._source) or is_recent):
+            return
+        if heartbeat.is_queued or heartbeat.received not in (0, self._its_bytes):
+            self._its_bytes = heartbeat.received
+            self._note_progress()
+
+    def tick(self) -> None:
+        """Raise `Unavailable` if neither the node nor this download has made progress for long."""
+        download = self._download
+        self._quiet_s += _TICK_S
+        if download.received > self._own_bytes or not download.is_waited_for:
+            self._own_bytes = download.received
+            self._quiet_s = 0.0
+        if self._quiet_s >= _STRIKES * self._timeout_s:
+            raise Unavailable(f"it has made no progress for {self._quiet_s:.0f} s")
+        if self._quiet_s >= _FORMER_SEEDER_S and not self._swarm.seeders.has_role(self._source):
+            raise Unreachable("it has lost its role, and sends nothing")
+
+    def _note_progress(self) -> None:
+        self._quiet_s = 0.0
+        self._download.note_progress()
