@@ -24,7 +24,7 @@ from eagle_node.common.errors import (
     Unavailable,
 )
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error
+from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, run_to_end
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest, short_digest
@@ -43,7 +43,7 @@ _AVOID_PEERS_S = 30.0
 """After other nodes have failed, further ranges come from the origin for so long."""
 _WATCH_S = 0.5
 _CANCELLATIONS = 4
-"""The sources of an ended download are cancelled so often. Then they are left behind."""
+"""The sources of an ended download are cancelled again so often. Then they are left behind."""
 
 
 class Downloads:
@@ -160,7 +160,8 @@ class Downloads:
             self._note_failure(download, error)
             self._end(download, error)
         finally:
-            await _stop(filling)
+            if filling.cancel():
+                await run_to_end(_wait_stopped(filling), name=f"stop-{name}")
 
     async def _watch(self, download: Download, filling: asyncio.Task[None]) -> None:
         """Wait for ``filling``. Only time in which this process runs counts."""
@@ -278,11 +279,12 @@ def _unexpected(download: Download, error: BaseException) -> Unavailable:
     return Unavailable(f"a source of {download.digest} has raised {type(error).__name__}")
 
 
-async def _stop(filling: asyncio.Task[None]) -> None:
+async def _wait_stopped(filling: asyncio.Task[None]) -> None:
     """A `TaskGroup` loses a cancellation if one of its tasks fails at the same time."""
     for _ in range(_CANCELLATIONS):
-        if filling.cancel():
-            await asyncio.wait([filling], timeout=_WATCH_S)
+        await asyncio.wait([filling], timeout=_WATCH_S)
+        if not filling.cancel():
+            return
 
 
 async def _more_is_wanted(file: BlobFile, timeout_s: float) -> bool:

@@ -1,390 +1,576 @@
-"""The parts of a node that download blobs, in this process; scripted sources and registries."""
+"""The data path of nodes in this process: real files and sockets; scripted origins and trackers."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
-from aiohttp import ClientSession, TCPConnector, web
+from aiohttp import web
+from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.reader import OriginCheck
 from eagle_node.common.errors import Denied, EagleError
-from eagle_node.common.metrics import Metrics
+from eagle_node.common.http_server import HttpServer, SocketHandler, listener_limits
+from eagle_node.common.listener import PeerListener, Preface
+from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import RateLimit
-from eagle_node.common.values import Digest, NodeId, digest_of
+from eagle_node.common.tasks import Clock, RateLimit, background, monotonic
+from eagle_node.common.threads import Signal
+from eagle_node.common.values import Digest, NodeId, Origin, digest_of
 from eagle_node.config.config import Config
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
-from eagle_node.download.context import DownloadContext
-from eagle_node.download.download import LINGER_S, Download, Downloads, Source
-from eagle_node.download.origin_scheduler import ByteStream
-from eagle_node.download.origin_source import OriginSource
+from eagle_node.download.download import Download
+from eagle_node.download.downloads import Downloads
+from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.manager import DownloadManager, OpenBlob
+from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.segment_client import HttpTraffic, SegmentClient
-from eagle_node.download.segment_server import SegmentServer
+from eagle_node.download.prefetcher import Prefetcher
+from eagle_node.download.reader import BlobReader
+from eagle_node.download.seeders import Peers, Torrents
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import FetchCall
+from eagle_node.peer.receiver import Receiver
+from eagle_node.peer.sender import Sender
+from eagle_node.peer.server import Caller, CallServer, Replies
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import (
+    ANONYMOUS,
+    NODE_CREDENTIALS,
     ClientCredentials,
     CredentialForwarding,
     Credentials,
     DockerCredentials,
 )
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission
-from eagle_node.rpc.client import SeederClient
+from eagle_node.registry.responses import BlobPermission, RequestedRange
 from eagle_node.security.trust import Trust
-from eagle_node.torrent.metainfo import SegmentTorrent
-from eagle_node.torrent.peers import LocalTracker
-from eagle_node.torrent.session import TorrentSession
+from eagle_node.seeder.service import RootService
+from eagle_node.storage.interface import Storage
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import PeerAddress
-from tests.unit.cache.builders import MIB, ingest, reader_of, write_segment
+from eagle_node.tracker.messages import (
+    Announcement,
+    Holder,
+    NodeInfo,
+    PeerAddress,
+    Plan,
+    PlanRequest,
+    address_of,
+)
+from eagle_node.upstream.interface import ByteSource, Name
+from eagle_node.upstream.upstreams import Upstreams
+from tests.support import KIB, MIB
+from tests.support.origin import NAME
+from tests.support.waiting import until
 
 LOOPBACK = "127.0.0.1"
-REPOSITORY = Repository("registry.test", "team/app")
-RIGHT, WRONG = ClientCredentials("Basic right"), ClientCredentials("Basic wrong")
-Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
+REPOSITORY = Repository(NAME, "team/app")
+OTHER_REPOSITORY = Repository("other.test", "team/app")
+RIGHT = ClientCredentials("Basic right")
+WRONG = ClientCredentials("Basic wrong")
+RETRIES = 2
+CHUNK = 64 * KIB
+"""A `MemorySource` sends so many bytes at a time."""
+Answer = Callable[[FetchCall, Caller], Replies]
 
 
-def blob_of(data: bytes) -> BlobRef:
-    return BlobRef(REPOSITORY, digest_of(data))
+def blob_of(data: bytes, repository: Repository = REPOSITORY) -> BlobRef:
+    return BlobRef(repository, digest_of(data))
 
 
 def refusal() -> Denied:
-    """The denial for all credentials but `RIGHT`."""
+    """The denial of credentials."""
     return Denied("no", status=401, code="UNAUTHORIZED", challenge='Basic realm="r"')
 
 
-def session_config(port: int = 0) -> Config:
-    """A session on a free loopback port, unless it is given."""
-    return Config(torrent_port=port, torrent_tls_port=port, bind=LOOPBACK, transport="bittorrent")
+async def for_ever(*_: object) -> None:
+    await asyncio.Event().wait()
 
 
-def own_node(*seeders: Address, trackers: tuple[str, ...] = ()) -> OwnNode:
-    """A node on loopback that knows ``seeders``."""
-    ports = {"torrent": 4321, "peer": 0, "seeder": 0, "tracker": 0}
-    config = Config(seeder=seeders, tracker=trackers)
-    return OwnNode(config, node_id=NodeId("0" * 32), host=LOOPBACK, ports=ports, cluster=None)
+async def once(signal: Signal, fact: Callable[[], object]) -> None:
+    """Wait for a fact that ``signal`` follows."""
+    async with asyncio.timeout(30):
+        async for _ in signal.changes():
+            if fact():
+                return
 
 
-@dataclass(frozen=True, slots=True)
-class Parts:
-    """The parts of a node that hold and download blobs."""
-
-    cache: BlobCache
-    session: TorrentSession
-    downloads: Downloads
-    metrics: Metrics
-    root: Path
-
-    async def start(self, data: bytes, source: Source, **options: Any) -> Download:
-        """The download of the blob ``data``; all of it, unless ``whole=False``."""
-        download = await self.downloads.start(digest_of(data), source, **{"whole": True} | options)
-        assert download is not None
-        return download
-
-    async def open(self, data: bytes, source: Source, **options: Any) -> Download:
-        """Start a download, and wait until its size is known."""
-        download = await self.start(data, source, **options)
-        await download.wait_opened()
-        return download
-
-    async def finish(self, data: bytes, source: Source | None = None) -> None:
-        """Download a blob that nobody reads."""
-        await (await self.start(data, source or Script(data))).wait_finished()
-
-    async def fetch(self, data: bytes, source: Source | None = None) -> bytes:
-        """Download a blob, and read it meanwhile."""
-        return await self.read_whole(await self.start(data, source or Script(data)))
-
-    async def read_whole(self, download: Download) -> bytes:
-        """Read the whole blob, and wait until it is committed."""
-        body = await self.read(download.digest, 0, (await download.wait_opened()).layout.size)
-        await download.wait_finished()
-        return body
-
-    async def read(self, digest: Digest, start: int, stop: int) -> bytes:
-        """Read a range of a blob that is cached or being downloaded."""
-        with closing(reader_of(self.cache, digest)) as reader:
-            return await reader.read(ByteRange(start, stop))
-
-    async def seed(self, data: bytes) -> list[SegmentTorrent]:
-        """Take a blob into the cache and offer it."""
-        return [*await self.downloads.seeding.torrents_of(await ingest(self.cache, data))]
-
-    def segment_server(self, *, upload: int = 0, timeout_s: float = 3600.0) -> web.Application:
-        app, limit, traffic = web.Application(), RateLimit(upload), HttpTraffic(self.metrics)
-        server = SegmentServer(self.downloads, upload=limit, traffic=traffic, timeout_s=timeout_s)
-        server.add_to(app)
-        return app
-
-
-@asynccontextmanager
-async def parts(
-    root: Path, *, max_torrents: int = 4000, linger_s: float = LINGER_S
-) -> AsyncIterator[Parts]:
-    """Run `Parts` with the cache in ``root``."""
-    metrics = Metrics()
-    async with (
-        BlobCache(Config(cache_reserve=0), root, metrics) as cache,
-        TorrentSession(session_config()) as session,
-        Downloads(cache, session, metrics, max_torrents=max_torrents, linger_s=linger_s) as running,
-    ):
-        yield Parts(cache, session, running, metrics, root)
-        cache.check()
-
-
-def _event(*, is_set: bool) -> asyncio.Event:
-    event = asyncio.Event()
-    if is_set:
-        event.set()
-    return event
-
-
-class Script:
-    """A source that writes missing segments when the test allows it, and counts its calls.
-
-    It raises ``error`` after its first segment, or at once if it has no ``data``.
-    """
-
-    def __init__(self, data: bytes, error: Exception | None = None, *, before: str = "") -> None:
-        """``before``: the source waits for `proceed` before it would "begin" or "write"."""
-        self.data = data
-        self.error = error
-        self.calls = 0
-        self.called = asyncio.Event()
-        self.written: list[int] = []
-        self.may_begin = _event(is_set=before != "begin")
-        self.may_write = _event(is_set=before != "write")
-
-    def proceed(self) -> None:
-        self.may_begin.set()
-        self.may_write.set()
-
-    async def __call__(self, download: Download) -> None:
-        self.calls += 1
-        self.called.set()
-        await self.may_begin.wait()
-        if self.error is not None and not self.data:
-            raise self.error
-        blob = await download.begin(len(self.data))
-        while missing := blob.missing() or [
-            blob.layout.at(r.start).index for r in blob.missing_ranges()
-        ]:
-            await self.may_write.wait()
-            if self.error is not None and self.written:
-                raise self.error
-            self.written.append(missing[0])
-            await add_segment(download, self.data, missing[0])
-
-
-async def add_segment(download: Download, data: bytes, index: int) -> None:
-    download.partial_blob.reserve([index])
-    write_segment(download.partial_blob, data, index)
-    await download.segment_written(index)
+class _Response(Struct, frozen=True):
+    size: int
+    chunks: Callable[[], AsyncIterator[bytes]]
+    ignores_range: bool
 
 
 class MemorySource:
-    """A `ByteSource` that serves ``data`` in chunks, and records its connections."""
+    """A `ByteSource` that serves ``data``, and records its connections."""
 
-    def __init__(self, data: bytes, *, chunk: int = 64 << 10, hold_at: int | None = None) -> None:
-        """``hold_at``: bytes from this offset on wait for ``may_send``."""
+    def __init__(self, data: bytes, *, hold_at: int | None = None) -> None:
         self.data = data
-        self.chunk = chunk
         self.hold_at = hold_at
+        """Bytes from this offset on wait for ``may_send``."""
         self.may_send = asyncio.Event()
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
+        self.has_ranges = True
+        self.refusals: dict[int, Exception] = {}
+        """What the n-th connection is refused with."""
+        self.breaks: dict[int, int] = {}
+        """After how many bytes the n-th connection breaks off."""
+        self.break_with: Exception | None = None
+        """None: it just ends."""
         self.opened: list[tuple[int, int | None]] = []
         """First byte and end of every connection that was asked for."""
         self.live = 0
         """Connections that are open."""
         self.sent = 0
-        self.refusals: dict[int, EagleError] = {}
-        """What the n-th connection is refused with."""
-        self.breaks: dict[int, int] = {}
-        """After how many bytes the n-th connection breaks off."""
-        self.break_with: EagleError | None = None
-        """None: it just ends."""
-        self.has_ranges = True
-        self._changed = asyncio.Event()
+        self._changed = Signal()
 
     async def until(self, *, sent: int = 0, opened: int = 0) -> None:
         """Wait for so many bytes and connections."""
-        while self.sent < sent or len(self.opened) < opened:
-            self._changed.clear()
-            await self._changed.wait()
+        await once(self._changed, lambda: self.sent >= sent and len(self.opened) >= opened)
 
     @asynccontextmanager
-    async def __call__(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
+    async def __call__(self, wanted: RequestedRange) -> AsyncIterator[_Response]:
         number = len(self.opened)
-        self.opened.append((start, stop))
-        self._changed.set()
+        self.opened.append((wanted.start, wanted.stop))
+        self._changed.notify()
+        await self.may_answer.wait()
         if number in self.refusals:
             raise self.refusals[number]
-        if ignores_range := not self.has_ranges and (start, stop) != (0, None):
-            start, stop = 0, None
+        served = wanted if self.has_ranges else RequestedRange()
         self.live += 1
         try:
-            yield ByteStream(len(self.data), self._send(number, start, stop), ignores_range)
+            yield _Response(len(self.data), partial(self._send, number, served), served != wanted)
         finally:
             self.live -= 1
 
-    async def _send(self, number: int, start: int, stop: int | None) -> AsyncIterator[bytes]:
-        end = len(self.data) if stop is None else min(stop, len(self.data))
-        cut = min(end, start + self.breaks.get(number, end))
-        for offset in range(start, cut, self.chunk):
+    async def _send(self, number: int, wanted: RequestedRange) -> AsyncIterator[bytes]:
+        end = wanted.stop_in(len(self.data))
+        cut = min(end, wanted.start + self.breaks.get(number, end))
+        for offset in range(wanted.start, cut, CHUNK):
             if self.hold_at is not None and offset >= self.hold_at:
                 await self.may_send.wait()
-            part = self.data[offset : min(offset + self.chunk, cut)]
+            part = self.data[offset : min(offset + CHUNK, cut)]
             self.sent += len(part)
-            self._changed.set()
+            self._changed.notify()
             yield part
             await asyncio.sleep(0)
         if cut < end and self.break_with is not None:
             raise self.break_with
 
 
-class ScriptedRegistry:
-    """The calls of `RegistryClient` that downloads make. It allows only `RIGHT`."""
+class ScriptedOrigins(Upstreams):
+    """All registries, as one node sees them."""
 
     def __init__(self) -> None:
-        self.sources: dict[Digest, MemorySource] = {}
+        self.sources: dict[Name, MemorySource] = {}
+        self.allowed: set[Credentials] = {RIGHT}
         self.checked: list[Credentials] = []
         """The credentials of each HEAD."""
         self.fetched: list[Credentials] = []
         """The credentials of each GET."""
-        self.was_checked = asyncio.Event()
-        self.may_answer = _event(is_set=True)
         self.head: BlobPermission | EagleError | None = None
-        """The answer to a HEAD with the right credentials; None: the size of the source."""
+        """The answer to a HEAD with allowed credentials; None: the size of the source."""
 
-    def add(self, data: bytes, *, hold_at: int | None = MIB) -> MemorySource:
-        self.sources[digest_of(data)] = MemorySource(data, hold_at=hold_at)
-        return self.sources[digest_of(data)]
+    def add(
+        self, data: bytes, *, hold_at: int | None = None, repository: Repository = REPOSITORY
+    ) -> MemorySource:
+        source = MemorySource(data, hold_at=hold_at)
+        self.sources[blob_of(data, repository)] = source
+        return source
 
-    def authorizations(self, ttl_s: float = 0.0, **options: Any) -> AuthorizationCache:
-        client: Any = self
-        config = Config(authorization_ttl=ttl_s, denial_ttl=ttl_s, stale_if_error=ttl_s)
-        return AuthorizationCache(client, config, **options)
+    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
+        return (Origin(blob.registry),)
 
-    def origin(
-        self, authorizations: AuthorizationCache, store: BlobStore | None = None
-    ) -> OriginSource:
-        client: Any = self
-        return OriginSource(client, authorizations, Config(), store)
+    def source(self, name: Name, credentials: Credentials) -> ByteSource:
+        return partial(self._open, name, credentials)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         return credentials
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         self.checked.append(credentials)
-        self.was_checked.set()
-        await self.may_answer.wait()
-        answer = self.head if credentials == RIGHT else refusal()
-        if isinstance(answer, EagleError):
-            raise answer
-        source = self.sources.get(blob.digest)
-        return answer or BlobPermission(size=len(source.data) if source else None)
+        if credentials not in self.allowed:
+            raise refusal()
+        if isinstance(self.head, EagleError):
+            raise self.head
+        return self.head or BlobPermission(size=len(self._find(blob).data))
+
+    def _find(self, name: Name) -> MemorySource:
+        if name not in self.sources:
+            raise Denied("gone", status=404, code="BLOB_UNKNOWN")
+        return self.sources[name]
 
     @asynccontextmanager
-    async def open_blob(
-        self, blob: BlobRef, *, start: int, stop: int | None, credentials: Credentials
+    async def _open(
+        self, name: Name, credentials: Credentials, wanted: RequestedRange
     ) -> AsyncIterator[_Response]:
         self.fetched.append(credentials)
-        async with self.sources[blob.digest](start, stop) as stream:
-            yield _Response(stream.size, lambda: stream.chunks, stream.ignores_range)
+        async with self._find(name)(wanted) as response:
+            if credentials not in self.allowed:
+                raise refusal()
+            yield response
 
 
-@dataclass(frozen=True, slots=True)
-class _Response:
-    size: int
-    chunks: Callable[[], AsyncIterator[bytes]]
-    ignores_range: bool
+class ScriptedTracker(TrackerClient):
+    """All trackers, as one node sees them."""
+
+    def __init__(self) -> None:
+        super().__init__([])
+        self.known_holders: list[Holder] = []
+        self.requests: list[PlanRequest] = []
+        self.announcements: list[Announcement] = []
+        self.changed = Signal()
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
+        self._plan = Plan(stripes=((),), interval_s=30.0, revision="0")
+
+    def set_plan(self, *stripes: Sequence[LocalNode]) -> None:
+        """By stripe: the parent, then fallbacks."""
+        planned = tuple(tuple(each.peer for each in nodes) for nodes in stripes)
+        revision = str(int(self._plan.revision) + 1)
+        self._plan = Plan(stripes=planned, interval_s=30.0, revision=revision)
+        self.changed.notify()
+
+    def add_holders(self, *nodes: LocalNode) -> None:
+        self.known_holders += [Holder(peer=each.peer) for each in nodes]
+
+    async def plan(self, request: PlanRequest, **_: object) -> Plan:
+        self.requests.append(request)
+        self.changed.notify()
+        await self.may_answer.wait()
+        await once(self.changed, lambda: self._plan.revision != request.known_revision)
+        return self._plan
+
+    async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
+        return tuple(self.known_holders)
+
+    async def announce(self, announcement: Announcement) -> bool:
+        self.announcements.append(announcement)
+        self.changed.notify()
+        return False
 
 
-class ScriptedOrigin(OriginSource):
-    """Fills downloads from ``source``; those of the `WRONG` client from ``for_wrong``."""
+class ScriptedRoles(OwnNode):
+    """A node whose seeders are ``order``, for all blobs."""
 
-    def __init__(self, data: bytes) -> None:
-        self.source: Source = Script(data)
-        self.for_wrong = Script(b"", refusal(), before="begin")
-        self.compared_with = data
-        """The registry's bytes for an origin check."""
+    def __init__(self, node_id: NodeId, port: int, *, has_elections: bool) -> None:
+        ports = {"peer": port, "seeder": port, "tracker": 0, "torrent": 0, "grpc": 0}
+        super().__init__(Config(), node_id=node_id, host=LOOPBACK, ports=ports, cluster=None)
+        self.order: list[Address] = []
+        self._has_elections = has_elections
 
-    async def fetch(self, blob: BlobRef, credentials: Credentials, download: Download) -> None:
-        await (self.for_wrong if credentials == WRONG else self.source)(download)
+    def owners(self, key: str) -> list[Address]:
+        return self.order
 
-    async def compare(self, blob: BlobRef, credentials: Credentials, check: OriginCheck) -> None:
-        await check.compare(self.compared_with)
+    @property
+    def has_elections(self) -> bool:
+        return self._has_elections
 
-    def use(self, source: Script) -> Script:
-        self.source = source
-        return source
+
+class Options(Struct, frozen=True, kw_only=True):
+    """How a `LocalNode` differs. The default is patient, so that a busy machine changes nothing."""
+
+    name: str = ""
+    """Of its directory."""
+    trust: Trust = Trust.KEY
+    is_seeder: bool = True
+    has_elections: bool = False
+    timeout_s: float = 30.0
+    election_s: float = 30.0
+    deadline_s: float = 60.0
+    linger_s: float = 60.0
+    window: int = 4
+    cache_size: int = 0
+    prefetch_limit: int = 64 * MIB
+    link_rate: Callable[[], int] = int
+    clock: Clock = monotonic
+    """Of permissions, the origin's scheduler and the prefetcher."""
+    tracker: TrackerClient | None = None
+    storage: Storage | None = None
+    torrents: Torrents | None = None
+    origin_source: type[OriginSource] = OriginSource
 
 
 @asynccontextmanager
-async def serving(
-    app: web.Application | Answer,
-    tls: ssl.SSLContext | None = None,
-    *,
-    host: str = LOOPBACK,
-    listener: socket.socket | None = None,
-) -> AsyncIterator[PeerAddress]:
-    """A node that has nothing but an HTTP service: an application, or one handler."""
-    if not isinstance(app, web.Application):
-        handler, app = app, web.Application()
-        app.router.add_get("/{path:.*}", handler)
-    runner = web.AppRunner(app, shutdown_timeout=0)
+async def http_handler(app: web.Application) -> AsyncIterator[SocketHandler]:
+    """Serves ``app`` at a peer port. Its connections are reset after the block."""
+    runner = web.AppRunner(app)
     await runner.setup()
-    if listener is None:
-        await web.TCPSite(runner, host, 0, ssl_context=tls).start()
-    else:
-        await web.SockSite(runner, listener).start()
+    assert runner.server is not None
+    server = HttpServer(
+        runner.server.request_handler,
+        listener_limits(),
+        streamed=False,
+        request_factory=runner.server.request_factory,
+        handler_cancellation=True,
+    )
     try:
-        port = runner.addresses[0][1]
-        yield PeerAddress(node_id=NodeId("1" * 32), host=host, port=port, http_port=port)
+        yield server.serve
     finally:
+        for connection in server.connections:
+            if connection.transport is not None:
+                connection.transport.abort()
+        await server.shutdown(5.0)
         await runner.cleanup()
 
 
-@asynccontextmanager
-async def segment_client(
-    tls: ssl.SSLContext | None = None, *, download: int = 0, silence_s: float = 60.0
-) -> AsyncIterator[SegmentClient]:
-    limit, traffic = RateLimit(download), HttpTraffic(Metrics())
-    async with ClientSession(connector=TCPConnector(ssl=tls or True)) as http:
-        yield SegmentClient(
-            http, own_node=own_node(), tls=tls, download=limit, silence_s=silence_s, traffic=traffic
+class LocalNode:
+    """A node without proxy and cluster; an async context manager. Permissions last 300 s."""
+
+    def __init__(self, root: Path, options: Options) -> None:
+        self._options = options
+        self._config = Config(
+            cache_size=options.cache_size, cache_reserve=0, authorization_ttl=300.0, denial_ttl=0.0
         )
+        self._stack = AsyncExitStack()
+        self._port = AsyncExitStack()
+        self._listener = PeerListener(Address(LOOPBACK, 0))
+        self.address = self._listener.address
+        node_id = NodeId(f"{self.address.port:032x}")
+        self.own = ScriptedRoles(node_id, self.address.port, has_elections=options.has_elections)
+        self.peer: PeerAddress = address_of(self.own.info())
+        self.metrics = Metrics()
+        self.traffic = PeerTraffic(self.metrics)
+        self.cache = BlobCache(self._config, root, self.metrics)
+        self.origins = ScriptedOrigins()
+        self.tracker = ScriptedTracker()
+        self.scheduler = OriginScheduler(options.link_rate, options.clock)
+        self.authorizations = AuthorizationCache(self.origins, self._config, clock=options.clock)
+        self.calls: list[FetchCall] = []
+        self.called = Signal()
+        self.transfers = 0
+        """Connections that have asked it for bytes."""
+        self.answer: Answer | None = None
+        """It replaces ``roots``."""
+        self.serve_transfer: SocketHandler = Sender(self.cache, self.traffic).serve
 
-
-@asynccontextmanager
-async def download_context(
-    local: Parts, own: OwnNode, tracker: TrackerClient, config: Config, *, has_key: bool = False
-) -> AsyncIterator[DownloadContext]:
-    """For downloads from other nodes, on a node without logins."""
-    seeders = SeederClient(connect_timeout_s=60.0)
-    async with seeders as rpc, segment_client() as http, LocalTracker() as local_tracker:
-        yield DownloadContext(
-            own_node=own,
-            session=local.session,
-            seeder_client=rpc,
+    async def __aenter__(self) -> Self:
+        options = self._options
+        enter = self._stack.enter_async_context
+        tracker = options.tracker or self.tracker
+        await enter(self.cache)
+        self.downloads: Downloads = await enter(
+            Downloads(
+                self.cache,
+                self._origin_source(),
+                await self._peers(tracker),
+                self.metrics,
+                deadline_s=options.deadline_s,
+                linger_s=options.linger_s,
+            )
+        )
+        self.manager = DownloadManager(
+            self.cache, self.downloads, self.authorizations, self.origins, options.trust
+        )
+        self.prefetcher = Prefetcher(
+            self.manager,
+            self.scheduler,
+            self.metrics,
+            has_holder=self._has_holder,
+            limit=options.prefetch_limit,
+            clock=options.clock,
+        )
+        self._stack.push_async_callback(self.prefetcher.aclose)
+        self.announcer = Announcer(
+            self.own.info, tracker, self.cache, self.downloads, interval_s=1e6, clock=options.clock
+        )
+        self.roots = RootService(
+            self.manager,
+            self.own,
+            scheduler=self.scheduler,
             tracker=tracker,
-            announcer=Announcer(own.info, tracker, local.downloads, 30.0),
-            local_tracker=local_tracker,
-            segments=http,
-            config=config,
-            metrics=local.metrics,
-            trust=Trust.of(has_key=has_key, uses_gossip=False),
-            forwarding=CredentialForwarding(
-                own_login=DockerCredentials(None).get, is_encrypted=has_key
-            ),
+            announcer=self.announcer,
+            prefetcher=self.prefetcher if options.is_seeder else None,
         )
+        self._stack.push_async_callback(self.close_port)
+        await self._serve()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def stop(self) -> None:
+        await self._stack.aclose()
+
+    async def close_port(self) -> None:
+        """For other nodes it is dead."""
+        await self._port.aclose()
+
+    async def open_port(self) -> None:
+        self._listener = PeerListener(self.address)
+        await self._serve()
+
+    def use_seeders(self, *nodes: LocalNode) -> None:
+        """They are asked in this order."""
+        self.own.order = [each.address for each in nodes]
+
+    @property
+    def uploaded(self) -> int:
+        return total(self.metrics.peer_upload_bytes)
+
+    # As a client
+
+    async def open(
+        self, blob: BlobRef, who: Credentials = RIGHT, *, is_whole: bool = True
+    ) -> OpenBlob:
+        return await self.manager.open(await self.manager.request(blob, who, is_whole=is_whole))
+
+    async def read(
+        self,
+        blob: BlobRef,
+        wanted: ByteRange | None = None,
+        *,
+        who: Credentials = RIGHT,
+        into: bytearray | None = None,
+        **options: float,
+    ) -> bytes:
+        """A range or the whole blob, as the proxy sends it. ``into`` gets each byte at once."""
+        body = bytearray() if into is None else into
+        request = await self.manager.request(blob, who, is_whole=wanted is None)
+        with await BlobReader.open(self.manager, request, **options) as reader:
+            await reader.send(wanted or ByteRange(0, reader.size), lambda data, _: body.extend(data))
+        return bytes(body)
+
+    async def add(self, data: bytes, repository: Repository = REPOSITORY) -> MemorySource:
+        """Cache a blob from ``repository``. Returns its source, which has had no request."""
+        self.origins.add(data, repository=repository)
+        request = await self.manager.request(blob_of(data, repository), RIGHT, may_use_peers=False)
+        await self.downloads.start(request).wait_finished()
+        self.origins.fetched.clear()
+        return self.origins.add(data, repository=repository)
+
+    async def download(self, blob: BlobRef) -> Download:
+        """The running download of ``blob``, once it has a file."""
+
+        def find() -> Download | None:
+            return next((d for d in self.downloads.running() if d.digest == blob.digest), None)
+
+        download = await until(find, what="a download", interval=0.002)
+        await download.wait_opened()
+        return download
+
+    async def until_received(self, blob: BlobRef, count: int) -> None:
+        """Wait until the running download has the first ``count`` bytes, which are segments."""
+        file = (await self.download(blob)).file
+        await once(file.changed, lambda: not file.missing(ByteRange(0, count)))
+
+    async def until_idle(self) -> None:
+        """Wait until no download runs."""
+        while running := self.downloads.running():
+            await asyncio.wait([each.finished for each in running])
+
+    def damage(self, blob: BlobRef, offset: int) -> None:
+        """Flip the bits of one cached byte."""
+        with (self.cache.directory(blob.digest) / "data").open("r+b") as file:
+            file.seek(offset)
+            flipped = bytes([file.read(1)[0] ^ 0xFF])
+            file.seek(offset)
+            file.write(flipped)
+
+    # Its parts
+
+    def _origin_source(self) -> OriginSource:
+        store = None
+        if (storage := self._options.storage) is not None:
+            unlimited = RateLimit(0)
+            store = BlobStore(
+                storage, self.cache, self.metrics, upload=unlimited, download=unlimited
+            )
+            self._stack.push_async_callback(store.aclose)
+            self.cache.on_commit.append(store.upload)
+        return self._options.origin_source(
+            self.origins, self.authorizations, self.scheduler, store, retries=RETRIES
+        )
+
+    async def _peers(self, tracker: TrackerClient) -> Peers:
+        options = self._options
+        enter = self._stack.enter_async_context
+        forwarding = CredentialForwarding(
+            own_login=DockerCredentials(None).get, is_encrypted=options.trust is Trust.KEY
+        )
+        return Peers(
+            own_node=self.own,
+            client=await enter(SeederClient(self.own.node_id, trust=options.trust, silence_s=30)),
+            receiver=await enter(Receiver(self.traffic, timeout_s=options.timeout_s)),
+            tracker=tracker,
+            forwarding=forwarding,
+            authorizations=self.authorizations,
+            metrics=self.metrics,
+            window=options.window,
+            torrents=options.torrents,
+            election_s=options.election_s,
+        )
+
+    async def _has_holder(self, digest: Digest) -> bool:
+        return bool(self.tracker.known_holders)
+
+    async def _serve(self) -> None:
+        listener = self._listener
+        app = web.Application()
+        CallServer(app, self._options.trust).add(FetchCall, self._answer)
+        http = await self._port.enter_async_context(http_handler(app))
+        self._port.enter_context(listener)
+        listener.add_handler(Preface.TRANSFER, self._serve_transfer)
+        await self._port.enter_async_context(background(listener.serve(http), name="peer port"))
+
+    def _answer(self, call: FetchCall, caller: Caller) -> Replies:
+        self.calls.append(call)
+        self.called.notify()
+        return (self.answer or self.roots.fetch)(call, caller)
+
+    async def _serve_transfer(self, connection: socket.socket) -> None:
+        self.transfers += 1
+        self.called.notify()
+        await self.serve_transfer(connection)
+
+
+class Nodes(AsyncExitStack):
+    """Starts nodes that run until the test ends."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self._directory = directory
+        self.started: list[LocalNode] = []
+
+    async def start(self, *seeders: LocalNode, **options: Any) -> LocalNode:
+        """A node that asks ``seeders``. Without a key its blobs are public. See `Options`."""
+        chosen = Options(**options)
+        node = LocalNode(self._directory / (chosen.name or str(len(self.started))), chosen)
+        node.use_seeders(*seeders)
+        if chosen.trust is not Trust.KEY:
+            node.origins.allowed |= {ANONYMOUS, NODE_CREDENTIALS}
+        self.started.append(node)
+        return await self.enter_async_context(node)
+
+    def start_reading(
+        self, node: LocalNode, blob: BlobRef, wanted: ByteRange | None = None, **options: Any
+    ) -> asyncio.Task[bytes]:
+        """`LocalNode.read` in a task, which ends with the test."""
+        task = asyncio.create_task(node.read(blob, wanted, **options))
+        self.push_async_callback(asyncio.gather, task, return_exceptions=True)
+        self.callback(task.cancel)
+        return task
+
+
+@asynccontextmanager
+async def local_nodes(directory: Path) -> AsyncIterator[Nodes]:
+    """Nodes that leave no task, no open blob and no connection to an origin behind."""
+    before = asyncio.all_tasks()
+    async with Nodes(directory) as nodes:
+        yield nodes
+    others = {*before, asyncio.current_task()}
+    await until(lambda: not asyncio.all_tasks() - others, what="all tasks to end", timeout=5)
+    for node in nodes.started:
+        for name, source in node.origins.sources.items():
+            assert isinstance(name, BlobRef)
+            assert not node.cache.is_in_use(name.digest)
+            assert not source.live

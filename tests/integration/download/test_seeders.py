@@ -1,0 +1,381 @@
+"""Roots come from a seeder, its successor, or a holder. The origin is the last resort."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import aclosing, suppress
+from typing import Any
+
+import pytest
+
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
+from eagle_node.common.layout import layout_of
+from eagle_node.common.metrics import by_label, total
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import background
+from eagle_node.peer.protocol import FetchCall, Header, Heartbeat, Reply, Root, Roots
+from eagle_node.peer.server import Caller, Replies
+from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of, for_ever
+from tests.integration.download.peers import (
+    Unknown,
+    after_header,
+    cut_short,
+    failing,
+    repeating,
+    silent,
+    until_called,
+)
+from tests.support import MIB
+from tests.support.layers import random_bytes
+from tests.support.waiting import until
+
+SIZE = 4 * MIB + 9
+DATA = random_bytes(SIZE)
+BLOB = blob_of(DATA)
+SEGMENTS = layout_of(SIZE).segments
+BROKEN = Unavailable("its origin is down")
+HASTY_S = 0.4
+"""A ``timeout_s`` for tests that wait for it. A seeder is allowed three."""
+
+
+async def cold(nodes: Nodes, *seeders: LocalNode, hold_at: int | None = None, **options: Any) -> LocalNode:
+    """A node whose origin has the blob."""
+    node = await nodes.start(*seeders, **options)
+    node.origins.add(DATA, hold_at=hold_at)
+    return node
+
+
+async def warm(nodes: Nodes, **options: Any) -> LocalNode:
+    node = await nodes.start(**options)
+    await node.add(DATA)
+    return node
+
+
+def from_origin(node: LocalNode) -> int:
+    return node.origins.sources[BLOB].sent
+
+
+async def bereaved(nodes: Nodes, **options: Any) -> tuple[LocalNode, LocalNode, asyncio.Task[bytes]]:
+    """A seeder, and its child's pull, which has waited for a successor since the first MiB."""
+    seeder = await cold(nodes, hold_at=MIB)
+    child = await cold(nodes, seeder, has_elections=True, **options)
+    reading = nodes.start_reading(child, BLOB)
+    await child.until_received(BLOB, MIB)
+    await seeder.close_port()
+    return seeder, child, reading
+
+
+async def test_a_node_without_seeders_uses_the_origin_without_a_complaint(nodes: Nodes) -> None:
+    node = await cold(nodes, has_elections=True)
+    assert await node.read(BLOB) == DATA
+    assert by_label(node.metrics.fallbacks) == {}
+
+
+async def test_a_denial_by_the_origin_is_final(nodes: Nodes) -> None:
+    first = await cold(nodes)
+    second = await cold(nodes)
+    child = await cold(nodes, first, second)
+    with pytest.raises(Denied) as denied:
+        await child.read(BLOB, who=WRONG)
+    assert denied.value.challenge == 'Basic realm="r"'
+    assert (second.calls, child.origins.fetched) == ([], [])
+
+
+async def test_a_digest_mismatch_at_the_seeder_discards_the_received_pieces(nodes: Nodes) -> None:
+    seeder = await cold(nodes, hold_at=MIB)
+    source = seeder.origins.sources[BLOB]
+    source.data = bytes(SIZE)
+    child = await cold(nodes, seeder)
+    body = bytearray()
+    reading = nodes.start_reading(child, BLOB, into=body)
+    await until(lambda: len(body) == MIB)
+    source.may_send.set()
+    with pytest.raises(DigestMismatch):
+        await reading
+    assert not child.cache.has_any(BLOB.digest)
+
+
+@pytest.mark.parametrize("size", [1000, SIZE])
+async def test_a_digest_mismatch_before_a_client_has_a_byte_leads_to_the_origin(
+    nodes: Nodes, size: int
+) -> None:
+    seeder = await nodes.start()
+    seeder.origins.add(DATA[:size]).data = bytes(size)
+    child = await nodes.start(seeder)
+    child.origins.add(DATA[:size])
+    await child.manager.fetch(blob_of(DATA[:size]), RIGHT)
+    assert child.cache.is_whole(blob_of(DATA[:size]).digest)
+
+
+async def test_a_failing_seeder_is_replaced_by_the_next_and_the_last_by_the_origin(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """No election is waited for, because they live."""
+    seeders = [await nodes.start(), await nodes.start()]
+    for each in seeders:
+        each.answer = failing(BROKEN)
+    child = await cold(nodes, *seeders, has_elections=True)
+    assert await child.read(BLOB) == DATA
+    assert [len(each.calls) for each in seeders] == [1, 1]
+    assert f"{seeders[1].address}: its origin is down; falling back" in caplog.text
+
+
+@pytest.mark.parametrize("has_header", [False, True])
+@pytest.mark.parametrize(
+    "reply", [Heartbeat(received=1), Unknown(), Roots(roots=())], ids=["heartbeat", "unknown", "none"]
+)
+async def test_a_seeder_that_sends_nothing_new_is_replaced_by_the_next(
+    nodes: Nodes, reply: Reply, has_header: bool
+) -> None:
+    first = await nodes.start()
+    first.answer = after_header(first, SIZE, reply) if has_header else repeating(reply)
+    child = await cold(nodes, first, await warm(nodes), timeout_s=HASTY_S)
+    assert await child.read(BLOB) == DATA
+    assert from_origin(child) == 0
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_a_seeder_that_fetches_or_is_queued_is_waited_for(
+    nodes: Nodes, is_queued: bool
+) -> None:
+    seeder = await warm(nodes)
+
+    async def answer(call: FetchCall, caller: Caller) -> Replies:
+        for count in range(1, 20):  # for longer than patience and deadline
+            yield Heartbeat(received=0 if is_queued else count, is_queued=is_queued)
+            await asyncio.sleep(HASTY_S / 4)
+        async for reply in seeder.roots.fetch(call, caller):
+            yield reply
+
+    seeder.answer = answer
+    child = await cold(nodes, seeder, timeout_s=HASTY_S, deadline_s=1.0)
+    assert await child.read(BLOB) == DATA
+    assert from_origin(child) == 0
+
+
+@pytest.mark.parametrize("root", [Root(1, 2, bytes(32)), Root(0, 2 * SIZE, bytes(32))])
+async def test_a_seeder_that_sends_a_malformed_root_is_replaced(nodes: Nodes, root: Root) -> None:
+    seeder = await nodes.start()
+    seeder.answer = after_header(seeder, SIZE, Roots(roots=(root,)))
+    assert await (await cold(nodes, seeder)).read(BLOB) == DATA
+
+
+@pytest.mark.parametrize("error", [None, BROKEN])
+async def test_a_seeder_that_has_sent_all_roots_is_no_longer_needed(
+    nodes: Nodes, error: Unavailable | None
+) -> None:
+    """If it dies, the peers continue among themselves instead of all using the origin."""
+    seeder = await warm(nodes)
+    seeder.answer = cut_short(seeder, None, error)
+    child = await cold(nodes, seeder)
+    child.tracker.set_plan([await warm(nodes)])
+    assert await child.read(BLOB) == DATA
+    assert (len(seeder.calls), from_origin(child)) == (1, 0)
+
+
+@pytest.mark.parametrize("error", [None, BROKEN])
+async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(
+    nodes: Nodes, error: Unavailable | None
+) -> None:
+    seeder = await warm(nodes)
+    seeder.answer = cut_short(seeder, 3, error)
+    child = await cold(nodes, seeder)
+    child.tracker.set_plan([await warm(nodes)])
+    assert await child.read(BLOB) == DATA
+    sent = from_origin(child)
+    assert sent == (SIZE - SEGMENTS[3].start if error else 0) or sent < SIZE - SEGMENTS[2].start
+
+
+async def test_the_next_seeder_is_asked_for_the_rest(nodes: Nodes) -> None:
+    first = await cold(nodes, hold_at=MIB)
+    second = await cold(nodes)
+    child = await cold(nodes, first, second)
+    reading = nodes.start_reading(child, BLOB)
+    await child.until_received(BLOB, MIB)
+    await first.close_port()
+    assert await reading == DATA
+    assert (from_origin(second), from_origin(child)) == (SIZE - MIB, 0)
+
+
+async def test_the_next_seeder_is_asked_when_the_seeder_dies_as_a_parent(nodes: Nodes) -> None:
+    """All peers have the roots, but perhaps none has the rest of the blob."""
+    first = await warm(nodes)
+    first.serve_transfer = silent
+    child = await cold(nodes, first, await cold(nodes))
+    reading = nodes.start_reading(child, BLOB)
+    await until_called(first, transfers=1)
+    await first.close_port()
+    assert await reading == DATA
+    assert from_origin(child) == 0
+
+
+async def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it(
+    nodes: Nodes,
+) -> None:
+    first = await cold(nodes, hold_at=MIB)
+    parent = await nodes.start()
+    parent.serve_transfer = silent
+    second = await cold(nodes)
+    second.use_seeders(first, second)
+    second.tracker.set_plan([parent])
+    reading = nodes.start_reading(second, BLOB)
+    await until_called(parent, transfers=1)
+    await first.close_port()
+    assert await asyncio.wait_for(reading, 20) == DATA
+
+
+async def test_a_seeder_asks_only_those_that_rank_before_it(nodes: Nodes) -> None:
+    later = await warm(nodes)
+    seeder = await cold(nodes)
+    seeder.use_seeders(seeder, later)
+    assert await seeder.read(BLOB) == DATA
+    assert (seeder.calls, later.calls) == ([], [])
+
+
+# Elections
+
+
+async def test_the_successor_of_the_last_seeder_is_waited_for(nodes: Nodes) -> None:
+    """Otherwise all nodes would fall back to the registry at once."""
+    _, child, reading = await bereaved(nodes)
+    assert not (await asyncio.wait([reading], timeout=0.3))[0]
+    child.use_seeders(await cold(nodes))
+    assert await reading == DATA
+    assert from_origin(child) == 0
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_an_elected_node_uses_the_origin_unless_another_ranks_before_it(
+    nodes: Nodes, is_first: bool
+) -> None:
+    seeder, child, reading = await bereaved(nodes)
+    other = await cold(nodes)
+    child.use_seeders(seeder, *([child, other] if is_first else [other, child]))
+    assert await reading == DATA
+    assert from_origin(child if is_first else other) == SIZE - MIB
+
+
+async def test_the_wait_for_a_successor_is_bounded(nodes: Nodes) -> None:
+    _, child, reading = await bereaved(nodes, election_s=0.3)
+    assert await reading == DATA
+    assert from_origin(child) == SIZE - MIB
+
+
+async def test_a_seeder_that_only_answers_and_dies_does_not_prolong_the_wait(nodes: Nodes) -> None:
+    seeder = await nodes.start()
+    seeder.answer = after_header(seeder, SIZE, Heartbeat())
+    child = await cold(nodes, seeder, has_elections=True, election_s=1.5)
+
+    async def crash_again_and_again() -> None:
+        for count in itertools.count(1):
+            await until_called(seeder, calls=count)
+            await asyncio.sleep(0.1)
+            await seeder.close_port()
+            await seeder.open_port()
+
+    async with background(crash_again_and_again(), name="crashes"):
+        assert await asyncio.wait_for(child.read(BLOB), 20) == DATA
+
+
+async def test_restarted_seeders_are_asked_again_if_they_have_the_role(nodes: Nodes) -> None:
+    """They keep it, so there is no election."""
+    former, child, reading = await bereaved(nodes)
+    dead = await nodes.start()
+    restarted = await cold(nodes)
+    for each in (dead, restarted):
+        await each.close_port()
+    child.use_seeders(dead, restarted)
+    assert not (await asyncio.wait([reading], timeout=0.3))[0]
+    for each in (former, restarted):
+        await each.open_port()
+    assert await reading == DATA
+    assert (len(former.calls), from_origin(child)) == (1, 0)
+
+
+@pytest.mark.parametrize("is_next", [True, False])
+async def test_a_silent_former_seeder_is_replaced_soon(nodes: Nodes, is_next: bool) -> None:
+    """It waits for its successor: this node, or another."""
+    former = await cold(nodes, hold_at=MIB)
+    child = await cold(nodes, former, has_elections=True)
+    reading = nodes.start_reading(child, BLOB)
+    await child.until_received(BLOB, MIB)
+    successor = child if is_next else await cold(nodes)
+    child.use_seeders(successor)
+    assert await asyncio.wait_for(reading, 20) == DATA
+    assert from_origin(successor) == SIZE - MIB
+
+
+async def test_a_former_seeder_that_still_sends_is_kept(nodes: Nodes) -> None:
+    former = await cold(nodes)
+    former.traffic.change(download=0, upload=SIZE * 2 // 5)
+    successor = await cold(nodes)
+
+    async def answer(call: FetchCall, caller: Caller) -> Replies:
+        async for reply in former.roots.fetch(call, caller):
+            yield reply
+        await for_ever()
+
+    former.answer = answer
+    child = await cold(nodes, former, has_elections=True)
+    reading = nodes.start_reading(child, BLOB)
+    await until_called(former, calls=1)
+    child.use_seeders(successor)
+    assert await reading == DATA
+    assert successor.calls == []
+
+
+# Holders
+
+
+@pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)])
+async def test_a_seeder_that_lacks_a_blob_refers_to_its_holders(
+    nodes: Nodes, wanted: ByteRange | None
+) -> None:
+    """One that has died, or has evicted the blob, is skipped."""
+    dead = await nodes.start()
+    await dead.close_port()
+    empty = await cold(nodes)
+    seeder = await cold(nodes)
+    seeder.tracker.add_holders(dead, empty, await warm(nodes, is_seeder=False))
+    child = await cold(nodes, seeder)
+    assert await child.read(BLOB, wanted) == (DATA[wanted.start : wanted.stop] if wanted else DATA)
+    assert [from_origin(each) for each in (seeder, empty, child)] == [0, 0, 0]
+
+
+async def test_the_seeder_fetches_a_blob_that_no_holder_sends(nodes: Nodes) -> None:
+    seeder = await cold(nodes)
+    seeder.tracker.add_holders(await cold(nodes))
+    child = await cold(nodes, seeder)
+    assert await child.read(BLOB) == DATA
+    assert [call.accepts_referral for call in seeder.calls] == [True, False]
+    assert (from_origin(seeder), from_origin(child)) == (SIZE, 0)
+
+
+@pytest.mark.parametrize("seeder_is", ["itself", "dead", "unknown"])
+async def test_holders_come_before_the_origin(nodes: Nodes, seeder_is: str) -> None:
+    dead = await nodes.start()
+    await dead.close_port()
+    node = await cold(nodes)
+    node.use_seeders(*{"itself": [node], "dead": [dead], "unknown": []}[seeder_is])
+    node.tracker.add_holders(await warm(nodes, is_seeder=False))
+    assert await node.read(BLOB) == DATA
+    assert from_origin(node) == 0
+
+
+async def test_a_holder_serves_no_client_whom_the_origin_denies(nodes: Nodes) -> None:
+    holder = await warm(nodes, is_seeder=False)
+    node = await cold(nodes)
+    node.tracker.add_holders(holder)
+    with pytest.raises(Denied):
+        await node.read(BLOB, who=WRONG)
+    assert (holder.origins.checked, holder.transfers) == ([WRONG], 0)
+
+
+async def test_a_blob_larger_than_the_seeders_cache_passes_through_it_once(nodes: Nodes) -> None:
+    data = random_bytes(12 * MIB)
+    seeder = await nodes.start(cache_size=4 * MIB)
+    source = seeder.origins.add(data)
+    child = await nodes.start(seeder)
+    assert await child.read(blob_of(data)) == data
+    assert source.sent == total(child.metrics.peer_download_bytes) == len(data)
