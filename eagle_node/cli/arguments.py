@@ -52,8 +52,11 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
 class Parser(argparse.ArgumentParser):
     """The parser of one command, with its text from `TEXTS`. It raises `UsageError`."""
 
-    def __init__(self, prog: str = "eagle-node") -> None:
-        super().__init__(prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False)
+    def __init__(self, prog: str = "eagle-node", **inherited: Any) -> None:
+        """From Python 3.14 on, a command's parser inherits ``color`` and ``suggest_on_error``."""
+        super().__init__(
+            prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False, **inherited
+        )
         self._name = prog.partition(" ")[2]
         self.commands: dict[str, Parser] = {}
         text = TEXTS[self._name].partition("\n")[2]
@@ -66,9 +69,11 @@ class Parser(argparse.ArgumentParser):
         self.add_argument(*names.split(), metavar=metavar, help=help_text, **more)
 
     def add_switch(self, flag: str, help_text: str) -> None:
+        """Add a flag that takes no value and is false by default."""
         self.add_argument(flag, action="store_true", help=help_text)
 
     def add_json(self) -> None:
+        """Add ``--json``, with the same help in every command."""
         self.add_switch("--json", "Print JSON")
 
     def add_commands(self, dest: str = "action", *, required: bool = True) -> dict[str, Parser]:
@@ -89,6 +94,7 @@ class Parser(argparse.ArgumentParser):
             yield from command.walk()
 
     def error(self, message: str) -> NoReturn:
+        """Raise `UsageError` with a pointer to ``--help``, where argparse would print and exit."""
         see = " See" if message.endswith("?") else "; see"
         raise UsageError(f"{message}{see} {self.prog} --help")
 
@@ -303,6 +309,8 @@ def _demo(parser: Parser) -> None:
     size = _between(parse_size, 1 << 20, 4 << 30, "a size for the demo; write 1M to 4G")
     parser.add("--nodes", "N", "Number of nodes (default: 3)", type=count, default=3)
     parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=size, default="48M")
+    transports = ("http", "bittorrent")
+    parser.add("--transport", None, "Show only this transport (default: both)", choices=transports)
     parser.add_switch("--keep", "Keep the data and debug logs of the nodes")
     parser.add_json()
 

@@ -136,6 +136,7 @@ class PeerSource:
         credentials = self._swarm.credentials_for(answer.source.address)
         try:
             await torrents.download(self._download, answer.header, root, credentials, plan)
+            log.debug("%s: BitTorrent has sent it", self._download.digest)
         except DiskFailure:
             raise
         except Unavailable as error:
