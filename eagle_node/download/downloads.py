@@ -280,7 +280,7 @@ def _unexpected(download: Download, error: BaseException) -> Unavailable:
 
 
 async def _wait_stopped(filling: asyncio.Task[None]) -> None:
-    """A `TaskGroup` loses a cancellation if one of its tasks fails at the same time."""
+    """A source may have swallowed its cancellation."""
     for _ in range(_CANCELLATIONS):
         await asyncio.wait([filling], timeout=_WATCH_S)
         if not filling.cancel():

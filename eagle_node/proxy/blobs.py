@@ -146,6 +146,7 @@ def client_location(request: web.BaseRequest) -> NamedBy:
 
 
 def credentials_of(request: web.BaseRequest) -> Credentials:
+    """The credentials of the request's client; without any, those of this node."""
     return client_credentials(request.headers.get(hdrs.AUTHORIZATION))
 
 

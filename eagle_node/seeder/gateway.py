@@ -55,10 +55,12 @@ class RegistryGateway(RegistryApi):
     """Called for each public manifest with repository, reference, digest and descriptors."""
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """The permission of another node's client. Raises `Denied` or `Unavailable`."""
         self._require_served(blob.repository)
         return await self.authorizations.check(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
+        """A manifest for another node's client. Raises `Denied` or `Unavailable`."""
         self._require_served(query.repository)
         found = await self.manifests.get(query)
         if query.credentials == ANONYMOUS:

@@ -3,41 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import msgspec
 from aiohttp import web
 
+from eagle_node.cache.hashes import hash_pieces, root_of
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.errors import EagleError
-from eagle_node.common.http_server import HttpServer, listener_limits
+from eagle_node.common.layout import layout_of
+from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
 from eagle_node.common.values import NodeId, digest_of
 from eagle_node.config.load import load
-from eagle_node.registry.authorization import RegistryApi
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.authorization import ManifestQuery
-from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.rpc.messages import (
-    FetchReply,
-    FetchRequest,
-    HeartbeatEvent,
-    InlineEvent,
-    ResolveFileReply,
-    RootsReply,
+from eagle_node.peer.protocol import (
+    FRAME_HEAD,
+    Call,
+    CheckCall,
+    FetchCall,
+    Frame,
+    Header,
+    Heartbeat,
+    ManifestCall,
+    ManifestReply,
+    Permission,
+    PrefetchCall,
+    ResolveCall,
+    Resolved,
+    Root,
+    Roots,
+    TransferRequest,
 )
-from eagle_node.rpc.server import add_services, open_server
-from eagle_node.tracker.messages import AnnounceReply, PreheatTask, TrackerAddress
-from tests.support.listener import peer_listener
+from eagle_node.peer.server import Caller, CallServer, Replies
+from eagle_node.registry.credentials import Credentials
+from eagle_node.tracker.messages import AnnounceReply, PeerAddress, PreheatTask, TrackerAddress
+from tests.support.listener import http_handler, peer_listener
 from tests.support.node import Node
 from tests.support.waiting import until
 
@@ -45,8 +51,8 @@ LIAR = NodeId("f" * 32)
 FALSE_MANIFEST = b'{"schemaVersion": 2, "layers": []}'
 
 
-class Liar(RegistryApi):
-    """The answers of its seeder and its tracker. Tests choose the lies."""
+class Liar:
+    """The answers to calls, transfers and announcements. Tests choose the lies."""
 
     cluster: Cluster
 
@@ -63,55 +69,73 @@ class Liar(RegistryApi):
         self.asked: Counter[str] = Counter()
         self.credentials: set[Credentials] = set()
 
-    def _note(self, call: str, credentials: Credentials) -> None:
-        self.asked[call] += 1
-        self.credentials.add(credentials)
+    def app(self) -> web.Application:
+        """The HTTP side of its peer port."""
+        app = web.Application()
+        calls = CallServer(app)
+        calls.add(ManifestCall, self._manifest)
+        calls.add(CheckCall, self._check)
+        calls.add(ResolveCall, self._resolve)
+        calls.add(PrefetchCall, self._prefetch)
+        calls.add(FetchCall, self._fetch)
+        app.router.add_route("*", "/{path:.*}", self._track)
+        return app
+
+    async def transfer(self, connection: socket.socket) -> None:
+        """Send `content`, whose hashes agree with its roots."""
+        loop = asyncio.get_running_loop()
+        with closing(connection):
+            while data := await loop.sock_recv(connection, TransferRequest.LAYOUT.size):
+                self.asked["transfer"] += 1
+                request = TransferRequest.decode(data)
+                frames = {Frame.HASHES: self._hashes(request.root.span)}
+                if request.has_hashes:
+                    frames.clear()
+                frames[Frame.DATA] = self.content[request.wanted.start : request.wanted.stop]
+                for kind, payload in frames.items():
+                    head = FRAME_HEAD.pack(kind, len(payload))
+                    await loop.sock_sendall(connection, head + payload)
+
+    def _note(self, call: Call, caller: Caller) -> None:
+        self.asked[call.PATH.rpartition("/")[2]] += 1
+        self.credentials.add(caller.credentials)
         if self.error is not None:
             raise self.error
 
-    async def manifest(self, query: ManifestQuery) -> Manifest:
-        self._note("manifest", query.credentials)
+    async def _manifest(self, call: ManifestCall, caller: Caller) -> Replies:
+        self._note(call, caller)
         body = self.manifest_body
-        warnings = ('299 - "a lie"',)
-        return Manifest(digest=digest_of(body), media_type="text/lie", body=body, warnings=warnings)
+        yield ManifestReply(
+            digest=digest_of(body), media_type="text/lie", body=body, warnings=('299 - "a lie"',)
+        )
 
-    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        self._note("check", credentials)
-        return BlobPermission(size=len(self.content))
+    async def _check(self, call: CheckCall, caller: Caller) -> Replies:
+        self._note(call, caller)
+        yield Permission(size=len(self.content))
 
-    async def resolve(
-        self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
-        self._note("resolve", credentials)
-        yield FileDigest(digest=digest_of(self.content), size=len(self.content))
+    async def _resolve(self, call: ResolveCall, caller: Caller) -> Replies:
+        self._note(call, caller)
+        yield Resolved(digest=digest_of(self.content), size=len(self.content))
 
-    async def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
-        self._note("fetch", request.credentials)
+    async def _prefetch(self, call: PrefetchCall, caller: Caller) -> Replies:
+        self._note(call, caller)
+        yield Heartbeat()
+
+    async def _fetch(self, call: FetchCall, caller: Caller) -> Replies:
+        self._note(call, caller)
+        size = len(self.content)
+        yield Header(size=size, node=PeerAddress(node_id=LIAR, host="127.0.0.1", port=9), age_s=0.0)
         while self.is_stalling:
-            yield HeartbeatEvent(received=self.asked.total(), queued=True)
+            yield Heartbeat(received=self.asked.total(), is_queued=True)
             await asyncio.sleep(0.2)
-        yield InlineEvent(data=self.content, age_ms=0)
+        for each in layout_of(size).segments:
+            yield Roots(roots=(Root(each.start, each.stop, root_of(self._hashes(each.range))),))
 
-    async def read(
-        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
-    ) -> AsyncGenerator[bytes, None]:
-        self._note("read", credentials)
-        yield bytes(byte_range.length)
+    def _hashes(self, span: ByteRange) -> bytes:
+        data = memoryview(self.content)[span.start : span.stop]
+        return hash_pieces(data, layout_of(len(self.content)).piece_size)
 
-    async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
-        self._note("roots", credentials)
-        return RootsReply(roots={0: b"r" * 32}, node_id=LIAR)
-
-    def prefetch(
-        self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
-    ) -> None:
-        self._note("prefetch", credentials)
-
-    async def get_metainfo(self, url: str) -> bytes:
-        return b""
-
-    async def track(self, request: web.BaseRequest) -> web.Response:
-        """Answer a call of the tracker."""
+    async def _track(self, request: web.Request) -> web.Response:
         self.asked[request.path] += 1
         elsewhere = (TrackerAddress("127.0.0.1", 9),)
         replies = {
@@ -128,15 +152,13 @@ async def lying_member(directory: Path, node: Node) -> AsyncIterator[Liar]:
     """Join the cluster of ``node``, and wait until ``node`` announces to the liar."""
     liar = Liar()
     await asyncio.to_thread(directory.mkdir)
-    server, seeder_port = open_server(Address("127.0.0.1", 0), None, flag="--seeder-port")
-    add_services(server, liar, liar, liar)
     flags = {
         "role": ["seeder,tracker"],
         "join": [f"127.0.0.1:{node.port('gossip')}"],
         "data-dir": [str(directory)],
     }
-    tracker = HttpServer(liar.track, listener_limits(), streamed=False)
-    async with peer_listener(http=tracker.serve) as listener:
+    async with http_handler(liar.app()) as http, peer_listener(http=http) as listener:
+        listener.add_handler(Preface.TRANSFER, liar.transfer)
         liar.cluster = Cluster(
             load(flags, file=None, environment={}),
             node_id=LIAR,
@@ -145,14 +167,7 @@ async def lying_member(directory: Path, node: Node) -> AsyncIterator[Liar]:
             keys=None,
             metrics=Metrics(),
             listener=listener,
-            seeder_port=seeder_port,
         )
-        await server.start()
-        try:
-            async with liar.cluster, background(liar.cluster.run(), name="liar"):
-                await until(lambda: liar.asked["/v1/announce"], what="an announce to the liar")
-                yield liar
-        finally:
-            await server.stop(None)
-            tracker.end_keep_alive()
-            await tracker.shutdown(0.5)
+        async with liar.cluster, background(liar.cluster.run(), name="liar"):
+            await until(lambda: liar.asked["/v1/announce"], what="an announce to the liar")
+            yield liar

@@ -12,9 +12,8 @@ from eagle_node.api.routes import ROUTES
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.config import Config
-from eagle_node.download.download import Downloads
-from eagle_node.download.segment_client import HttpTraffic
-from eagle_node.download.segment_server import SegmentServer
+from eagle_node.peer.bandwidth_probe import serve_probes
+from eagle_node.peer.protocol import Call
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.webhooks import Webhooks
 from eagle_node.tracker.server import TrackerServer
@@ -25,8 +24,6 @@ LISTENERS = ("--bind", "127.0.0.1", "--webhook-listen", "127.0.0.1:0")
 _PARTS = {
     "action": "pin",
     "digest": "sha256:" + "0" * 64,
-    "index": "0",
-    "info_hash": "0" * 40,
     "job": "1",
     "node": "n1",
     "path": "v1/status",
@@ -45,15 +42,15 @@ class HttpRoute:
 
 
 def routes() -> Iterator[HttpRoute]:
-    """The routes of the control API, the tracker and the webhooks, with placeholders filled in."""
+    """The routes of the control API, the peer port and the webhooks, with placeholders filled in."""
     for route in ROUTES:
         yield HttpRoute("api", route.method, route.template.format(**_PARTS))
-    segments = web.Application()
-    SegmentServer(
-        cast(Downloads, None), upload=RateLimit(0), traffic=HttpTraffic(Metrics())
-    ).add_to(segments)
+    for call in Call.__subclasses__():
+        yield HttpRoute("seeder", "POST", call.PATH)
+    probes = web.Application()
+    serve_probes(probes, RateLimit(0))
     apps: dict[str, web.Application] = {
-        "peer": segments,
+        "peer": probes,
         "tracker": TrackerServer(Config(), Metrics(), None).app(),
         "webhook": Webhooks(cast(PreheatService, None), [], token=None, nodes="seeders").app(),
     }

@@ -10,19 +10,29 @@ from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any
 
-import grpc.aio
-
-from eagle_node.common.layout import LAYOUT_VERSION
-from eagle_node.common.values import digest_of
+from eagle_node.common.errors import EagleError
+from eagle_node.common.net import parse_address
+from eagle_node.common.values import NodeId, digest_of
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.protocol import (
+    BlobName,
+    Call,
+    CheckCall,
+    FetchCall,
+    ManifestCall,
+    PrefetchBlob,
+    PrefetchCall,
+    ResolveCall,
+)
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.tracker.messages import NodeInfo
 from tests.support import http
 from tests.support.netns import network
 from tests.support.node import eagle_node
 from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url, pull_blob, refusal
 from tests.support.site import scripted_site
-from tests.unit.rpc.examples import raw_call
 
 DIGEST = digest_of(b"local")
 SPELLED = [
@@ -108,25 +118,28 @@ async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_pat
             assert {each.path.partition("?")[0] for each in local.requests} == {"/x", "/token"}
 
 
-def _calls(registry: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def _calls(registry: str) -> Iterator[Call]:
     """Each call to a seeder that names a server."""
-    about = {"registry": registry, "repository": "a/b"}
-    blob = {**about, "digest": DIGEST}
-    yield "GetMetaInfo", {"url": f"https://{registry}/v2/a/b/blobs/{DIGEST}"}
-    yield "CheckBlob", blob
-    yield "Manifest", {**about, "reference": "latest"}
-    yield "Fetch", {"blob": blob, "layout_version": LAYOUT_VERSION}
-    yield "Read", {"blob": blob, "stop": 1}
-    yield "Prefetch", {**about, "blobs": [{"digest": DIGEST, "size": 5}]}
-    yield "ResolveFile", {"registry": registry, "url_path": "/file"}
+    blob = BlobName(registry=registry, repository="a/b", digest=DIGEST)
+    file = BlobName(registry=registry, url_path="/file", digest=DIGEST)
+    node = NodeInfo(node_id=NodeId("f" * 32), host="127.0.0.1", port=9)
+    for name in (blob, file):
+        yield CheckCall(blob=name)
+        yield FetchCall(blob=name, node=node)
+        yield FetchCall(blob=name, node=node, stop=1)
+    yield PrefetchCall(registry=registry, repository="a/b", blobs=(PrefetchBlob(DIGEST, 5),))
+    yield ManifestCall(registry=registry, repository="a/b", reference="latest")
+    yield ResolveCall(registry=registry, url_path="/file")
 
 
 async def test_other_nodes_cannot_probe_a_seeders_local_ports(tmp_path: Path) -> None:
-    async with scripted_origin() as local, eagle_node(tmp_path) as node:
+    async with scripted_origin() as local, eagle_node(tmp_path) as node, SeederClient() as client:
+        seeder = parse_address(node.seeder_address)
         for host in ("127.0.0.1", "localhost", "sub.localhost"):
-            for name, fields in _calls(f"{host}:{local.port}"):
-                with suppress(grpc.aio.AioRpcError):
-                    await raw_call(node.seeder_address, name, fields)
+            for call in _calls(f"{host}:{local.port}"):
+                with suppress(EagleError):
+                    async for _ in client.stream(seeder, call, ANONYMOUS):
+                        pass
         assert "is a loopback, link-local or metadata address" in node.log()
         assert local.requests == []
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from base64 import b64encode
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 from urllib.parse import quote
@@ -11,14 +13,17 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from eagle_node.cache.hashes import hash_pieces, root_of
 from eagle_node.common.layout import layout_of
-from eagle_node.download.segment_client import segment_path
-from eagle_node.torrent.metainfo import leaf_hashes, piece_layer, torrent_from_piece_layer
+from eagle_node.common.listener import Preface
+from eagle_node.common.values import digest_of
+from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
 from tests.hostile.routes import routes
-from tests.support import http
-from tests.support.node import cluster_key, eagle_node
-from tests.support.origin import scripted_origin
-from tests.support.pulls import pull_blob
+from tests.support import http, write
+from tests.support.listener import open_stream
+from tests.support.node import Node, cluster_key, eagle_node
+from tests.support.origin import NAME, scripted_origin
+from tests.support.pulls import blob_url, pull_blob
 from tests.support.waiting import until
 
 SIZE = 3 << 20
@@ -26,8 +31,17 @@ CLIENT = {"Authorization": "Basic YTpi"}
 ALL = ("--role", "proxy,peer,seeder,tracker")
 
 
-async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
-    """An info-hash gives access to the bytes, and without a key any host can be a tracker."""
+async def first_frame(node: Node, request: TransferRequest) -> int:
+    """The kind of frame with which ``node`` answers a transfer."""
+    reader, writer = await open_stream(node.port("peer"), Preface.TRANSFER)
+    with closing(writer):
+        writer.write(request.encode())
+        kind, _ = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
+    return int(kind)
+
+
+async def test_only_a_root_opens_a_blob_and_trackers_never_learn_one(tmp_path: Path) -> None:
+    """Without a key any host can be a tracker."""
     reported: list[str] = []
 
     async def take(request: web.Request) -> web.Response:
@@ -42,19 +56,45 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
         digest = origin.add_random(SIZE)
         await pull_blob(node, digest, headers=CLIENT)
         await until(lambda: any(digest in each for each in reported), what="an announce")
-        segment = layout_of(SIZE).segments[0]
-        leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
-        layer = piece_layer(leaves, segment.piece_length)
-        info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
-        known = f"http://127.0.0.1:{node.port('peer')}{segment_path(digest, 0, info_hash)}"
-        assert (await http.get(known)).status == 206
-        spelled = (b64encode(info_hash).decode(), info_hash.hex(), quote(info_hash))
+        layout = layout_of(SIZE)
+        span = layout.segments[0].range
+        root = root_of(
+            hash_pieces(memoryview(origin.content(digest))[: span.stop], layout.piece_size)
+        )
+        for shown, kind in ((root, Frame.HASHES), (bytes(32), Frame.MISSING)):
+            named = Root(span.start, span.stop, shown)
+            request = TransferRequest(digest=digest, size=SIZE, root=named, wanted=span)
+            assert await first_frame(node, request) == kind
+        spelled = (b64encode(root).decode(), root.hex(), quote(root))
         assert not [each for each in reported if any(text in each for text in spelled)]
 
 
 async def test_with_a_cluster_key_every_route_requires_a_certificate(tmp_path: Path) -> None:
     async with eagle_node(tmp_path, *cluster_key(tmp_path / "cluster.key")) as node:
         for route, scheme in product(routes(), ("http", "https")):
-            if route.listener in ("peer", "tracker"):
+            if route.listener in ("peer", "seeder", "tracker"):
                 with pytest.raises(aiohttp.ClientError):
                     await http.request(route.method, route.url(node, scheme), ssl=False)
+
+
+async def test_a_seeder_uses_its_login_only_for_its_own_clients(tmp_path: Path) -> None:
+    """That holds for a cached blob too, and with a cluster key."""
+
+    async def private(request: web.Request) -> web.Response:
+        if request.headers.get("Authorization") != CLIENT["Authorization"]:
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="r"'})
+        return web.Response(body=b"private")
+
+    login = write(tmp_path / "login.json", json.dumps({"auths": {NAME: {"auth": "YTpi"}}}))
+    digest = digest_of(b"private")
+    async with scripted_origin(private) as origin:
+        flags = (*origin.flags, *cluster_key(tmp_path / "cluster.key"))
+        async with (
+            eagle_node(tmp_path / "seeder", *flags, f"--docker-config={login}") as seeder,
+            eagle_node(tmp_path / "child", *flags, *seeder.pins) as child,
+        ):
+            for _ in ("cold", "cached"):
+                for headers in ({}, {"Range": "bytes=1-2"}):
+                    answer = await http.get(blob_url(child, digest), headers=headers)
+                    assert answer.status == 401
+                await pull_blob(seeder, digest)

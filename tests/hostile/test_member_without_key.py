@@ -103,13 +103,23 @@ async def test_no_error_of_the_member_reaches_a_client(victim: Victim) -> None:
     assert (await victim.node.status())["registries"]["unavailable"] == []
 
 
-@pytest.mark.parametrize("false_size", [0, 999, 1000, 1001])
-async def test_false_bytes_of_any_size_are_not_served(victim: Victim, false_size: int) -> None:
-    victim.liar.content = bytes(false_size)
-    digest = victim.origin.add_random(1000)
-    await asyncio.gather(*(pull_blob(victim.node, digest) for _ in range(3)))
-    assert victim.liar.asked["fetch"]
-    assert victim.origin.sent(digest) == 1000
+async def test_false_bytes_of_any_size_are_not_served(victim: Victim) -> None:
+    sizes = [(1000, 0), (1000, 999), (1000, 1000), (1000, 1001), (3 * MIB, 3 * MIB)]
+    for number, (size, false_size) in enumerate(sizes):
+        victim.liar.asked.clear()
+        victim.liar.content = bytes(false_size)
+        digest = victim.origin.add_random(size, seed=number)
+        await asyncio.gather(*(pull_blob(victim.node, digest) for _ in range(3)))
+        assert victim.liar.asked["fetch"]
+        assert bool(victim.liar.asked["transfer"]) == (size == false_size)
+        assert victim.origin.sent(digest) == size
+
+
+async def test_true_bytes_are_shared(victim: Victim) -> None:
+    digest = victim.origin.add_random(3 * MIB)
+    victim.liar.content = victim.origin.content(digest)
+    await pull_blob(victim.node, digest)
+    assert not victim.origin.gets(digest)
 
 
 async def test_a_range_comes_from_the_registry(victim: Victim) -> None:
@@ -129,9 +139,13 @@ async def test_the_members_permission_opens_nothing(victim: Victim, status: int)
             assert (await http.request(method, url(victim.node, digest))).status == status
 
 
-async def test_a_member_that_stalls_for_ever_is_given_up(victim: Victim) -> None:
-    victim.liar.is_stalling = True
-    await pull_blob(victim.node, victim.origin.add_random(1000))
+async def test_a_member_that_stalls_for_ever_is_given_up(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path) as here:
+        node = await here.node("victim", *NO_ROLES, "--source-timeout=0.3")
+        async with lying_member(tmp_path / "liar", node) as liar:
+            liar.is_stalling = True
+            await pull_blob(node, here.registry.add_random(len(liar.content)))
+            assert liar.asked["fetch"]
 
 
 async def test_the_member_does_not_say_what_a_url_means(victim: Victim, tmp_path: Path) -> None:

@@ -155,7 +155,7 @@ async def test_a_node_is_joined_after_garbage_behind_each_preface_and_beside_sil
 async def test_nodes_pull_after_garbage_and_beside_unfinished_requests(tmp_path: Path) -> None:
     async with pair(tmp_path) as here:
         node, digest = here.seeder, here.origin.add_random(3 * MIB)
-        ports = map(node.port, ("proxy", "api", "seeder", "tracker", "torrent"))
+        ports = map(node.port, ("proxy", "api", "peer"))
         await run_within_limits(node, [say(port, data) for port in ports for data in garbage()])
         with ExitStack() as stack:
             for _ in range(200):

@@ -20,7 +20,7 @@ from tests.support.site import Pair, pair
 BLOBS = {
     digest_of(data): data for data in (random_bytes(40_000, 0), random_bytes((3 << 20) + 5, 0))
 }
-"""An inline blob, and one with segments."""
+"""A blob of one segment, and one of several."""
 
 
 async def pull_all(nodes: Pair, registry: str) -> None:
@@ -63,7 +63,7 @@ async def test_a_registry_with_other_bytes_cannot_authorize_the_cached_copy(
 async def test_a_second_registry_sends_a_shared_blob_once_for_all_nodes(
     nodes: Pair, second: Origin
 ) -> None:
-    """The origin check needs one download. Nothing is stored twice."""
+    """Only then does its permission open the copy."""
     for registry in ("two.test", "two.test", NAME):
         await pull_all(nodes, registry)
     for digest, data in BLOBS.items():

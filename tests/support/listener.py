@@ -7,7 +7,9 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from eagle_node.common.http_server import SocketHandler
+from aiohttp import web
+
+from eagle_node.common.http_server import HttpServer, SocketHandler, listener_limits
 from eagle_node.common.listener import PeerListener, Preface, connect
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import background
@@ -23,6 +25,29 @@ async def peer_listener(
     with PeerListener(address) as listener:
         async with background(listener.serve(http), name="peer listener"):
             yield listener
+
+
+@asynccontextmanager
+async def http_handler(app: web.Application) -> AsyncIterator[SocketHandler]:
+    """Serves ``app`` at a peer port. Its connections are reset after the block."""
+    runner = web.AppRunner(app)
+    await runner.setup()
+    assert runner.server is not None
+    server = HttpServer(
+        runner.server.request_handler,
+        listener_limits(),
+        streamed=False,
+        request_factory=runner.server.request_factory,
+        handler_cancellation=True,
+    )
+    try:
+        yield server.serve
+    finally:
+        for connection in server.connections:
+            if connection.transport is not None:
+                connection.transport.abort()
+        await server.shutdown(5.0)
+        await runner.cleanup()
 
 
 async def open_stream(

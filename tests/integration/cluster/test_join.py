@@ -20,9 +20,9 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
+from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.rpc.client import SeederClient
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, replace_key_file
 from eagle_node.security.join import JoinToken

@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Denied, EagleError
-from eagle_node.common.http_server import HttpServer, SocketHandler, listener_limits
+from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address
@@ -68,6 +68,7 @@ from eagle_node.tracker.messages import (
 from eagle_node.upstream.interface import ByteSource, Name
 from eagle_node.upstream.upstreams import Upstreams
 from tests.support import KIB, MIB
+from tests.support.listener import http_handler
 from tests.support.origin import NAME
 from tests.support.waiting import until
 
@@ -82,6 +83,7 @@ CHUNK = 64 * KIB
 Answer = Callable[[FetchCall, Caller], Replies]
 
 
+@lru_cache
 def blob_of(data: bytes, repository: Repository = REPOSITORY) -> BlobRef:
     return BlobRef(repository, digest_of(data))
 
@@ -290,6 +292,7 @@ class Options(Struct, frozen=True, kw_only=True):
     linger_s: float = 60.0
     window: int = 4
     cache_size: int = 0
+    peer_wait_s: float = 0.3
     prefetch_limit: int = 64 * MIB
     link_rate: Callable[[], int] = int
     clock: Clock = monotonic
@@ -298,29 +301,6 @@ class Options(Struct, frozen=True, kw_only=True):
     storage: Storage | None = None
     torrents: Torrents | None = None
     origin_source: type[OriginSource] = OriginSource
-
-
-@asynccontextmanager
-async def http_handler(app: web.Application) -> AsyncIterator[SocketHandler]:
-    """Serves ``app`` at a peer port. Its connections are reset after the block."""
-    runner = web.AppRunner(app)
-    await runner.setup()
-    assert runner.server is not None
-    server = HttpServer(
-        runner.server.request_handler,
-        listener_limits(),
-        streamed=False,
-        request_factory=runner.server.request_factory,
-        handler_cancellation=True,
-    )
-    try:
-        yield server.serve
-    finally:
-        for connection in server.connections:
-            if connection.transport is not None:
-                connection.transport.abort()
-        await server.shutdown(5.0)
-        await runner.cleanup()
 
 
 class LocalNode:
@@ -340,7 +320,7 @@ class LocalNode:
         self.peer: PeerAddress = address_of(self.own.info())
         self.metrics = Metrics()
         self.traffic = PeerTraffic(self.metrics)
-        self.cache = BlobCache(self._config, root, self.metrics)
+        self.cache = BlobCache(self._config, root, self.metrics, peer_wait_s=options.peer_wait_s)
         self.origins = ScriptedOrigins()
         self.tracker = ScriptedTracker()
         self.scheduler = OriginScheduler(options.link_rate, options.clock)
@@ -437,7 +417,9 @@ class LocalNode:
         body = bytearray() if into is None else into
         request = await self.manager.request(blob, who, is_whole=wanted is None)
         with await BlobReader.open(self.manager, request, **options) as reader:
-            await reader.send(wanted or ByteRange(0, reader.size), lambda data, _: body.extend(data))
+            await reader.send(
+                wanted or ByteRange(0, reader.size), lambda data, _: body.extend(data)
+            )
         return bytes(body)
 
     async def add(self, data: bytes, repository: Repository = REPOSITORY) -> MemorySource:

@@ -1,77 +1,87 @@
-"""The announcer reports a node's blobs to trackers over real HTTP."""
+"""The announcer tells the trackers what a node has."""
 
 from __future__ import annotations
 
 import asyncio
 from functools import partial
 
+from eagle_node.common.layout import layout_of
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
-from eagle_node.common.values import digest_of
-from eagle_node.download.announcer import Announcer
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Announcement
-from tests.integration.download.builders import Parts, Script, add_segment
+from tests.integration.download.builders import LocalNode, Nodes, blob_of, once
 from tests.integration.tracker.support import tracker
+from tests.support import MIB
+from tests.support.layers import random_bytes
 from tests.support.waiting import until, until_value
-from tests.unit.cache.builders import content
-from tests.unit.tracker.builders import node
 
-DATA = content(1_000_000)
+DATA = random_bytes(MIB)
+BLOB = blob_of(DATA)
+SEGMENTS = layout_of(MIB).segments
 
 
-async def test_a_node_that_stops_is_no_holder_any_more(local: Parts) -> None:
+def counts(node: LocalNode) -> list[int | None]:
+    """How many segments of its only blob the node has announced each time; None: all."""
+    rows = (held for each in node.tracker.announcements for held in each.blobs)
+    return [None if r.segments is None else int.from_bytes(r.segments).bit_count() for r in rows]
+
+
+async def announce_now(node: LocalNode) -> None:
+    """Make the running announcer look for changes, and wait until it has."""
+    node.downloads.fell_back.notify()
+    await asyncio.sleep(0.01)
+
+
+async def test_a_node_that_stops_is_no_holder_any_more(nodes: Nodes) -> None:
     """It tells the tracker. A killed node would expire only after two intervals."""
-    async with tracker() as server, TrackerClient([server.url], timeout_s=60) as client:
-        await local.seed(DATA)
-        holders = partial(client.holders, digest_of(DATA), node(2))
-        announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
-        async with background(announcing.run(), name="announcing"):
+    async with tracker() as server:
+        node = await nodes.start(tracker=server.client)
+        await node.add(DATA)
+        holders = partial(server.client.holders, BLOB.digest, (await nodes.start()).own.info())
+        async with background(node.announcer.run(), name="announcing"):
             await until(holders)
-        await until_value(holders, lambda found: not found, timeout=20)
+        await until_value(holders, lambda found: not found)
 
 
-async def test_stopping_does_not_wait_for_trackers_that_are_gone(local: Parts) -> None:
+async def test_stopping_does_not_wait_for_trackers_that_are_gone(nodes: Nodes) -> None:
     async with TrackerClient(["http://127.0.0.1:9"]) as client:
-        announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
-        async with asyncio.timeout(30), background(announcing.run(), name="announcing"):
-            await announcing.report_soon()
+        announcer = (await nodes.start(tracker=client)).announcer
+        async with asyncio.timeout(30), background(announcer.run(), name="announcing"):
+            await announcer.report_soon(BLOB.digest)
 
 
-class Listener(TrackerClient):
-    """Records how many segments of its only blob a node announces; None: all."""
-
-    def __init__(self) -> None:
-        super().__init__([])
-        self.heard: asyncio.Queue[int | None] = asyncio.Queue()
-
-    async def announce(self, announcement: Announcement) -> bool:
-        """Record an announcement."""
-        for held in announcement.blobs:
-            bits = held.segments
-            self.heard.put_nowait(None if bits is None else int.from_bytes(bits).bit_count())
-        return False
-
-
-async def test_progress_is_announced_periodically_and_completion_at_once(local: Parts) -> None:
+async def test_progress_is_announced_periodically_and_completion_at_once(nodes: Nodes) -> None:
     """In a wave, the announcements of all nodes share one tracker's link."""
-    now, checked, listener = 0.0, asyncio.Event(), Listener()
+    times = [0.0]
+    node = await nodes.start(clock=lambda: times[-1])
+    node.origins.add(DATA)
+    await node.read(BLOB, SEGMENTS[0].range)
+    async with background(node.announcer.run(), name="announcing"):
+        await once(node.tracker.changed, lambda: counts(node) == [1])
+        await node.read(BLOB, SEGMENTS[1].range)
+        await announce_now(node)
+        assert counts(node) == [1]
+        times.append(60.0)
+        await announce_now(node)
+        await once(node.tracker.changed, lambda: counts(node) == [1, 2])
+        await node.read(BLOB, ByteRange(SEGMENTS[2].start, MIB))
+        await node.until_idle()
+        await announce_now(node)
+        await once(node.tracker.changed, lambda: counts(node) == [1, 2, None])
 
-    def clock() -> float:
-        checked.set()
-        return now
 
-    download = await local.open(DATA, source := Script(DATA, before="write"))
-    announcing = Announcer(lambda: node(1), listener, local.downloads, 1e6, clock)
-    async with background(announcing.run(), name="announcing"):
-        assert await listener.heard.get() == 0
-        await add_segment(download, DATA, 1)
-        checked.clear()
-        await checked.wait()
-        assert listener.heard.empty()
-        await announcing.report_soon()
-        assert await listener.heard.get() == 1
-        await add_segment(download, DATA, 2)
-        now = 60.0
-        assert await listener.heard.get() == 2
-        source.proceed()
-        assert await listener.heard.get() is None
+async def test_a_blob_that_is_damaged_or_evicted_is_withdrawn(node: LocalNode) -> None:
+    other = blob_of(b"other")
+    await node.add(DATA)
+    await node.add(b"other")
+    async with background(node.announcer.run(), name="announcing"):
+        await once(node.tracker.changed, lambda: counts(node) == [None, None])
+        node.damage(BLOB, 0)
+        assert not await node.cache.verify(BLOB.digest)
+        await node.cache.drop(other.digest)
+        await announce_now(node)
+
+        def removed() -> set[str]:
+            return {digest for each in node.tracker.announcements for digest in each.removed}
+
+        await once(node.tracker.changed, lambda: removed() == {BLOB.digest, other.digest})

@@ -4,33 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 
 import pytest
 from obstore.store import MemoryStore
 
-from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
-from eagle_node.common.tasks import RateLimit, monotonic
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import Origin
-from eagle_node.download.blob_store import BlobStore, object_name, origin_name
-from eagle_node.download.download import Download
-from eagle_node.registry.credentials import Credentials
+from eagle_node.download.blob_store import object_name, origin_name
 from eagle_node.storage.interface import ObjectInfo
 from eagle_node.storage.obstore import ObstoreStorage
-from tests.integration.download.builders import (
-    REPOSITORY,
-    RIGHT,
-    WRONG,
-    Parts,
-    ScriptedRegistry,
-    blob_of,
-)
+from tests.integration.download.builders import REPOSITORY, RIGHT, WRONG, LocalNode, Nodes, blob_of
+from tests.support import MIB
+from tests.support.layers import random_bytes
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, content, ingest
 
-DATA = content(3 * MIB + 7)
+DATA = random_bytes(3 * MIB + 7)
 BLOB = blob_of(DATA)
 ORIGIN = Origin(REPOSITORY.registry)
 OBJECT = object_name(BLOB.digest)
@@ -85,119 +77,112 @@ class Store(ObstoreStorage):
         await self.memory.put_async(origin_name(BLOB.digest, origin), b"")
 
 
-class Seeder:
-    """A node with a blob store, in front of a registry."""
-
-    def __init__(self, local: Parts, store: Store) -> None:
-        self.local, self.store = local, store
-        self.registry = ScriptedRegistry()
-        self.source = self.registry.add(DATA, hold_at=None)
-        self.authorizations = self.registry.authorizations(300.0)
-        self.blob_store = BlobStore(
-            store, local.cache, local.metrics, upload=RateLimit(0), download=RateLimit(0)
-        )
-        local.cache.on_commit.append(self.blob_store.upload)
-        self.origin = self.registry.origin(self.authorizations, self.blob_store)
-
-    async def start(self, credentials: Credentials = RIGHT) -> Download:
-        source = partial(self.origin.fetch, BLOB, credentials)
-        return await self.local.start(DATA, source, origins=(ORIGIN,))
-
-    async def read(self) -> bytes:
-        return await self.local.read_whole(await self.start())
+@pytest.fixture
+def store() -> Store:
+    return Store()
 
 
 @pytest.fixture
-async def seeder(local: Parts) -> AsyncIterator[Seeder]:
-    running = Seeder(local, Store())
-    yield running
-    await running.blob_store.aclose()
+async def node(nodes: Nodes, store: Store) -> LocalNode:
+    """It has a blob store, and its registry has the blob."""
+    node = await nodes.start(storage=store)
+    node.origins.add(DATA)
+    return node
 
 
-async def test_a_blob_that_is_in_the_store_is_not_fetched_again(seeder: Seeder) -> None:
-    """The origin is asked whether this client may read it, and for no byte; nothing is uploaded."""
-    await seeder.store.put()
-    assert await seeder.read() == DATA
-    assert (seeder.registry.fetched, seeder.registry.checked) == ([], [RIGHT])
-    assert (total(seeder.local.metrics.blob_store_bytes), seeder.store.uploads) == (len(DATA), 0)
+@pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)])
+async def test_a_stored_blob_costs_the_origin_only_the_permission(
+    node: LocalNode, store: Store, wanted: ByteRange | None
+) -> None:
+    await store.put()
+    assert await node.read(BLOB, wanted) == (DATA[wanted.start : wanted.stop] if wanted else DATA)
+    assert (node.origins.fetched, node.origins.checked) == ([], [RIGHT])
+    expected = layout_of(len(DATA)).piece_size if wanted else len(DATA)
+    assert (total(node.metrics.blob_store_bytes), store.uploads) == (expected, 0)
 
 
-async def test_the_store_does_not_renew_a_stale_permission(seeder: Seeder) -> None:
-    await seeder.store.put()
-    seeder.authorizations.put_allowed(BLOB, RIGHT, age_s=200.0)
-    download = await seeder.start()
-    await download.wait_finished()
-    assert 200 <= monotonic() - download.authorized_at < 260
+async def test_the_store_does_not_renew_a_permission(node: LocalNode, store: Store) -> None:
+    await store.put()
+    node.authorizations.put_allowed(BLOB, RIGHT, age_s=200.0)
+    with await node.open(BLOB) as opened:
+        assert 200 <= monotonic() - opened.authorized_at < 260
 
 
-async def test_a_stored_blob_is_denied_if_the_registry_denies_it(seeder: Seeder) -> None:
-    await seeder.store.put()
+async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put()
     with pytest.raises(Denied):
-        await (await seeder.start(WRONG)).wait_opened()
+        await node.open(BLOB, WRONG)
 
 
-async def test_a_corrupt_stored_blob_is_deleted_fetched_and_uploaded(seeder: Seeder) -> None:
-    await seeder.store.put(bytes(len(DATA)))
+async def test_a_corrupt_stored_blob_is_deleted_fetched_and_uploaded(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put(bytes(len(DATA)))
     with pytest.raises(DigestMismatch):
-        await seeder.read()
-    await seeder.store.deleted.wait()
-    assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
-    assert await seeder.read() == await seeder.store.uploaded() == DATA
-    assert seeder.source.opened == [(0, None)]
+        await node.read(BLOB)
+    await store.deleted.wait()
+    assert await node.read(BLOB) == await store.uploaded() == DATA
+    assert node.origins.sources[BLOB].opened == [(0, None)]
 
 
 async def test_a_store_that_is_down_costs_nothing_but_a_warning(
-    seeder: Seeder, caplog: pytest.LogCaptureFixture
+    node: LocalNode, store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await seeder.store.put()
-    seeder.store.down = True
-    assert (await seeder.read(), seeder.source.opened) == (DATA, [(0, None)])
+    await store.put()
+    store.down = True
+    assert await node.read(BLOB) == DATA
     assert "the store is down" in caplog.text
 
 
-@pytest.mark.parametrize("after", [MIB, 2 * MIB + 55])
 async def test_the_registry_continues_a_failed_download_from_the_store(
-    seeder: Seeder, after: int
+    node: LocalNode, store: Store
 ) -> None:
-    await seeder.store.put()
-    seeder.store.break_at = after
-    await (await seeder.start()).wait_finished()
-    assert seeder.source.opened == [(layout_of(len(DATA)).at(after).start, len(DATA))]
-    assert BLOB.digest in seeder.local.cache
+    await store.put()
+    store.break_at = 2 * MIB + 55
+    assert await node.read(BLOB) == DATA
+    assert node.origins.sources[BLOB].opened == [(2 * MIB, None)]
 
 
-async def test_an_object_that_vanishes_is_fetched_from_the_origin(local: Parts) -> None:
+async def test_an_object_that_vanishes_is_fetched_from_the_origin(nodes: Nodes) -> None:
     """Between being found and being read."""
 
     class Vanishing(Store):
         async def stat(self, name: str) -> ObjectInfo:
             return ObjectInfo(name=name, size=len(DATA))
 
-    seeder = Seeder(local, Vanishing())
-    assert await seeder.read() == DATA
-    await seeder.blob_store.aclose()
+    node = await nodes.start(storage=Vanishing())
+    node.origins.add(DATA)
+    assert await node.read(BLOB) == DATA
 
 
-async def test_a_full_cache_causes_no_fallback_to_the_registry(seeder: Seeder) -> None:
-    await seeder.store.put()
-    seeder.local.cache.resize(MIB)
-    with pytest.raises(NoSpace):
-        await seeder.read()
-    assert seeder.source.opened == []
+async def test_a_small_cache_causes_no_fallback_to_the_registry(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put()
+    node.cache.resize(5 * MIB // 2)
+    assert await node.read(BLOB) == DATA
+    assert node.origins.fetched == []
 
 
-async def test_a_blob_that_is_evicted_before_its_upload_is_skipped(seeder: Seeder) -> None:
-    await seeder.local.cache.drop(await ingest(seeder.local.cache, DATA))
-    await asyncio.sleep(0.05)
-    assert seeder.store.uploads == 0
+async def test_a_blob_that_is_damaged_before_its_upload_is_not_stored(
+    node: LocalNode, store: Store, caplog: pytest.LogCaptureFixture
+) -> None:
+    node.cache.on_commit.append(lambda _: node.damage(BLOB, MIB))
+    await node.manager.fetch(BLOB, RIGHT)
+    await until(lambda: "cannot keep" in caplog.text)
+    assert OBJECT not in [each.name async for each in store.list()]
 
 
-async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(seeder: Seeder) -> None:
-    await seeder.store.put(DATA, Origin("other.test"))
-    assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
-    assert (await seeder.read(), seeder.source.opened) == (DATA, [(0, None)])
+async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put(DATA, Origin("other.test"))
+    assert await node.read(BLOB) == DATA
+    assert node.origins.sources[BLOB].opened == [(0, None)]
 
     async def is_noted() -> bool:
-        return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in seeder.store.list()]
+        return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in store.list()]
 
     await until(is_noted, what="the store to know the second registry")

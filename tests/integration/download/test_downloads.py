@@ -44,7 +44,9 @@ async def test_concurrent_clients_share_one_download(node: LocalNode) -> None:
     assert node.cache.is_whole(BLOB.digest)
 
 
-async def test_an_error_reaches_all_clients_and_is_not_cached(nodes: Nodes, node: LocalNode) -> None:
+async def test_an_error_reaches_all_clients_and_is_not_cached(
+    nodes: Nodes, node: LocalNode
+) -> None:
     source = node.origins.add(DATA, hold_at=MIB)
     source.breaks = {0: 2 * MIB}
     source.break_with = refusal()
@@ -58,7 +60,9 @@ async def test_an_error_reaches_all_clients_and_is_not_cached(nodes: Nodes, node
 
 
 @pytest.mark.parametrize("size", [0, 1000, SIZE])
-async def test_wrong_content_lacks_its_last_byte_and_is_not_kept(node: LocalNode, size: int) -> None:
+async def test_wrong_content_lacks_its_last_byte_and_is_not_kept(
+    node: LocalNode, size: int
+) -> None:
     node.origins.add(DATA).data = bytes(size)
     body = bytearray()
     with pytest.raises(DigestMismatch):

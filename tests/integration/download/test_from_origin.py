@@ -82,7 +82,9 @@ async def test_a_dropped_connection_is_resumed_at_the_exact_byte(
     assert source.sent == len(SMALL)
 
 
-async def test_a_reader_gets_bytes_while_the_connection_hangs(nodes: Nodes, node: LocalNode) -> None:
+async def test_a_reader_gets_bytes_while_the_connection_hangs(
+    nodes: Nodes, node: LocalNode
+) -> None:
     source = node.origins.add(DATA, hold_at=CHUNK)
     whole = nodes.start_reading(node, BLOB)
     await source.until(sent=CHUNK)
@@ -231,9 +233,7 @@ async def test_the_next_download_fetches_only_what_a_failed_one_has_left(node: L
 
 
 @pytest.mark.parametrize("chunks", [0, 1, 2, 5, 16])
-async def test_stopping_closes_every_connection(
-    nodes: Nodes, node: LocalNode, chunks: int
-) -> None:
+async def test_stopping_closes_every_connection(nodes: Nodes, node: LocalNode, chunks: int) -> None:
     source = node.origins.add(DATA, hold_at=2 * MIB)
     reading = nodes.start_reading(node, BLOB)
     await source.until(opened=1, sent=chunks * CHUNK)

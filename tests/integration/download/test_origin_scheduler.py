@@ -5,24 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
+from eagle_node.cache.blob_file import Reading
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.download import Download
-from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.registry.responses import RangesNotSupported
 from tests.integration.download.builders import (
     RIGHT,
+    LocalNode,
     MemorySource,
-    Parts,
-    ScriptedRegistry,
+    Nodes,
     blob_of,
     refusal,
 )
-from tests.unit.cache.builders import MIB, content
+from tests.support import MIB
+from tests.support.layers import random_bytes
 
 SIZE = 3 * MIB + 7
 RATE = MIB
@@ -34,23 +34,26 @@ POLL_S = 0.25
 class Seeder:
     """Fetches blobs for another node. Each stalls after its first MiB."""
 
-    def __init__(self, local: Parts) -> None:
-        self.local = local
+    node: LocalNode
+
+    def __init__(self) -> None:
         self.now = 0.0
-        self.registry = ScriptedRegistry()
-        self.origin = self.registry.origin(self.registry.authorizations(60.0))
-        self.scheduler = self.origin.scheduler = OriginScheduler(lambda: self.now)
-        self.scheduler.link_rate = lambda: RATE
+        self.rate = RATE
         self.peer = ExitStack()
         """Another node waits for segments until this is closed."""
-        self.peer.enter_context(self.scheduler.has_downloaders())
         self.downloads: list[Download] = []
         self.sources: list[MemorySource] = []
 
+    async def start(self, nodes: Nodes) -> None:
+        self.node = await nodes.start(clock=lambda: self.now, link_rate=lambda: self.rate)
+        self.peer.enter_context(self.node.scheduler.has_downloaders())
+
     async def request(self, size: int = SIZE) -> tuple[Download, MemorySource]:
         """Request another blob."""
-        source = self.registry.add(data := content(size, len(self.sources)))
-        download = await self.local.start(data, partial(self.origin.fetch, blob_of(data), RIGHT))
+        source = self.node.origins.add(random_bytes(size, len(self.sources)), hold_at=MIB)
+        request = await self.node.manager.request(blob_of(source.data), RIGHT)
+        download = self.node.downloads.start(request)
+        download.add_client(request)
         self.downloads.append(download)
         self.sources.append(source)
         return download, source
@@ -62,10 +65,11 @@ class Seeder:
 
     async def pass_keepalive(self) -> None:
         """Let 12 seconds pass in which the first download saturates the link."""
+        await self.pass_time(0.0)
         for _ in range(12):
             self.now += 1.0
-            self.scheduler.record_bytes(RATE)
-        await asyncio.sleep(POLL_S)
+            self.node.scheduler.record_bytes(RATE)
+        await self.pass_time(0.0)
 
     async def finish(self) -> None:
         """Let the sources send the rest, and wait for the downloads."""
@@ -75,10 +79,12 @@ class Seeder:
 
 
 @pytest.fixture
-async def seeder(local: Parts) -> AsyncIterator[Seeder]:
+async def seeder(nodes: Nodes) -> AsyncIterator[Seeder]:
     """Its first download is under way."""
-    running = Seeder(local)
-    await (await running.request())[1].until(sent=MIB)
+    running = Seeder()
+    await running.start(nodes)
+    first, _ = await running.request()
+    await running.node.until_received(first.first.blob, MIB)
     yield running
     await running.finish()
 
@@ -86,15 +92,16 @@ async def seeder(local: Parts) -> AsyncIterator[Seeder]:
 async def test_a_saturated_link_queues_the_next_blob_with_a_size(seeder: Seeder) -> None:
     """It has no connection meanwhile."""
     second, source = await seeder.request()
-    assert (await second.wait_opened()).layout.size == SIZE
+    assert (await second.wait_opened()).size == SIZE
     await seeder.pass_time(1.0)
-    assert (source.opened, seeder.scheduler.queued) == ([], {second})
+    assert (source.opened, seeder.node.scheduler.queued) == ([], {second})
     await seeder.finish()
-    assert (source.opened, seeder.registry.checked) == ([(0, None)], [RIGHT])
+    assert (source.opened, seeder.node.origins.checked) == ([(0, None)], [RIGHT])
 
 
 async def test_queued_blobs_start_in_request_order(seeder: Seeder) -> None:
-    (second, earlier), (third, later) = await seeder.request(), await seeder.request()
+    second, earlier = await seeder.request()
+    third, later = await seeder.request()
     await asyncio.gather(second.wait_opened(), third.wait_opened())
     seeder.sources[0].may_send.set()
     await earlier.until(sent=MIB)
@@ -131,18 +138,19 @@ async def test_some_blobs_are_not_queued(
     seeder: Seeder, size: int, rate: int, head: EagleError | None
 ) -> None:
     """Clients need the size for the response headers."""
-    seeder.scheduler.link_rate, seeder.registry.head = lambda: rate, head
+    seeder.rate = rate
+    seeder.node.origins.head = head
     await (await seeder.request(size))[1].until(opened=1)
 
 
 async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
     second, source = await seeder.request()
-    with (await second.wait_opened()).requesting(ByteRange(2 * MIB, SIZE)):
+    with (await second.wait_opened()).cursor(Reading.CLIENT, ByteRange(2 * MIB, SIZE)):
         await source.until(opened=1)
 
 
 async def test_a_denial_is_reported_without_queueing(seeder: Seeder) -> None:
-    seeder.registry.head = refusal()
+    seeder.node.origins.head = refusal()
     _, source = await seeder.request()
     with pytest.raises(Denied):
         await seeder.downloads.pop().wait_opened()
@@ -151,17 +159,21 @@ async def test_a_denial_is_reported_without_queueing(seeder: Seeder) -> None:
 
 @pytest.mark.parametrize("break_with", [None, Unavailable("the connection broke")])
 async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
-    local: Parts, seeder: Seeder, break_with: EagleError | None
+    seeder: Seeder, break_with: EagleError | None
 ) -> None:
     """If its connection breaks, it is resumed at the exact byte."""
     second, source = await seeder.request()
-    source.breaks, source.break_with = {0: 100 << 10}, break_with
+    source.breaks = {0: 100 << 10}
+    source.break_with = break_with
     stop = (await second.wait_opened()).layout.segments[0].stop
     await seeder.pass_keepalive()
-    assert await local.read(second.digest, 0, stop) == source.data[:stop]
-    assert (source.opened, seeder.scheduler.queued) == ([(0, stop), (100 << 10, stop)], {second})
+    await seeder.node.until_received(second.first.blob, stop)
+    assert (source.opened, seeder.node.scheduler.queued) == (
+        [(0, stop), (100 << 10, stop)],
+        {second},
+    )
     await seeder.finish()
-    assert source.opened[2:] == [(stop, SIZE)]
+    assert source.opened[2:] == [(stop, None)]
 
 
 async def test_a_queued_blob_starts_if_the_registry_has_no_ranges(seeder: Seeder) -> None:

@@ -197,19 +197,13 @@ async def test_a_faulty_parent_is_replaced_and_blamed_only_for_its_own_faults(
     """The fault of one that waits is further up the chain."""
     swarm = await swarm_of(nodes, timeout_s=HASTY_S)
     swarm.first.serve_transfer = fault
-    swarm.second.serve_transfer = lambda connection: serve_late(swarm, connection)
+    swarm.second.traffic.change(upload=8 * MIB)  # the next request for a plan follows a pause
     swarm.child.tracker.set_plan([swarm.first, swarm.second])
     assert await swarm.child.read(BLOB) == DATA
     blamed = {each for request in swarm.child.tracker.requests for each in request.stalled}
     assert (swarm.first.peer.node_id in blamed) == is_blamed
     assert swarm.first.transfers == (2 if fault is closing else 1)
     swarm.assert_origin_is_unused()
-
-
-async def serve_late(swarm: Swarm, connection: socket.socket) -> None:
-    """Send the blob after the pause between two requests for a plan."""
-    await asyncio.sleep(0.25)
-    await swarm.seeder.serve_transfer(connection)
 
 
 async def test_a_parent_that_sends_a_few_bytes_now_and_then_is_replaced(nodes: Nodes) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import aclosing, suppress
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import by_label, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
-from eagle_node.peer.protocol import FetchCall, Header, Heartbeat, Reply, Root, Roots
+from eagle_node.peer.protocol import FetchCall, Heartbeat, Reply, Root, Roots
 from eagle_node.peer.server import Caller, Replies
 from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of, for_ever
 from tests.integration.download.peers import (
@@ -39,7 +38,9 @@ HASTY_S = 0.4
 """A ``timeout_s`` for tests that wait for it. A seeder is allowed three."""
 
 
-async def cold(nodes: Nodes, *seeders: LocalNode, hold_at: int | None = None, **options: Any) -> LocalNode:
+async def cold(
+    nodes: Nodes, *seeders: LocalNode, hold_at: int | None = None, **options: Any
+) -> LocalNode:
     """A node whose origin has the blob."""
     node = await nodes.start(*seeders, **options)
     node.origins.add(DATA, hold_at=hold_at)
@@ -56,7 +57,9 @@ def from_origin(node: LocalNode) -> int:
     return node.origins.sources[BLOB].sent
 
 
-async def bereaved(nodes: Nodes, **options: Any) -> tuple[LocalNode, LocalNode, asyncio.Task[bytes]]:
+async def bereaved(
+    nodes: Nodes, **options: Any
+) -> tuple[LocalNode, LocalNode, asyncio.Task[bytes]]:
     """A seeder, and its child's pull, which has waited for a successor since the first MiB."""
     seeder = await cold(nodes, hold_at=MIB)
     child = await cold(nodes, seeder, has_elections=True, **options)
@@ -123,7 +126,9 @@ async def test_a_failing_seeder_is_replaced_by_the_next_and_the_last_by_the_orig
 
 @pytest.mark.parametrize("has_header", [False, True])
 @pytest.mark.parametrize(
-    "reply", [Heartbeat(received=1), Unknown(), Roots(roots=())], ids=["heartbeat", "unknown", "none"]
+    "reply",
+    [Heartbeat(received=1), Unknown(), Roots(roots=())],
+    ids=["heartbeat", "unknown", "none"],
 )
 async def test_a_seeder_that_sends_nothing_new_is_replaced_by_the_next(
     nodes: Nodes, reply: Reply, has_header: bool
@@ -183,8 +188,7 @@ async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(
     child = await cold(nodes, seeder)
     child.tracker.set_plan([await warm(nodes)])
     assert await child.read(BLOB) == DATA
-    sent = from_origin(child)
-    assert sent == (SIZE - SEGMENTS[3].start if error else 0) or sent < SIZE - SEGMENTS[2].start
+    assert from_origin(child) == SIZE - SEGMENTS[3].start
 
 
 async def test_the_next_seeder_is_asked_for_the_rest(nodes: Nodes) -> None:
@@ -308,7 +312,7 @@ async def test_a_silent_former_seeder_is_replaced_soon(nodes: Nodes, is_next: bo
 
 async def test_a_former_seeder_that_still_sends_is_kept(nodes: Nodes) -> None:
     former = await cold(nodes)
-    former.traffic.change(download=0, upload=SIZE * 2 // 5)
+    former.traffic.change(upload=SIZE * 2 // 5)
     successor = await cold(nodes)
 
     async def answer(call: FetchCall, caller: Caller) -> Replies:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 
 import pytest
 
@@ -81,7 +80,9 @@ async def test_a_client_gets_untrusted_bytes_only_after_their_digest(
 
 
 @pytest.mark.parametrize("trust", KEYLESS)
-async def test_a_waiting_client_gets_single_bytes_from_the_origin(nodes: Nodes, trust: Trust) -> None:
+async def test_a_waiting_client_gets_single_bytes_from_the_origin(
+    nodes: Nodes, trust: Trust
+) -> None:
     liar = await lying(nodes)
     victim = await victim_of(nodes, liar, trust)
     body = bytearray()
@@ -129,7 +130,9 @@ async def test_no_lie_fails_the_first_pull(nodes: Nodes, trust: Trust, lie: str)
 
 
 @pytest.mark.parametrize("trust", KEYLESS)
-async def test_the_permission_of_an_untrusted_node_opens_nothing(nodes: Nodes, trust: Trust) -> None:
+async def test_the_permission_of_an_untrusted_node_opens_nothing(
+    nodes: Nodes, trust: Trust
+) -> None:
     liar = await lying(nodes, DATA)
     victim = await victim_of(nodes, liar, trust)
     for each in nodes.started[1:]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
-from typing import Literal
 
 import pytest
 from aiohttp import web
@@ -16,25 +14,30 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.metrics import total
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
-from eagle_node.download.download import Download
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import client_credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
-from eagle_node.seeder.gateway import FileResolver, copy_file
-from tests.integration.download.builders import Parts
+from eagle_node.seeder.gateway import FileResolver
+from eagle_node.upstream.upstreams import Upstreams
+from tests.integration.download.builders import LocalNode, Nodes, local_nodes
 from tests.integration.registry.builders import CONTENT as DATA
 from tests.integration.registry.builders import at, client_for, well_behaved
+from tests.support import MIB
+from tests.support.layers import random_bytes
 from tests.support.origin import NAME, Handler, Origin, scripted_origin
+from tests.support.process import run
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, content, read_back
 
 FILE = FileRef(NAME, "/a.bin?token=secret")
 FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
+LARGE = random_bytes(9 * MIB + 5)
 Resolve = Callable[..., Coroutine[None, None, FileDigest]]
 
 
 @asynccontextmanager
-async def resolving(local: Parts, serve: Handler | bytes) -> AsyncIterator[tuple[Resolve, Origin]]:
+async def resolving(
+    node: LocalNode, serve: Handler | bytes
+) -> AsyncIterator[tuple[Resolve, Origin]]:
     """`FileResolver.digest_of` for a server that has a handler, or one file."""
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -42,16 +45,12 @@ async def resolving(local: Parts, serve: Handler | bytes) -> AsyncIterator[tuple
 
     async with (
         scripted_origin(handle) as origin,
-        client_for(at(origin), metrics=local.metrics) as client,
+        client_for(at(origin), metrics=node.metrics) as client,
         FileStore(None) as store,
     ):
-        resolver = FileResolver(
-            registry_client=client,
-            downloads=local.downloads,
-            authorizations=AuthorizationCache(client, Config()),
-            store=store,
-            config=Config(registry_retries=2),
-        )
+        upstreams = Upstreams(client)
+        authorizations = AuthorizationCache(upstreams, Config())
+        resolver = FileResolver(upstreams, node.cache, authorizations, store, retries=2)
         yield lambda file, who=None: resolver.digest_of(file, client_credentials(who)), origin
 
 
@@ -65,8 +64,12 @@ def gets(origin: Origin) -> list[str | None]:
     return [seen.headers.get("Range") for seen in origin.requests if seen.method == "GET"]
 
 
-async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(local: Parts) -> None:
-    asked, joining, may_answer = asyncio.Event(), asyncio.Event(), asyncio.Event()
+async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(
+    node: LocalNode,
+) -> None:
+    asked = asyncio.Event()
+    joining = asyncio.Event()
+    may_answer = asyncio.Event()
 
     async def serve(request: web.Request) -> web.Response:
         if request.method == "GET" and request.query["sig"] == "expiring":
@@ -77,7 +80,7 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(loc
             joining.set()
         return file_response()
 
-    async with resolving(local, serve) as (resolve, _):
+    async with resolving(node, serve) as (resolve, _):
         first = asyncio.create_task(resolve(FileRef(NAME, "/a.bin?sig=expiring")))
         await asked.wait()
         second = asyncio.create_task(resolve(FileRef(NAME, "/a.bin?sig=good")))
@@ -89,25 +92,25 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(loc
         assert await second == FOUND
 
 
-async def test_a_dropped_download_resumes_at_the_exact_byte(local: Parts) -> None:
+async def test_a_dropped_download_resumes_at_the_exact_byte(node: LocalNode) -> None:
     async def serve(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD" or "Range" in request.headers:
             return await well_behaved(request)
         answer = web.StreamResponse(headers={"Content-Length": str(len(DATA))})
         await answer.prepare(request)
         await answer.write(DATA[:70_000])
-        await until(lambda: total(local.metrics.registry_bytes) == 70_000)
+        await until(lambda: total(node.metrics.registry_bytes) == 70_000)
         answer.force_close()
         return answer
 
-    async with resolving(local, serve) as (resolve, origin):
+    async with resolving(node, serve) as (resolve, origin):
         assert await resolve(FILE) == FOUND
         assert gets(origin) == [None, "bytes=70000-"]
 
 
 @pytest.mark.parametrize("has_validator", [True, False])
 async def test_a_download_is_not_shared_with_a_token_for_other_content(
-    local: Parts, has_validator: bool
+    node: LocalNode, has_validator: bool
 ) -> None:
     async def serve(request: web.Request) -> web.Response:
         token = request.query["token"]
@@ -115,49 +118,45 @@ async def test_a_download_is_not_shared_with_a_token_for_other_content(
             await until(lambda: len(gets(origin)) == 2)
         return web.Response(text=token, headers={"ETag": token} if has_validator else {})
 
-    async with resolving(local, serve) as (resolve, origin):
+    async with resolving(node, serve) as (resolve, origin):
         found = await asyncio.gather(*(resolve(FileRef(NAME, f"/a?token={n}")) for n in "12"))
     assert [each.digest for each in found] == [digest_of(b"1"), digest_of(b"2")]
 
 
-async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(local: Parts) -> None:
-    def leave(_: Download) -> None:
-        asyncio.get_running_loop().call_soon(finding.cancel)
-
-    data = content(8 * MIB)
-    async with resolving(local, data) as (resolve, _):
+async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(node: LocalNode) -> None:
+    digest = digest_of(LARGE)
+    async with resolving(node, LARGE) as (resolve, _):
         finding = asyncio.create_task(resolve(FILE))
-        local.downloads.on_start.append(leave)
-        with pytest.raises(asyncio.CancelledError):
-            await finding
-        await local.downloads.running()[digest_of(data)].wait_finished()
-        assert digest_of(data) in local.cache
+        await until(lambda: node.cache.has_any(digest), interval=0.001)
+        finding.cancel()
+        await until(lambda: digest in node.cache and not node.cache.is_in_use(digest))
+    assert await node.cache.verify(digest)
 
 
-async def test_a_file_that_changes_during_the_download_is_not_recorded(local: Parts) -> None:
+async def test_a_file_that_changes_during_the_download_is_not_recorded(node: LocalNode) -> None:
     async def serve(_: web.Request) -> web.Response:
         return file_response(version=origin.methods.count("HEAD"))
 
-    async with resolving(local, serve) as (resolve, origin):
+    async with resolving(node, serve) as (resolve, origin):
         with pytest.raises(Unavailable, match="changed while it was read"):
             await resolve(FILE)
-        assert len(local.cache) == local.cache.used == 0
+        assert len(node.cache) == node.cache.used == 0
 
 
-async def test_a_file_with_a_new_validator_is_downloaded_again(local: Parts) -> None:
+async def test_a_file_with_a_new_validator_is_downloaded_again(node: LocalNode) -> None:
     versions: list[bytes] = []
 
     async def serve(_: web.Request) -> web.Response:
         return file_response(versions[-1], len(versions))
 
-    async with resolving(local, serve) as (resolve, _):
+    async with resolving(node, serve) as (resolve, _):
         for data in (DATA, DATA[::-1]):
             versions.append(data)
             assert (await resolve(FILE)).digest == digest_of(data)
 
 
 async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
-    local: Parts,
+    node: LocalNode,
 ) -> None:
     down = False
 
@@ -168,7 +167,7 @@ async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
             return web.Response(status=401)
         return file_response()
 
-    async with resolving(local, serve) as (resolve, _):
+    async with resolving(node, serve) as (resolve, _):
         with pytest.raises(Denied):
             await resolve(FILE)
         assert await resolve(FILE, "Bearer me") == FOUND
@@ -180,20 +179,51 @@ async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
 
 
 @pytest.mark.parametrize("data", [DATA, b""], ids=["some", "empty"])
-async def test_concurrent_callers_share_one_download(local: Parts, data: bytes) -> None:
+async def test_concurrent_callers_share_one_download(node: LocalNode, data: bytes) -> None:
     """Later callers need none while the file stays the same."""
     found = FileDigest(digest=digest_of(data), size=len(data))
-    async with resolving(local, data) as (resolve, origin):
+    async with resolving(node, data) as (resolve, origin):
         assert await asyncio.gather(*(resolve(FILE) for _ in range(5))) == [found] * 5
         assert await resolve(FILE) == found
         assert gets(origin) == ([None] if data else [])
-    assert (await read_back(local.cache, found.digest), local.cache.used) == (data, len(data))
+    assert (node.cache.blobs(), node.cache.used) == ({found.digest: len(data)}, len(data))
 
 
-@pytest.mark.parametrize(("mode", "error"), [("rb", "was truncated"), ("ab", "cannot read")])
-async def test_a_short_or_unreadable_temporary_file_fails_the_download(
-    local: Parts, tmp_path: Path, mode: Literal["rb", "ab"], error: str
+async def test_a_size_that_a_server_only_states_evicts_nothing(nodes: Nodes) -> None:
+    async def serve(request: web.Request) -> web.StreamResponse:
+        answer = web.StreamResponse(headers={"Content-Length": str(6 * MIB)})
+        await answer.prepare(request)
+        await answer.write(b"" if request.method == "HEAD" else DATA)
+        answer.force_close()
+        return answer
+
+    node = await nodes.start(cache_size=12 * MIB)
+    await node.add(LARGE)
+    async with resolving(node, serve) as (resolve, _):
+        with pytest.raises(Unavailable):
+            await resolve(FILE)
+    assert node.cache.blobs() == {digest_of(LARGE): len(LARGE)}
+
+
+async def test_a_file_that_is_too_large_for_the_cache_is_resolved_and_evicts_nothing(
+    nodes: Nodes,
 ) -> None:
-    (tmp_path / "file").write_bytes(DATA[:1000])
-    with (tmp_path / "file").open(mode) as file, pytest.raises(Unavailable, match=error):
-        await local.finish(DATA, partial(copy_file, file, len(DATA)))
+    node = await nodes.start(cache_size=10 * MIB)
+    await node.add(DATA)
+    async with resolving(node, LARGE) as (resolve, _):
+        assert (await resolve(FILE)).digest == digest_of(LARGE)
+    assert (list(node.cache.blobs()), node.cache.used) == ([FOUND.digest], len(DATA))
+
+
+@pytest.mark.parametrize("disk_mib", [6, 14], ids=["at the download", "at the copy"])
+async def test_a_file_is_resolved_though_the_disk_is_full(tmp_path: Path, disk_mib: int) -> None:
+    disk = tmp_path / "disk"
+    await run(["mount", "--mkdir", "-t", "tmpfs", "-o", f"size={disk_mib}M", "tmpfs", str(disk)])
+    try:
+        async with local_nodes(disk) as nodes:
+            node = await nodes.start()
+            async with resolving(node, LARGE) as (resolve, _):
+                assert (await resolve(FILE)).digest == digest_of(LARGE)
+            assert (len(node.cache), node.cache.used) == (0, 0)
+    finally:
+        await run(["umount", "--lazy", str(disk)])

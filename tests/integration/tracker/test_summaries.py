@@ -8,18 +8,24 @@ from pathlib import Path
 from eagle_node.api.schema import History, NodeProblem, ServedFrom, Totals
 from eagle_node.app.control import Summaries
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import NodeId
+from eagle_node.config.config import Config
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_SUMMARY, Announcement
 from tests.integration.tracker.support import tracker
-from tests.unit.cache.builders import make_cache
 from tests.unit.tracker.builders import node
 
-OWN, OTHER = node(1).node_id, node(2).node_id
+OWN = node(1).node_id
+OTHER = node(2).node_id
 SERVED = ServedFrom(cache=3, peers=2, registry=1)
 TOTALS = Totals(
     since="", served_from=SERVED, registry_bytes=1, peer_download_bytes=2, peer_upload_bytes=3
 )
+
+
+def make_cache(root: Path) -> BlobCache:
+    return BlobCache(Config(cache_reserve=0), root, Metrics())
 
 
 def summaries(

@@ -1,4 +1,4 @@
-"""A proxy on loopback, with a real cache, a scripted download manager and a real HTTP origin."""
+"""A proxy on loopback, with a real data path, scripted blobs and a real HTTP origin."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import aiohttp
 from aiohttp import web
@@ -16,30 +16,26 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.api.schema import ImagePull
-from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.reader import BlobReader
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.errors import EagleError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
-from eagle_node.download.manager import DownloadManager
+from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.files import FileRef, FileStore
+from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
+from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
-from eagle_node.registry.names import BlobRef
-from eagle_node.rpc.messages import ResolveFileReply
+from tests.integration.download.builders import LocalNode, local_nodes
 from tests.integration.registry.builders import at, client_for
 from tests.support.http import Response
 from tests.support.origin import NAME, Handler, Origin, scripted_origin
 from tests.support.waiting import until
-from tests.unit.cache.builders import make_cache
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Start = Callable[..., Awaitable["RunningProxy"]]
@@ -47,36 +43,13 @@ Start = Callable[..., Awaitable["RunningProxy"]]
 
 
 @dataclass
-class ScriptedManager:
-    """The download manager and the file resolver. It has the blobs of a cache."""
+class ScriptedResolver:
+    """Resolves every file with ``replies``."""
 
-    cache: BlobCache
-    error: EagleError | None = None
-    blob_size: int | None = None
-    uncached: object = None
-    hangs: bool = False
-    file_replies: list[ResolveFileReply | EagleError] = field(default_factory=list)
-    opened: list[tuple[Credentials, bool]] = field(default_factory=list)
-    """The credentials of each `open`, and whether it was for the whole blob."""
-
-    async def open(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
-        self.opened.append((credentials, whole))
-        if self.hangs:
-            await asyncio.Event().wait()
-        if self.error is not None or (reader := self.cache.open(blob.digest)) is None:
-            raise self.error or Unavailable(f"{blob} is not here")
-        return reader
-
-    async def open_uncached(self, *_: object) -> object:
-        return self.uncached
-
-    async def size(self, *_: object) -> int | None:
-        if self.error is not None:
-            raise self.error
-        return self.blob_size
+    replies: list[Heartbeat | FileDigest | EagleError] = field(default_factory=list)
 
     async def resolve(self, file: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
-        for each in self.file_replies:
+        for each in self.replies:
             if isinstance(each, EagleError):
                 raise each
             yield each
@@ -87,8 +60,9 @@ class RunningProxy:
     """A proxy and its clients. Their connections are closed before the proxy stops."""
 
     address: Address
-    cache: BlobCache
-    manager: ScriptedManager
+    node: LocalNode
+    """It has the blobs, from registries of its own."""
+    resolver: ScriptedResolver
     origin: Origin
     metrics: Metrics
     pulled: list[ImagePull]
@@ -153,29 +127,34 @@ async def proxying(
     """A proxy before the registry `NAME`, which ``handler`` serves. `Config` has the options."""
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
+        nodes = await enter(local_nodes(directory))
+        node = await nodes.start()
+        node.origins.allowed.add(NODE_CREDENTIALS)
         origin = await enter(scripted_origin(handler))
         config = Config(**{"registry": (at(origin),), "data_dir": directory, **options})
         client = await enter(client_for(config=config))
-        metrics, pulled = Metrics(), list[ImagePull]()
+        metrics = node.metrics
+        pulled: list[ImagePull] = []
         pulls = Pulls(metrics, pulled.append, idle_s=3600)
-        manager = ScriptedManager(cache := await enter(make_cache(directory / "cache")))
+        resolver = ScriptedResolver()
         authorizations = AuthorizationCache(client, config)
         manifests = ManifestCache(authorizations, await enter(ManifestStore(None)))
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
         proxy = Proxy(
             config,
             listener,
-            blobs=BlobHandler(cast(DownloadManager, manager), authorizations, metrics, pulls),
+            blobs=BlobHandler(node.manager, authorizations, metrics, pulls),
             manifests=ManifestHandler(manifests, metrics, pulls, lambda *_: None),
-            resolver=ResolveHandler(manager, await enter(FileStore(None))),
+            resolver=ResolveHandler(resolver, await enter(FileStore(None))),
             registry_client=client,
             targets=DialPolicy(),
         )
         await enter(proxy)
         session = await enter(aiohttp.ClientSession(auto_decompress=False))
-        address, ca_file = bound_address(listener), directory / "local-ca.pem"
+        address = bound_address(listener)
+        ca_file = directory / "local-ca.pem"
         yield RunningProxy(
-            address, cache, manager, origin, metrics, pulled, session, ca_file, stack
+            address, node, resolver, origin, metrics, pulled, session, ca_file, stack
         )
 
 

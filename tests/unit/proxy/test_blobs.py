@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 
 import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.cache.partial_blob import BLOCK, SegmentWriter
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
+from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import by_label
-from eagle_node.common.ranges import MAX_RANGES, ByteRange
+from eagle_node.common.ranges import MAX_RANGES
 from eagle_node.common.values import digest_of
-from eagle_node.registry.credentials import NODE_CREDENTIALS
 from eagle_node.registry.names import BadName
+from eagle_node.registry.responses import BlobPermission
+from tests.integration.download.builders import CHUNK, blob_of, refusal
+from tests.support import MIB
+from tests.support.layers import random_bytes
 from tests.support.origin import NAME
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, add_segments, begin_with, content, ingest
 from tests.unit.proxy.builders import RunningProxy, Start, blob_path, head, oci_error, read_response
 
-SIZE = 3 * MIB + 1000
-DATA = content(SIZE)
-DIGEST = digest_of(DATA)
-PATH, ETAG = blob_path(DIGEST), f'"{DIGEST}"'
+SIZE = MIB + MIB // 4 + 1000
+DATA = random_bytes(SIZE)
+BLOB = blob_of(DATA)
+DIGEST = BLOB.digest
+PATH = blob_path(DIGEST)
+ETAG = f'"{DIGEST}"'
 BOTH_ENDS = f"bytes=0-1,{SIZE - 2}-{SIZE - 1}"
 
 
@@ -38,7 +40,7 @@ async def origin(request: web.Request) -> web.StreamResponse:
 @pytest.fixture
 async def cached(start: Start) -> RunningProxy:
     proxy = await start(origin)
-    await ingest(proxy.cache, DATA)
+    await proxy.node.add(DATA)
     return proxy
 
 
@@ -46,16 +48,13 @@ async def cached(start: Start) -> RunningProxy:
 async def test_a_blob_has_length_digest_etag_and_accept_ranges(
     cached: RunningProxy, method: str
 ) -> None:
-    """A HEAD starts no download."""
-    cached.manager.blob_size, is_get = SIZE, method == "GET"
     answer = await cached.get(PATH, method, Accept_Encoding="gzip, zstd")
-    assert (answer.status, answer.body) == (200, DATA if is_get else b"")
+    assert (answer.status, answer.body) == (200, DATA if method == "GET" else b"")
     assert answer.headers["Content-Length"] == str(SIZE)
     assert answer.headers["Content-Type"] == "application/octet-stream"
     assert answer.headers["Docker-Content-Digest"] == DIGEST
     assert (answer.headers["Accept-Ranges"], answer.headers["ETag"]) == ("bytes", ETAG)
     assert not answer.headers.keys() & {"Content-Encoding", "Transfer-Encoding"}
-    assert cached.manager.opened == [(NODE_CREDENTIALS, True)] * is_get
 
 
 @pytest.mark.parametrize(
@@ -77,13 +76,21 @@ async def test_a_blob_has_length_digest_etag_and_accept_ranges(
 async def test_ranges_that_merge_into_one_are_a_206_of_exactly_these_bytes(
     cached: RunningProxy, ranges: str, first: int, last: int
 ) -> None:
-    """Only ``0-``, which containerd 2.1 sends with every GET, downloads the whole blob."""
     answer = await cached.get(PATH, Range=f"bytes={ranges}")
     assert (answer.status, answer.body) == (206, DATA[first : last + 1])
     assert answer.headers["Content-Range"] == f"bytes {first}-{last}/{SIZE}"
     assert answer.headers["Content-Length"] == str(last - first + 1)
     assert answer.headers["Content-Type"] == "application/octet-stream"
-    assert cached.manager.opened == [(NODE_CREDENTIALS, ranges == "0-")]
+
+
+@pytest.mark.parametrize(("ranges", "is_whole"), [("0-", True), ("1-", False), ("0-1", False)])
+async def test_only_the_range_that_containerd_always_sends_is_a_whole_download(
+    proxy: RunningProxy, ranges: str, is_whole: bool
+) -> None:
+    """It needs no HEAD, and gets its last byte after the digest."""
+    proxy.node.origins.add(DATA)
+    assert (await proxy.get(PATH, Range=f"bytes={ranges}")).status == 206
+    assert bool(proxy.node.origins.checked) != is_whole
 
 
 async def test_several_ranges_are_one_multipart_response_with_a_content_length(
@@ -98,7 +105,6 @@ async def test_several_ranges_are_one_multipart_response_with_a_content_length(
     assert answer.headers["Content-Length"] == str(len(answer.body))
     assert "Content-Range" not in answer.headers
     assert by_label(cached.metrics.served_bytes) == {"cache": 2 + 10 + 3}
-    assert cached.manager.opened == [(NODE_CREDENTIALS, False)]
 
 
 @pytest.mark.parametrize("ranges", [f"{SIZE}-", f"{SIZE}-,{SIZE + 5}-{SIZE + 9}"])
@@ -108,7 +114,7 @@ async def test_ranges_beyond_the_end_are_a_416_with_the_size(
     answer = await cached.get(PATH, Range=f"bytes={ranges}")
     assert oci_error(answer) == (416, "SIZE_INVALID")
     assert answer.headers["Content-Range"] == f"bytes */{SIZE}"
-    assert not cached.cache.is_in_use(DIGEST)
+    assert not cached.node.cache.is_in_use(DIGEST)
 
 
 async def test_too_many_ranges_are_a_400(cached: RunningProxy) -> None:
@@ -142,7 +148,6 @@ async def test_a_matching_etag_is_a_304_after_authorization(
 ) -> None:
     answer = await cached.get(PATH, If_None_Match=etags)
     assert (answer.status, answer.body, answer.headers["ETag"]) == (304, b"", ETAG)
-    assert cached.manager.opened == []
     assert (await cached.get(PATH, If_None_Match=etags, Authorization="Basic wrong")).status == 401
 
 
@@ -154,8 +159,9 @@ async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down
     async def registry(_: web.Request) -> web.StreamResponse:
         return web.Response(status=statuses.pop(0))
 
-    proxy, path = await start(registry), f"/v2/{NAME}/team/app/blobs/{DIGEST}"
-    proxy.manager.blob_size = SIZE
+    proxy = await start(registry)
+    proxy.node.origins.add(DATA)
+    path = f"/v2/{NAME}/team/app/blobs/{DIGEST}"
     assert (await proxy.get(path, "HEAD")).status == 404
     assert (await proxy.get(path, "HEAD")).headers["Content-Length"] == str(SIZE)
 
@@ -165,15 +171,17 @@ async def test_head_ignores_ranges_and_omits_an_unknown_size(
     proxy: RunningProxy, size: int | None
 ) -> None:
     """Range is defined for GET alone (RFC 9110 14.2): lazy pullers learn the size by a HEAD."""
-    proxy.manager.blob_size = size
+    proxy.node.origins.head = BlobPermission(size=size)
     answer = await proxy.get(PATH, "HEAD", Range="bytes=0-1")
     assert (answer.status, answer.headers.get("Content-Length")) == (200, size and str(size))
     assert not answer.headers.keys() & {"Content-Range", "Transfer-Encoding"}
+    assert proxy.node.origins.fetched == []
 
 
 @pytest.mark.parametrize("headers", [{}, {"Range": "bytes=0-"}])
 async def test_an_empty_blob_is_an_empty_200(proxy: RunningProxy, headers: dict[str, str]) -> None:
-    answer = await proxy.get(blob_path(await ingest(proxy.cache, b"")), **headers)
+    proxy.node.origins.add(b"")
+    answer = await proxy.get(blob_path(digest_of(b"")), **headers)
     assert (answer.status, answer.headers["Content-Length"], answer.body) == (200, "0", b"")
 
 
@@ -199,68 +207,82 @@ async def test_http_1_0_is_served_with_a_length(cached: RunningProxy) -> None:
 
 
 async def test_bytes_go_out_while_the_blob_arrives(proxy: RunningProxy) -> None:
-    blob = await proxy.cache.begin(DIGEST, SIZE)
+    source = proxy.node.origins.add(DATA, hold_at=CHUNK)
     async with proxy.client.get(proxy.url + PATH) as answer:
-        with SegmentWriter(blob, 0) as writer:
-            await writer.write(DATA[:1000])
-            assert await answer.content.readexactly(1000) == DATA[:1000]
-            add_segments(blob, DATA)
-        await blob.verify()
-        assert await answer.read() == DATA[1000:]
+        assert await answer.content.readexactly(CHUNK) == DATA[:CHUNK]
+        source.may_send.set()
+        assert await answer.read() == DATA[CHUNK:]
+    await until(lambda: by_label(proxy.metrics.served_bytes) == {"registry": SIZE})
 
 
-async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: RunningProxy) -> None:
-    blob = await proxy.cache.begin(DIGEST, SIZE)
-    last = blob.layout.segments[-1].index  # of less than a block
+async def test_all_ranges_of_a_request_are_fetched_at_once(proxy: RunningProxy) -> None:
+    source = proxy.node.origins.add(DATA, hold_at=0)
     client = asyncio.create_task(proxy.get(PATH, Range=BOTH_ENDS))
-    await blob.wait_changed()
-    assert (blob.missing_ranges(), blob.missing()) == ([ByteRange(0, BLOCK)], [last])
-    add_segments(blob, DATA, [last, 0])
+    await source.until(opened=2)
+    source.may_send.set()
     assert [part for _, part in (await client).parts()] == [DATA[:2], DATA[-2:]]
-    assert not blob.requests
+    assert source.sent == layout_of(SIZE).piece_size + 1000
 
 
 @pytest.mark.parametrize("ranges", ["bytes=0-", BOTH_ENDS])
-@pytest.mark.parametrize("error", [Unavailable("gone"), DigestMismatch("bad")])
-async def test_an_error_half_way_is_an_incomplete_body(
-    proxy: RunningProxy, error: EagleError, ranges: str
-) -> None:
+async def test_an_error_half_way_is_an_incomplete_body(proxy: RunningProxy, ranges: str) -> None:
     """The connection closes short of Content-Length: clients resume, or fail, never accept it."""
-    blob = await begin_with(proxy.cache, DATA, [0])
+    source = proxy.node.origins.add(DATA, hold_at=CHUNK)
+    source.breaks = {0: 2 * CHUNK, 1: 1}
+    source.break_with = refusal()
     async with proxy.client.get(proxy.url + PATH, headers={"Range": ranges}) as answer:
         await answer.content.readuntil(DATA[:2])
-        blob.fail(error)
+        source.may_send.set()
         with pytest.raises(aiohttp.ClientPayloadError):
             await answer.read()
-    assert (blob.requests, blob.readers) == ({}, 0)
+    await until(lambda: not proxy.node.cache.is_in_use(DIGEST))
 
 
-async def test_a_truncated_file_is_an_incomplete_body(cached: RunningProxy) -> None:
-    cached.cache.directory(DIGEST).segment(1).write_bytes(bytes(10))
+async def test_wrong_content_is_an_incomplete_body(proxy: RunningProxy) -> None:
+    proxy.node.origins.add(DATA).data = bytes(SIZE)
     with pytest.raises(aiohttp.ClientPayloadError):
-        await cached.get(PATH)
+        await proxy.get(PATH)
 
 
-async def test_a_disconnect_releases_a_partial_blob_and_its_request(proxy: RunningProxy) -> None:
-    blob = await begin_with(proxy.cache, DATA, [0])
-    async with proxy.client.get(proxy.url + PATH) as answer:
-        assert (await answer.content.readexactly(1000), blob.readers) == (DATA[:1000], 1)
-    await until(lambda: not (blob.readers or blob.requests))
+async def test_a_cut_file_is_repaired_behind_the_response(cached: RunningProxy) -> None:
+    (cached.node.cache.directory(DIGEST) / "data").write_bytes(DATA[:MIB])
+    assert (await cached.get(PATH)).body == DATA
+    assert cached.node.origins.sources[BLOB].sent == SIZE - MIB
+
+
+async def test_a_range_of_untrusted_bytes_is_forwarded(start: Start) -> None:
+    proxy = await start(origin)
+    proxy.node.origins.add(DATA, hold_at=0)
+    with await proxy.node.open(BLOB) as opened:
+        opened.file.distrust()
+        assert (await proxy.get(PATH, Range="bytes=0-1")).body == DATA
+    assert proxy.origin.requests[-1].headers["Range"] == "bytes=0-1"
+
+
+async def test_a_disconnect_ends_the_wish_for_a_range(proxy: RunningProxy) -> None:
+    proxy.node.origins.add(DATA, hold_at=CHUNK)
+    async with proxy.client.get(proxy.url + PATH, headers={"Range": "bytes=1-"}) as answer:
+        assert await answer.content.readexactly(1000) == DATA[1:1001]
+        file = (await proxy.node.download(BLOB)).file
+    await until(lambda: not file.wanted())
 
 
 async def test_a_disconnect_during_a_blocked_write_releases_the_blob(proxy: RunningProxy) -> None:
-    digest = await ingest(proxy.cache, content(40 * MIB, 1))
+    data = random_bytes(20 * MIB, 1)
+    digest = blob_of(data).digest
+    await proxy.node.add(data)
     reader, writer = await proxy.send(head("GET", blob_path(digest)))
     await reader.readuntil(b"\r\n\r\n")
-    assert proxy.cache.is_in_use(digest)
+    assert proxy.node.cache.is_in_use(digest)
     writer.transport.abort()
-    await until(lambda: not proxy.cache.is_in_use(digest))
+    await until(lambda: not proxy.node.cache.is_in_use(digest))
 
 
 async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(proxy: RunningProxy) -> None:
-    proxy.manager.hangs = True
+    source = proxy.node.origins.add(DATA)
+    source.may_answer.clear()
     _, writer = await proxy.send(head("GET", PATH))
-    await until(lambda: proxy.manager.opened)
+    await source.until(opened=1)
     writer.close()
     await proxy.until_disconnected("blob")
 
@@ -279,7 +301,8 @@ async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(proxy: Ru
 async def test_errors_before_the_first_byte_are_oci_errors(
     proxy: RunningProxy, error: EagleError, status: int, code: str
 ) -> None:
-    proxy.manager.error = error
+    proxy.node.origins.add(DATA).refusals = dict.fromkeys(range(2), error)
+    proxy.node.origins.head = error
     answer = await proxy.get(PATH)
     assert oci_error(answer) == (status, code)
     assert answer.headers.get("WWW-Authenticate") == vars(error).get("challenge")
@@ -287,49 +310,9 @@ async def test_errors_before_the_first_byte_are_oci_errors(
     assert (await proxy.get(PATH, "HEAD")).status == status
 
 
-@dataclass
-class Uncached:
-    """Other nodes send ``data`` for the blob, and then fail if it is too short."""
-
-    data: bytes
-    size: int = SIZE
-
-    async def chunks(self, wanted: ByteRange) -> AsyncGenerator[bytes, None]:
-        for start in range(wanted.start, min(wanted.stop, len(self.data)), 1000):
-            yield self.data[start : min(start + 1000, wanted.stop)]
-        if len(self.data) < SIZE:
-            raise Unavailable("they are gone")
-
-
-@pytest.fixture
-async def full(start: Start) -> RunningProxy:
-    proxy = await start(origin)
-    proxy.manager.error = NoSpace("the disk is full")
-    return proxy
-
-
-async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(
-    full: RunningProxy,
-) -> None:
-    full.manager.uncached = Uncached(DATA)
-    whole, part = await full.get(PATH), await full.get(PATH, Range="bytes=5-2004")
-    assert (whole.status, whole.headers["Content-Length"], whole.body) == (200, str(SIZE), DATA)
-    assert (part.status, part.body) == (206, DATA[5:2005])
-    assert by_label(full.metrics.served_bytes) == {"peers": SIZE + 2000}
-    assert full.origin.requests == []
-
-
-@pytest.mark.parametrize("sent", [bytes(SIZE), DATA[:5000]], ids=["wrong", "short"])
-async def test_a_bad_uncached_stream_is_an_incomplete_body(full: RunningProxy, sent: bytes) -> None:
-    full.manager.uncached = Uncached(sent)
-    with pytest.raises(aiohttp.ClientPayloadError):
-        await full.get(PATH)
-
-
-@pytest.mark.parametrize("uncached", [None, Uncached(b"")])
-async def test_without_space_and_other_nodes_the_request_is_forwarded(
-    full: RunningProxy, uncached: Uncached | None
-) -> None:
-    full.manager.uncached = uncached
-    assert (await full.get(PATH)).body == DATA
-    assert by_label(full.metrics.fallbacks) == {"uncached": 1}
+async def test_a_blob_and_its_ranges_are_served_without_any_space(proxy: RunningProxy) -> None:
+    proxy.node.cache.resize(1)
+    proxy.node.origins.add(DATA)
+    assert (await proxy.get(PATH, Range="bytes=5-2004")).body == DATA[5:2005]
+    assert (await proxy.get(PATH)).body == DATA
+    assert by_label(proxy.metrics.fallbacks) == {"uncached": 1}

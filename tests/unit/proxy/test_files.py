@@ -10,17 +10,18 @@ import pytest
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.config.values import RegistryConfig
+from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.files import HEADER, PATH, RESOLVE_PATH, parse_url
 from eagle_node.registry.files import FileDigest
 from eagle_node.registry.names import BadName
-from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
 from tests.unit.proxy.builders import RunningProxy, oci_error
 
 REGISTRIES = (RegistryConfig(name="files", url="http://10.0.0.1:8080"),)
 MARKED = {HEADER: "get"}
 FILE = {"url": "https://files.example/a?sig=secret"}
 OLD, NEW = (FileDigest(digest=digest_of(text), size=3) for text in (b"old", b"new"))
-HEARTBEAT, DOWN = HeartbeatEvent(received=2), Unavailable("down")
+HEARTBEAT = Heartbeat(received=2)
+DOWN = Unavailable("down")
 
 
 @pytest.mark.parametrize(
@@ -71,10 +72,10 @@ async def test_the_custom_header_a_digest_and_the_right_method_are_required(
 
 
 async def resolve(
-    proxy: RunningProxy, *replies: ResolveFileReply | EagleError, **query: str
+    proxy: RunningProxy, *replies: Heartbeat | FileDigest | EagleError, **query: str
 ) -> Any:
     """The lines of the answer when the resolver sends ``replies``, or the status of an error."""
-    proxy.manager.file_replies = list(replies)
+    proxy.resolver.replies = list(replies)
     answer = await proxy.request("POST", RESOLVE_PATH, params=FILE | query, headers=MARKED)
     lines = answer.body.splitlines()
     return list(map(json.loads, lines)) if answer.status == 200 else answer.status

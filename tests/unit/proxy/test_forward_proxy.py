@@ -10,6 +10,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from eagle_node.proxy.forward_proxy import UrlRules
 from eagle_node.registry.names import BlobRef, ImageReference, Repository, Route, Tag
+from eagle_node.registry.responses import BlobPermission
 from tests.unit.proxy.builders import Start
 
 DIGEST = digest_of(b"blob")
@@ -79,6 +80,6 @@ async def test_a_blobs_head_is_answered_by_the_node_if_the_registry_is_unreachab
     start: Start,
 ) -> None:
     proxy = await start(registry=(RegistryConfig(name="down.test", url="http://127.0.0.1:1"),))
-    proxy.manager.blob_size = 7
+    proxy.node.origins.head = BlobPermission(size=7)
     answer = await proxy.get(f"http://127.0.0.1:1/v2/app/blobs/{DIGEST}", "HEAD")
     assert (answer.status, answer.headers["Content-Length"]) == (200, "7")

@@ -15,10 +15,9 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.proxy.manifests import PrefetchNotifier
-from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.names import Repository
 from tests.support.origin import NAME
 from tests.unit.proxy.builders import (

@@ -21,7 +21,6 @@ from eagle_node.registry.names import BlobRef, ImageReference, Repository, Tag
 from tests.integration.content.documents import descriptor
 from tests.support.origin import NAME
 from tests.support.waiting import until
-from tests.unit.cache.builders import ingest
 from tests.unit.proxy.builders import RunningProxy, Start, blob_path, manifest_path
 
 CONFIG, LAYER = b"{}" * 50, b"layer" * 1000
@@ -49,7 +48,7 @@ async def proxy(start: Start) -> RunningProxy:
     proxy = await start(registry)
     proxy.client.headers["User-Agent"] = "containerd/v2.1.0 (linux; amd64)"
     for data in (CONFIG, LAYER):
-        await ingest(proxy.cache, data)
+        await proxy.node.add(data)
     return proxy
 
 
@@ -73,10 +72,10 @@ async def test_a_pull_is_one_line(proxy: RunningProxy, caplog: pytest.LogCapture
 
 
 async def test_a_successful_retry_clears_the_failure(proxy: RunningProxy) -> None:
-    await proxy.cache.drop(digest_of(LAYER))
+    await proxy.node.cache.drop(digest_of(LAYER))
+    proxy.node.origins.add(LAYER).refusals = dict.fromkeys(range(2), Unavailable("down"))
     statuses = [(await proxy.get(path)).status for path in (BY_DIGEST, CONFIG_PATH, LAYER_PATH)]
     assert statuses == [200, 200, 502]
-    await ingest(proxy.cache, LAYER)
     await proxy.get(LAYER_PATH)
     (found,) = await until(lambda: proxy.pulled)
     assert (found.image, found.error) == (f"{NAME}/team/app@{digest_of(MANIFEST)}", "")

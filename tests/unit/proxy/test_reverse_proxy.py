@@ -8,8 +8,8 @@ import gzip
 import pytest
 from aiohttp import web
 
+from tests.support.layers import random_bytes
 from tests.support.origin import NAME
-from tests.unit.cache.builders import content
 from tests.unit.proxy.builders import RunningProxy, Start, head
 
 TAGS, UPLOADS = "/v2/team/app/tags/list", "/v2/team/app/blobs/uploads/"
@@ -30,7 +30,7 @@ async def test_a_tag_list_is_forwarded_without_the_registrys_name(proxy: Running
 async def test_an_upload_is_forwarded_with_its_body_unchanged(
     proxy: RunningProxy, headers: dict[str, str]
 ) -> None:
-    body = gzip.compress(content(300_000))
+    body = gzip.compress(random_bytes(300_000))
     await proxy.request("POST", f"{UPLOADS}?ns={NAME}&mount=x", data=body, headers=headers)
     seen = proxy.origin.requests[-1]
     assert (seen.method, seen.path, seen.body) == ("POST", f"{UPLOADS}?mount=x", body)

@@ -98,7 +98,7 @@ async def test_other_tags_and_blobs_of_the_check_repository_are_not_served(
     proxy: RunningProxy, path: str
 ) -> None:
     await proxy.get(f"/v2/{REPOSITORY}/{path}?ns={NAME}")
-    assert proxy.origin.requests or proxy.manager.opened
+    assert proxy.origin.requests or proxy.node.origins.fetched
 
 
 async def test_the_list_of_check_tags_is_bounded(proxy: RunningProxy) -> None:

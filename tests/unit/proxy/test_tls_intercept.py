@@ -25,8 +25,8 @@ from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, pars
 from eagle_node.registry.names import BadName
 from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
 from tests.support.http import Response
+from tests.support.layers import random_bytes
 from tests.support.origin import NAME
-from tests.unit.cache.builders import content, ingest
 from tests.unit.proxy.builders import (
     RunningProxy,
     Start,
@@ -43,7 +43,7 @@ from tests.unit.proxy.builders import (
 
 HTTPS = RegistryConfig(name="one.test", url="https://10.0.0.5:5000/harbor/")
 PLAIN = RegistryConfig(name="two.test:8443", url="http://127.0.0.1:5000")
-BLOB = content(600_000)
+BLOB = random_bytes(600_000)
 BLOB_PATH = f"/v2/team/app/blobs/{digest_of(BLOB)}"
 TARGET = f"{NAME}:443"
 PING, GET_BLOB = head("GET", "/v2/", host=NAME), head("GET", BLOB_PATH, host=NAME)
@@ -266,7 +266,7 @@ class Client:
 
 @pytest.fixture
 async def client(proxy: RunningProxy) -> Client:
-    await ingest(proxy.cache, BLOB)
+    await proxy.node.add(BLOB)
     return Client(proxy)
 
 

@@ -13,8 +13,9 @@ import pytest
 
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
+from tests.support import MIB
+from tests.support.layers import random_bytes
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, content
 from tests.unit.proxy.builders import (
     RunningProxy,
     echo_line,
@@ -62,9 +63,9 @@ async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: Ru
 
     async with listening(reverse) as target:
         reader, writer = await proxy.tunnel(target)
-        writer.write(content(MIB))
+        writer.write(random_bytes(MIB))
         writer.write_eof()
-        assert await reader.read() == content(MIB)[::-1]
+        assert await reader.read() == random_bytes(MIB)[::-1]
     assert by_label(proxy.metrics.tunnel_bytes) == {"from_client": MIB, "from_server": MIB}
 
 
