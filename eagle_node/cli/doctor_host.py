@@ -32,7 +32,7 @@ _MIN_FREE_BYTES = 1 << 30
 """Few images fit into less."""
 _MIN_FREE_INODES = 10_000
 _MIN_OPEN_FILES = 16384
-"""Each peer connection and open segment needs a descriptor; a busy seeder has thousands."""
+"""Each peer connection and open blob needs a descriptor; a busy seeder has thousands."""
 _TIME_ERROR = 5
 """adjtimex(2): the clock is not synchronised."""
 _TIMEX_BYTES = 512

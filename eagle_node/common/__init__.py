@@ -1,20 +1,23 @@
 """Helpers for all other packages.
 
-``values``       digests, ids, rendezvous hashing
-``layout``       how a blob is cut into segments
-``ranges``       byte ranges and sets of bytes
-``errors``       errors that several packages handle; results of checks
-``files``        atomic file writes
-``json``         typed messages from other hosts
-``text``         size formats, masking of secrets
-``tasks``        background tasks, threads, shared work, rate limits
-``net``          addresses, listening sockets, interfaces
-``dial``         DNS lookups and outgoing connections
-``http_server``  limits of HTTP listeners
-``listener``     the one port between nodes
-``sqlite``       SQLite files, each behind one thread
-``metrics``      every metric
-``tracing``      request ids and spans
-``otel``         spans for a collector
-``check_image``  a tiny image that only a node serves
+``values``         digests, ids, rendezvous hashing
+``layout``         how a blob is cut into segments and pieces
+``ranges``         byte ranges and sets of bytes
+``errors``         errors that several packages handle; results of checks
+``files``          atomic file writes
+``json``           typed messages from other hosts
+``text``           size formats, masking of secrets
+``bencode``        the encoding of BitTorrent
+``tasks``          background tasks, shared work, rate limits
+``threads``        threads for work that may block; a signal to the event loop
+``thread_socket``  a connection that a thread uses
+``net``            addresses, listening sockets, interfaces
+``dial``           DNS lookups and outgoing connections
+``http_server``    limits of HTTP listeners
+``listener``       the one port between nodes
+``sqlite``         SQLite files, each behind one thread
+``metrics``        every metric
+``tracing``        request ids and spans
+``otel``           spans for a collector
+``check_image``    a tiny image that only a node serves
 """

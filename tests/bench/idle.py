@@ -28,7 +28,7 @@ from tests.support.fleet import fleet
 from tests.support.node import Node, cluster_key, eagle_node
 from tests.support.process import running
 
-BARE = "import aiohttp.web, libtorrent, signal, grpc.aio; print('up', flush=True); signal.pause()"
+BARE = "import aiohttp.web, signal; print('up', flush=True); signal.pause()"
 VIRTUAL = "10.77.1.200/24"
 """An address in the namespaces' subnet (`tests.support.netns`)."""
 
@@ -64,7 +64,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
             "everything": options.everything,
         },
         limit=Limit(
-            "resident memory of aiohttp, libtorrent and grpc.aio imported and idle", bare_mib, "MiB"
+            "resident memory of aiohttp imported and idle", bare_mib, "MiB"
         ),
         baseline={"rss_mib": bare_mib},
         result=result,

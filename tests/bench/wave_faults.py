@@ -18,8 +18,6 @@ from tests.bench.wave_scenario import Scenario
 from tests.support import http
 from tests.support.node import Node
 
-SEEDER_PORT = 55008
-"""The fixed port of electable nodes. The hash that selects a holder uses addresses."""
 POLL_S = 0.1
 """Seconds between polls for a successor."""
 ANSWER_S = 2.0
@@ -37,7 +35,7 @@ class Fault(enum.Enum):
 
 
 _ROLES = {
-    Fault.KILL_SEEDER: ("seeder", f"{{}}:{SEEDER_PORT}"),
+    Fault.KILL_SEEDER: ("seeder", f"{{}}:{PEER_PORT}"),
     Fault.KILL_TRACKER: ("tracker", f"http://{{}}:{PEER_PORT}"),
 }
 """Faults that target a role holder, and the holder's name in the selection hash."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from tests.bench.usage import cpu_seconds, peak_rss_mib
-from tests.bench.wave_faults import NO_ANSWER, SEEDER_PORT, Fault, faults
+from tests.bench.wave_faults import NO_ANSWER, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
 from tests.support.clients.containerd import Containerd, containerd
@@ -160,7 +160,6 @@ class Wave:
     async def _start_nodes(self) -> None:
         """Without elections the first node is seeder, and tracker unless that is killed."""
         scenario, first = self.scenario, self._net["n0"].address
-        seeder = f"--seeder-port={SEEDER_PORT}"
 
         async def start(index: int, *flags: str) -> Node:
             zone = [f"--zone=z{scenario.zone_of(index)}"] if scenario.zones > 1 else []
@@ -168,12 +167,12 @@ class Wave:
 
         others: Sequence[str]
         if scenario.elected:
-            others = ("--role=auto", f"--join={first}", seeder, DEFAULT_PORT)
+            others = ("--role=auto", f"--join={first}", DEFAULT_PORT)
             self.nodes.append(await start(0, *others))
         elif scenario.kill_tracker:
             second = f"http://{self._net['n1'].address}"
-            pins = (f"--seeder={first}:{SEEDER_PORT}", f"--tracker={second}")
-            self.nodes.append(await start(0, "--role=proxy,peer,seeder", seeder, *pins))
+            pins = (f"--seeder={first}", f"--tracker={second}")
+            self.nodes.append(await start(0, "--role=proxy,peer,seeder", DEFAULT_PORT, *pins))
             self.nodes.append(await start(1, "--role=proxy,peer,tracker", DEFAULT_PORT, *pins))
             others = ("--role=proxy,peer", *pins)
         else:
