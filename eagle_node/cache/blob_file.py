@@ -21,6 +21,7 @@ import hashlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Self, TypeVar
 
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
@@ -30,7 +31,7 @@ from eagle_node.common.layout import Layout
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import monotonic
-from eagle_node.common.threads import Signal
+from eagle_node.common.threads import Signal, beside
 from eagle_node.common.values import Digest, Origin
 
 T = TypeVar("T")
@@ -40,6 +41,8 @@ PEER_WAIT_S = 3.0
 """How long a full window waits for an upload that lags, and for the first one to begin."""
 _CATCH_UP = 4
 """If the digest lags, each write hashes so many times its own length."""
+_MIN_PARALLEL = 512 << 10
+"""From so many bytes on, a write is digested by a second thread."""
 
 
 class Reading(enum.Enum):
@@ -564,7 +567,6 @@ class BlobFile:
         if run.stop == writer.run.stop:
             self.changed.notify()
             self._save_hashes(writer.run)
-        self._digest(data, run.start, budget=_CATCH_UP * len(data))
 
     def release(self, writer: Writer) -> None:
         """End the claim of ``writer``, for `Writer.close`."""
@@ -626,16 +628,27 @@ class BlobFile:
         with self._digesting:
             self._catch_up(self.size)
 
-    def _digest(self, data: memoryview, offset: int, budget: int) -> None:
-        """Hash fresh bytes from their buffer. A thread that is hashing already is left alone."""
-        if not self._is_verified and self._digesting.acquire(blocking=False):
-            try:
-                if offset == self._digested:
-                    self._sha256.update(data)
-                    self._digested += len(data)
-                self._catch_up(budget)
-            finally:
-                self._digesting.release()
+    @contextmanager
+    def digesting(self, data: memoryview, offset: int) -> Iterator[None]:
+        """The block stores ``data``; the digest takes it in meanwhile, for `Writer.write`.
+
+        A thread that is hashing already is left alone.
+        """
+        if self._is_verified or not self._digesting.acquire(blocking=False):
+            yield
+            return
+        try:
+            if offset != self._digested:
+                yield
+            else:
+                sha256 = self._sha256.copy()
+                with beside(partial(sha256.update, data), is_long=len(data) >= _MIN_PARALLEL):
+                    yield
+                self._sha256 = sha256
+                self._digested += len(data)
+            self._catch_up(_CATCH_UP * len(data))
+        finally:
+            self._digesting.release()
 
     def _catch_up(self, budget: int) -> None:
         buffer = None
@@ -766,19 +779,24 @@ class Writer:
         unless these are final. Raises `WrongPiece` at the first wrong piece, the file's error,
         `DiskFailure`, or `Unavailable` after `close`.
         """
+        assert len(data) <= self.left
+        file = self.file
+        with file.digesting(data, self.offset):
+            hashes = hash_pieces(data, file.layout.piece_size)
+            if is_from_origin and not file.is_verified:
+                file.store(self, data, hashes)
+            else:
+                self._store_right_pieces(data, hashes)
+
+    def _store_right_pieces(self, data: memoryview, hashes: bytes) -> None:
         file = self.file
         piece_size = file.layout.piece_size
-        run = ByteRange(self.offset, self.offset + len(data))
-        assert run.stop <= self.run.stop
-        hashes = hash_pieces(data, piece_size)
-        if is_from_origin and not file.is_verified:
-            return file.store(self, data, hashes)
-        good = data[: count_equal(hashes, file.hashes(run) or b"") * piece_size]
+        expected = file.hashes(ByteRange(self.offset, self.offset + len(data)))
+        good = data[: count_equal(hashes, expected or b"") * piece_size]
         if good:
             file.store(self, good, hashes[slots_of(ByteRange(0, len(good)), piece_size)])
         if len(good) < len(data):
             raise WrongPiece(f"the piece at {self.offset} of {file.digest} is wrong")
-        return None
 
     def close(self) -> None:
         """Give up what is not written. It may be called from any thread, and again."""

@@ -7,15 +7,23 @@ import select
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Self, TypeVar
+from typing import Generic, Self, TypeVar
 
 T = TypeVar("T")
+K = TypeVar("K", bound=Hashable)
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
 _TLS_RECORD = 17 << 10
 """OpenSSL may hold so many bytes of an incomplete record (RFC 8446 section 5.2)."""
+_IDLE_S = 15.0
+"""An unused connection is kept for so long. Servers keep theirs longer."""
+_MAX_IDLE = 64
+
+
+class EndOfStream(ConnectionResetError):
+    """The other end has closed the connection."""
 
 
 class ThreadSocket:
@@ -37,6 +45,18 @@ class ThreadSocket:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a thread is within `in_use`."""
+        return self._is_in_use
+
+    @property
+    def peer(self) -> tuple[object, ...] | None:
+        """The socket address of the other end; None once that has reset the connection."""
+        with suppress(OSError):
+            return tuple(self.socket.getpeername())
+        return None
+
     def close(self) -> None:
         """Close it now, or as soon as its thread has noticed."""
         with self._lock:
@@ -52,33 +72,49 @@ class ThreadSocket:
         self.close()
 
     def read_into(self, buffer: memoryview) -> int:
-        """Read what has arrived, which may be nothing. The end raises `ConnectionResetError`."""
+        """Read what has arrived, which may be nothing. The end raises `EndOfStream`."""
         try:
             count = self.socket.recv_into(buffer)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return 0
         if not count:
-            raise ConnectionResetError("it closed the connection")
+            raise EndOfStream("it closed the connection")
         return count
 
     # For the event loop
 
-    async def start_tls(self, context: ssl.SSLContext, *, server: bool) -> None:
-        """Make the TLS handshake."""
-        secure = context.wrap_socket(self.socket, server, do_handshake_on_connect=False)
+    async def start_tls(
+        self, context: ssl.SSLContext, *, server: bool, name: str | None = None
+    ) -> None:
+        """Make the TLS handshake. A client may expect a host ``name``."""
+        secure = context.wrap_socket(
+            self.socket, server, do_handshake_on_connect=False, server_hostname=name
+        )
         self.socket = secure
         await self._when_ready(secure.do_handshake)
 
     async def read(self, count: int) -> bytes:
         """Read exactly ``count`` bytes."""
-        buffer = memoryview(bytearray(count))
-        filled = 0
+        data = b""
+        while len(data) < count:
+            data += await self.read_some(count - len(data))
+        return data
+
+    async def read_some(self, limit: int) -> bytes:
+        """Read at least one byte, and at most ``limit``."""
+        buffer = memoryview(bytearray(limit))
         self._set_low_water(1)
-        while filled < count:
-            if not (more := self.read_into(buffer[filled:])):
-                await self._ready(is_reading=True)
-            filled += more
-        return bytes(buffer)
+        while not (count := self.read_into(buffer)):
+            await self._ready(is_reading=True)
+        return bytes(buffer[:count])
+
+    async def send(self, data: bytes) -> None:
+        """Wait until the kernel has taken all of ``data``."""
+        while data:
+            try:
+                data = data[self.socket.send(data) :]
+            except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+                await self._ready(is_reading=False)
 
     async def _when_ready(self, attempt: Callable[[], T]) -> T:
         while True:
@@ -149,3 +185,39 @@ class ThreadSocket:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ConnectionAbortedError("the connection was closed")
+
+
+class IdleConnections(Generic[K]):
+    """Unused connections, by what they lead to. It belongs to the event loop."""
+
+    def __init__(self) -> None:
+        self._idle: dict[ThreadSocket, tuple[K, asyncio.TimerHandle]] = {}
+
+    def keep(self, key: K, connection: ThreadSocket) -> None:
+        """Keep ``connection`` for a while, or close it if there are too many."""
+        if len(self._idle) >= _MAX_IDLE:
+            connection.abort()
+            return
+        timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close, connection)
+        self._idle[connection] = key, timer
+
+    def take(self, key: K) -> ThreadSocket | None:
+        """The latest connection that the other end has not closed."""
+        for connection, (kept_for, timer) in reversed(list(self._idle.items())):
+            if kept_for == key:
+                if not connection.wait_readable(1, 0):
+                    timer.cancel()
+                    del self._idle[connection]
+                    return connection
+                self._close(connection)
+        return None
+
+    def close(self) -> None:
+        """Close all of them."""
+        for connection in list(self._idle):
+            self._close(connection)
+
+    def _close(self, connection: ThreadSocket) -> None:
+        _, timer = self._idle.pop(connection)
+        timer.cancel()
+        connection.close()

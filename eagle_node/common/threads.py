@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import queue
 import threading
 import traceback
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -16,6 +17,7 @@ from eagle_node.common.tasks import retrieve_error
 T = TypeVar("T")
 _IDLE_S = 5.0
 """A thread ends after this time without work."""
+_CORES = len(os.sched_getaffinity(0))
 
 
 class _Pool:
@@ -70,6 +72,32 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
 
     _pool.submit(run)
     return future
+
+
+@contextmanager
+def beside(work: Callable[[], None], *, is_long: bool) -> Iterator[None]:
+    """Do ``work`` in another thread during the block, or after it on one core; blocks.
+
+    Work that is not long is not worth a thread. ``work`` must not raise.
+    """
+    if not is_long or _CORES < 2:
+        yield
+        work()
+        return
+    done = threading.Lock()
+    done.acquire()
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            done.release()
+
+    _pool.submit(run)
+    try:
+        yield
+    finally:
+        done.acquire()
 
 
 def settle(future: asyncio.Future[T], outcome: T | Exception) -> None:

@@ -6,6 +6,7 @@
 ``from_peers``        fetches from other nodes: ``roots`` from ``seeders``, bytes along the ``plan``
 ``swarm``             what a download knows of these nodes, and which of them it trusts
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
+``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them
 ``download``          what these share
 
 Beside that:

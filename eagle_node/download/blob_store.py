@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import nullcontext, suppress
-from functools import partial
-
-from msgspec import Struct
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 
 from eagle_node.cache.blob_file import BlobFile, Reading
 from eagle_node.cache.cache import BlobCache
@@ -18,17 +15,9 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
 from eagle_node.storage.interface import BlobNotFound, Storage
-from eagle_node.upstream.interface import ByteSource
+from eagle_node.upstream.interface import ByteSource, stream_of
 
 log = logging.getLogger(__name__)
-
-
-class _StoredBytes(Struct, frozen=True):
-    """A `ByteStream` of the store."""
-
-    size: int
-    chunks: Callable[[], AsyncIterator[bytes]]
-    ignores_range: bool = False
 
 
 class BlobStore:
@@ -72,9 +61,7 @@ class BlobStore:
         except EagleError as error:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
-        return lambda wanted: nullcontext(
-            _StoredBytes(info.size, partial(self._read, digest, wanted.start, wanted.stop))
-        )
+        return lambda wanted: stream_of(info.size, self._read(digest, wanted.start, wanted.stop))
 
     async def _read(self, digest: Digest, start: int, stop: int | None) -> AsyncIterator[bytes]:
         async for chunk in self._storage.download(object_name(digest), start=start, stop=stop):

@@ -120,7 +120,7 @@ class Download:
         if self.has_begun:
             self.file.changed.notify()
 
-    def note_progress(self) -> None:
+    def note_progress(self, *_: object) -> None:
         """No byte has come, but the wait has a good reason and an end."""
         self._signs += 1
 

@@ -1,194 +1,85 @@
 """Fills a download from outside of the cluster: from the blob store, then from the origin.
 
-One connection carries the blob. A reader gets its own if no other will reach its bytes soon.
+One connection carries the blob. A reader gets its own if no other will reach its bytes soon. If
+`Parallelism` allows more, they fetch the ranges that follow, in order.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
 from functools import partial
-from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer
-from eagle_node.common.errors import Denied, DiskFailure, EagleError, Unavailable
-from eagle_node.common.ranges import ByteRange
+from eagle_node.common.errors import Denied, DiskFailure, Unavailable
+from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
+from eagle_node.common.values import BoundedDict
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.download import Download
 from eagle_node.download.origin_scheduler import OriginScheduler
+from eagle_node.download.parallelism import MIN_SIZE, Parallelism
+from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache
-from eagle_node.registry.health import retry_after_s
-from eagle_node.registry.responses import RangesNotSupported, RequestedRange
+from eagle_node.registry.responses import RequestedRange
 from eagle_node.storage.interface import BlobNotFound
-from eagle_node.upstream.interface import ByteSource, ByteStream
+from eagle_node.upstream.interface import ByteSource
 from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
-MAX_LIMITED_S = 10.0
-"""The longest ``Retry-After`` that a running download waits for. Clients wait at least 30 s."""
-_RETRIES_AT_START = 1
-"""Retries before the size is known. They are few, because another source may work."""
-_FIRST_PAUSE_S = 0.2
-_MAX_PAUSE_S = 5.0
-
-
-class ResumingStream:
-    """A range of a blob, resumed where it breaks off; an async context manager.
-
-    Entering waits for the first response. If that ignores the range, the stream is the whole blob.
-    Raises `Denied`, or `Unavailable` after ``retries`` in a row without a byte.
-    """
-
-    def __init__(
-        self,
-        source: ByteSource,
-        wanted: RequestedRange,
-        *,
-        size: int | None,
-        retries: int,
-        subject: str,
-    ) -> None:
-        self._source = source
-        self._size = size
-        self._retries = retries
-        self._subject = subject
-        self._stop = wanted.stop
-        self.offset = wanted.start
-        """Of the next byte that `read` returns."""
-        self.has_ranges = True
-        self._is_open = False
-        self._unread = memoryview(b"")
-        self._chunks = self._resumed()
-
-    async def __aenter__(self) -> Self:
-        await anext(self._chunks)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._chunks.aclose()
-
-    @property
-    def size(self) -> int:
-        """Bytes of the whole blob."""
-        assert self._size is not None
-        return self._size
-
-    @property
-    def stop(self) -> int:
-        """Where the stream ends."""
-        return self._stop or self.size
-
-    async def read(self, count: int, unit: int = 1) -> memoryview:
-        """``count`` bytes, or as many whole units as have arrived; at least one."""
-        while len(self._unread) < min(count, unit):
-            chunk = await anext(self._chunks)
-            self._unread = memoryview(bytes(self._unread) + chunk if self._unread else chunk)
-        if len(self._unread) < count:
-            count = len(self._unread) - len(self._unread) % unit
-        data = self._unread[:count]
-        self._unread = self._unread[count:]
-        self.offset += count
-        return data
-
-    async def _resumed(self) -> AsyncGenerator[bytes, None]:
-        """Nothing once the first response has begun; then the bytes."""
-        failures = 0
-        while True:
-            try:
-                async with self._source(self._rest()) as stream:
-                    skip = self._begin(stream)
-                    yield b""
-                    async for chunk in stream.chunks():
-                        if len(chunk) > skip:
-                            failures = 0
-                            yield chunk[skip:]
-                        skip = max(0, skip - len(chunk))
-                    raise Unavailable(f"the source of {self._subject} ended early")
-            except RangesNotSupported as error:
-                if not self.has_ranges:
-                    raise
-                log.info("%s", error)
-                self.has_ranges = False
-            except (Unavailable, Denied) as error:
-                failures += 1
-                await self._back_off(error, failures)
-
-    def _rest(self) -> RequestedRange:
-        if not self.has_ranges:
-            return RequestedRange()
-        stop = None if self._stop == self._size else self._stop
-        return RequestedRange(self.offset + len(self._unread), stop)
-
-    def _begin(self, stream: ByteStream) -> int:
-        """Check a response. Returns how many of its bytes are known already."""
-        if self._size not in (None, stream.size):
-            raise Unavailable(
-                f"{self._subject} changed while it was read: {stream.size} bytes, not {self._size}"
-            )
-        self._size = stream.size
-        self.has_ranges &= not stream.ignores_range
-        if not self.has_ranges and not self._is_open:
-            self.offset = 0
-            self._stop = None
-        self._is_open = True
-        return 0 if self.has_ranges else self.offset + len(self._unread)
-
-    async def _back_off(self, error: EagleError, failures: int) -> None:
-        """Wait longer after each failure in a row. A denial is final, unless it is a short 429."""
-        is_known = self._size is not None
-        limited_s = 0.0
-        if isinstance(error, Denied) and error.status == 429 and is_known:
-            limited_s = retry_after_s({"Retry-After": error.retry_after or ""})
-        may_pass = isinstance(error, Unavailable) or 0 < limited_s <= MAX_LIMITED_S
-        if not may_pass or failures > (self._retries if is_known else _RETRIES_AT_START):
-            raise error
-        log.info("resuming %s at %d: %s", self._subject, self.offset + len(self._unread), error)
-        await asyncio.sleep(max(limited_s, min(_MAX_PAUSE_S, _FIRST_PAUSE_S * 2 ** (failures - 1))))
-
-
-_MAX_CONNECTIONS = 8
-"""As many as a client uses for ranges."""
+_MAX_FOR_READERS = 8
+"""Connections for the ranges of readers: as many as a client uses."""
 _MAX_CLAIM = 4 << 20
 """A reader that wants bytes of a claim waits for its connection."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
 _WINDOW_TICK_S = 0.25
+_PARALLEL_TICK_S = 0.1
 _MAX_BLOCKED_S = 10.0
 """A connection waits so long for a window while a reader lacks other bytes."""
-_COLLECT_S = 0.02
-"""On a slow link bytes collect for so long, or each piece would be a write."""
-_SLOW_READ = 128 << 10
+_RANGES_AHEAD = 3
+"""For each connection, so many ranges may lie beyond the first missing byte."""
 
 
 class OriginFetch:
     """Fills one download from one `ByteSource`."""
 
     def __init__(
-        self, download: Download, source: ByteSource, scheduler: OriginScheduler, retries: int
+        self,
+        download: Download,
+        source: ByteSource,
+        scheduler: OriginScheduler,
+        parallelism: Parallelism,
+        retries: int,
     ) -> None:
         self._download = download
         self._source = source
         self._scheduler = scheduler
+        self._parallelism = parallelism
         self._retries = retries
         self._whole: ResumingStream | None = None
         """The only stream that is read, once the source has ignored a range."""
         self._connections: dict[asyncio.Task[None], ResumingStream] = {}
+        self._added: set[ResumingStream] = set()
+        """Those that only speed it up."""
 
     async def run(self, age_s: float = 0.0) -> None:
         """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission."""
         download = self._download
         async with Subtasks() as tasks:
             if not download.has_begun:
-                self._connect(tasks, RequestedRange(), age_s)
+                self._connect(tasks, self._stream(RequestedRange()), age_s)
                 await asyncio.wait([download.opened])
             file = download.file
-            async for _ in file.changed.changes():
+            is_large = file.size >= MIN_SIZE
+            async for _ in file.changed.changes(_PARALLEL_TICK_S if is_large else None):
+                if is_large and self._whole is None:
+                    self._add_connections(tasks, file)
                 for run in file.wanted():
                     if self._needs_connection(file, run.start):
-                        self._connect(tasks, RequestedRange(run.start, run.stop), age_s)
+                        stream = self._stream(RequestedRange(run.start, run.stop))
+                        self._connect(tasks, stream, age_s)
                 if not self._connections and not file.wanted():
                     return
 
@@ -199,23 +90,58 @@ class OriginFetch:
             first = file.layout.split(run)[0]
             await self._receive(self._stream(RequestedRange(first.start, first.stop)), 0.0)
 
+    # Which connections there are
+
     def _needs_connection(self, file: BlobFile, offset: int) -> bool:
         streams = self._connections.values()
-        if len(streams) >= (_MAX_CONNECTIONS if self._whole is None else 1):
+        if len(streams) - len(self._added) >= (_MAX_FOR_READERS if self._whole is None else 1):
             return False
         is_reached = any(
             each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams
         )
         return not is_reached and bool(file.needed(ByteRange(offset, offset + 1)))
 
-    def _connect(self, tasks: Subtasks, wanted: RequestedRange, age_s: float) -> None:
-        stream = self._stream(wanted)
-        task = tasks.start(self._receive(stream, age_s), name="origin connection")
+    def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
+        parallelism = self._parallelism
+        needed = file.needed(file.range)
+        left = sum(run.length for run in needed)
+        parallelism.update(monotonic(), left=left, is_link_full=self._scheduler.is_link_full)
+        while parallelism.limit > max(1, parallelism.connections):
+            if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
+                return
+            stream = self._stream(RequestedRange(run.start, run.stop))
+            stream.retries = 0
+            self._added.add(stream)
+            self._connect(tasks, stream, 0.0)
+
+    def _next_range(self, file: BlobFile, needed: list[ByteRange], size: int) -> ByteRange | None:
+        """The first needed bytes that no connection will reach within ``size`` bytes of its own."""
+        size += -size % file.layout.piece_size
+        covered = IntervalSet()
+        for each in self._connections.values():
+            stop = each.stop if each in self._added else min(each.stop, each.offset + size)
+            if stop > each.offset:
+                covered.add(ByteRange(each.offset, stop))
+        run = next((gap for run in needed for gap in covered.gaps(run)), None)
+        first = file.next_wanted(file.range)
+        if run is None or first is None:
+            return None
+        if run.start - first.start > _RANGES_AHEAD * self._parallelism.limit * max(
+            size, _MAX_CLAIM
+        ):
+            return None
+        return file.layout.aligned(ByteRange(run.start, min(run.stop, run.start + size)))
+
+    def _connect(self, tasks: Subtasks, stream: ResumingStream, age_s: float) -> None:
+        receiving = self._try(stream) if stream in self._added else self._receive(stream, age_s)
+        task = tasks.start(receiving, name="origin connection")
         self._connections[task] = stream
+        self._parallelism.connections += 1
         task.add_done_callback(self._disconnected)
 
     def _disconnected(self, task: asyncio.Task[None]) -> None:
-        del self._connections[task]
+        self._added.discard(self._connections.pop(task))
+        self._parallelism.connections -= 1
         self._download.notify()
 
     def _stream(self, wanted: RequestedRange) -> ResumingStream:
@@ -225,8 +151,24 @@ class OriginFetch:
             self._source, wanted, size=size, retries=self._retries, subject=download.digest
         )
 
+    # One connection
+
+    async def _try(self, stream: ResumingStream) -> None:
+        """Receive an added stream. If it fails, the others fetch its bytes."""
+        try:
+            await self._scheduler.pause(self._download)
+            async with stream:
+                if not stream.has_ranges:
+                    raise Unavailable("its origin ignores ranges")
+                await self._write_all(self._download.file, stream)
+        except DiskFailure:
+            raise
+        except (Unavailable, Denied) as error:
+            if self._parallelism.limit > 1:
+                log.info("%s continues over one connection: %s", self._download.digest, error)
+            self._parallelism.refused(monotonic())
+
     async def _receive(self, stream: ResumingStream, age_s: float) -> None:
-        """Write what ``stream`` has, until other bytes are wanted."""
         await self._scheduler.pause(self._download)
         async with stream:
             file = await self._download.begin(stream.size, age_s)
@@ -236,17 +178,23 @@ class OriginFetch:
                     return
                 self._whole = stream
                 file.want_all()
-            began = monotonic()
+            await self._write_all(file, stream)
+
+    async def _write_all(self, file: BlobFile, stream: ResumingStream) -> None:
+        """Write what ``stream`` has, until other bytes are wanted."""
+        self._parallelism.delivering += 1
+        try:
             while (writer := await self._claim(file, stream)) is not None:
                 with writer:
-                    await self._fill(writer, stream, began)
+                    await self._fill(writer, stream)
+        finally:
+            self._parallelism.delivering -= 1
 
     async def _claim(self, file: BlobFile, stream: ResumingStream) -> Writer | None:
         """A writer at the stream's position; None if its next bytes are not needed."""
         if not stream.has_ranges and (run := file.next_wanted(ByteRange(stream.offset, file.size))):
             while stream.offset < run.start:
-                await stream.read(run.start - stream.offset)
-                self._download.note_progress()
+                await stream.copy(run.start - stream.offset, self._download.note_progress)
         blocked_until = monotonic() + _MAX_BLOCKED_S
         async for _ in file.changed.changes(_WINDOW_TICK_S):
             if stream.offset >= stream.stop or not file.is_needed(stream.offset):
@@ -258,20 +206,20 @@ class OriginFetch:
                 break
         return None
 
-    async def _fill(self, writer: Writer, stream: ResumingStream, began: float) -> None:
+    async def _fill(self, writer: Writer, stream: ResumingStream) -> None:
         file = writer.file
-        write = partial(writer.write, is_from_origin=True)
-        while writer.left:
+
+        def write(data: memoryview) -> None:
+            self._parallelism.received += len(data)
+            writer.write(data, is_from_origin=True)
+
+        while before := writer.left:
             await self._scheduler.pause(self._download)
-            data = await stream.read(writer.left, file.layout.piece_size)
-            self._scheduler.record_bytes(len(data))
-            await file.run(write, data)
-            took_s = monotonic() - began
-            collected = file.received / max(took_s, _COLLECT_S) * _COLLECT_S
-            if took_s > 10 * _COLLECT_S and collected < min(writer.left, _SLOW_READ):
-                await asyncio.sleep(_COLLECT_S)
+            await stream.copy(before, write, unit=file.layout.piece_size, in_thread=file.run)
+            self._scheduler.record_bytes(before - writer.left)
 
 
+_MAX_ORIGINS = 256
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often, so that its clients do not time out."""
 
@@ -293,6 +241,8 @@ class OriginSource:
         self._scheduler = scheduler
         self._blob_store = blob_store
         self._retries = retries
+        self._parallelism = BoundedDict[str, Parallelism](_MAX_ORIGINS)
+        """By server; "" is the blob store."""
 
     async def fetch(self, download: Download) -> None:
         """Fetch until nothing that is wanted is missing. Raises the errors of origin and file."""
@@ -308,7 +258,7 @@ class OriginSource:
                 return
             note({"eagle.source": "registry"})
             source = self._upstreams.source(request.blob, request.credentials)
-            fetch = OriginFetch(download, source, self._scheduler, self._retries)
+            fetch = self._fetch_from(request.blob.registry, download, source)
             is_new = not download.has_begun or not download.file.have()
             if (
                 request.is_whole
@@ -319,6 +269,11 @@ class OriginSource:
                 await self._wait_for_turn(download, fetch)
             log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
             await fetch.run()
+
+    def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
+        parallelism = self._parallelism.get(server) or Parallelism()
+        self._parallelism[server] = parallelism
+        return OriginFetch(download, source, self._scheduler, parallelism, self._retries)
 
     async def _wait_for_turn(self, download: Download, fetch: OriginFetch) -> None:
         """Queue behind other downloads, if a HEAD request tells the readers the size."""
@@ -358,9 +313,7 @@ class OriginSource:
         permission = await self._authorizations.check(request.blob, request.credentials)
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
         try:
-            await OriginFetch(download, stored, self._scheduler, self._retries).run(
-                permission.age_s
-            )
+            await self._fetch_from("", download, stored).run(permission.age_s)
         except DiskFailure:
             raise
         except (BlobNotFound, Unavailable) as error:

@@ -99,6 +99,13 @@ class OriginScheduler:
             return True
         return bool(self._listeners) and self._speed(min(started)) >= rate * _FULL
 
+    @property
+    def is_link_full(self) -> bool:
+        """Whether the origins send about as much as this node's link can take."""
+        rate = self._link_rate()
+        since = min(self._active.values(), default=None)
+        return bool(rate) and since is not None and self._speed(since) >= rate * _FULL
+
     @contextmanager
     def waiting(self, download: Download) -> Iterator[None]:
         """``download`` waits for its turn while the block lasts."""
@@ -130,7 +137,9 @@ class OriginScheduler:
     def _speed(self, since: float) -> float:
         now = self._clock()
         oldest = max(since, now - _WINDOW_S)
-        return sum(size for at, size in self._received if at >= oldest) / (now - oldest)
+        return sum(size for at, size in self._received if at >= oldest) / max(
+            now - oldest, _CHECK_S
+        )
 
     def _busy(self) -> bool:
         return any(download.requested.done() for download in self._active)

@@ -23,7 +23,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.threads import start_thread
 from eagle_node.download.download import BlobRequest
 from eagle_node.download.manager import DownloadManager, OpenBlob
-from eagle_node.registry.responses import RequestedRange
+from eagle_node.registry.responses import RequestedRange, chunks_of
 
 log = logging.getLogger(__name__)
 KEEPALIVE_S = 20.0
@@ -156,7 +156,7 @@ class BlobReader:
         data = b""
         try:
             async with source(RequestedRange(0, stop)) as stream:
-                async for chunk in stream.chunks():
+                async for chunk in chunks_of(stream.read_into):
                     if len(data := data + chunk) >= stop:
                         break
         except EagleError as error:

@@ -21,7 +21,7 @@ from eagle_node.common.net import Address, error_text
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.text import printable
-from eagle_node.common.thread_socket import ThreadSocket
+from eagle_node.common.thread_socket import IdleConnections, ThreadSocket
 from eagle_node.common.threads import start_thread
 from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
 from eagle_node.peer.traffic import PeerTraffic
@@ -38,9 +38,6 @@ _CONNECT_S = 1.5
 _PING_AFTER_S = 1.0
 """A silent peer is pinged: a frozen process keeps its connections."""
 _POLL_S = 0.25
-_IDLE_S = 15.0
-"""An unused connection is kept for so long. The sender keeps it longer."""
-_MAX_IDLE = 64
 _MAX_TEXT = 1000
 _BATCHES = 256
 """A batch is 1/N of the blob: each hop of a chain waits for one batch, but each costs CPU time."""
@@ -68,17 +65,17 @@ class Receiver:
         self.traffic = traffic
         self.timeout_s = timeout_s
         self._identity = identity
-        self._idle: dict[ThreadSocket, tuple[Address, asyncio.TimerHandle]] = {}
+        self._idle = IdleConnections[Address]()
         self.active = 0
         """Connections that share this node's link at this moment."""
 
     async def __aenter__(self) -> Self:
         if self._identity is not None:
-            self._identity.on_change.append(self._close_idle)
+            self._identity.on_change.append(self._idle.close)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._close_idle()
+        self._idle.close()
 
     def transfer(self, peer: Address, file: BlobFile) -> Transfer:
         """A transfer of pieces of ``file`` from the IP address ``peer``."""
@@ -86,16 +83,15 @@ class Receiver:
 
     async def connect(self, peer: Address) -> ThreadSocket:
         """An idle connection, or a new one, until `release`. Raises `Unreachable`."""
-        connection = self._take_idle(peer) or await self._dial(peer)
+        connection = self._idle.take(peer) or await self._dial(peer)
         self.active += 1
         return connection
 
     def release(self, peer: Address, connection: ThreadSocket, *, is_reusable: bool) -> None:
         """End the use of a connection."""
         self.active -= 1
-        if is_reusable and len(self._idle) < _MAX_IDLE and self._has_valid_key(connection):
-            timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close, connection)
-            self._idle[connection] = peer, timer
+        if is_reusable and self._has_valid_key(connection):
+            self._idle.keep(peer, connection)
         else:
             connection.abort()
 
@@ -105,16 +101,6 @@ class Receiver:
             return True
         assert isinstance(connection.socket, ssl.SSLSocket)
         return self._identity.accepts_peer(connection.socket)
-
-    def _take_idle(self, peer: Address) -> ThreadSocket | None:
-        for connection, (address, timer) in reversed(list(self._idle.items())):
-            if address == peer:
-                if not connection.wait_readable(1, 0):
-                    timer.cancel()
-                    del self._idle[connection]
-                    return connection
-                self._close(connection)  # the peer has ended it
-        return None
 
     async def _dial(self, peer: Address) -> ThreadSocket:
         try:
@@ -131,15 +117,6 @@ class Receiver:
         except OSError as error:
             raise Unreachable(f"node {peer} does not answer: {error_text(error)}") from error
         return connection
-
-    def _close(self, connection: ThreadSocket) -> None:
-        _, timer = self._idle.pop(connection)
-        timer.cancel()
-        connection.close()
-
-    def _close_idle(self) -> None:
-        for connection in list(self._idle):
-            self._close(connection)
 
 
 class Transfer:

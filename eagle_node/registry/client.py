@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
 from typing import NoReturn, Self
 
 from msgspec import Struct
@@ -35,14 +35,16 @@ from eagle_node.registry.responses import (
     MAX_MANIFEST,
     BlobPermission,
     BlobStream,
+    DecodedBody,
     Manifest,
     RangesNotSupported,
+    ReadInto,
     RequestedRange,
     WrongSize,
     check_content_type,
+    chunks_of,
     content_coding,
     content_length,
-    decoded,
     error_for_status,
     manifest_response,
     registry_warnings,
@@ -61,6 +63,8 @@ resolv.conf(5)).
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
 _MAX_SIZES = 65536
+_MAX_REDIRECTS_KEPT = 256
+_REDIRECT_TTL_S = 30.0
 _NOT_FORWARDED = ("host", "expect")
 
 
@@ -108,6 +112,9 @@ class RegistryClient(RegistryApi):
         self._ping_after_s = ping_after_s
         self._pings = SingleFlight[str, None]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
+        self._clock = clock
+        self._redirects = BoundedDict[Resource, tuple[RegistryRequest, float]](_MAX_REDIRECTS_KEPT)
+        """The request to a blob's storage, and until when it is repeated for ranges."""
         self.own_login = self._logins.get
 
     async def __aenter__(self) -> Self:
@@ -248,21 +255,21 @@ class RegistryClient(RegistryApi):
         range, and `RangesNotSupported` if it sends the range encoded.
         """
         subject = resource.subject
-        async with self._read("GET", resource, wanted.headers()) as reply:
+        async with self._get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
-            chunks = reply.chunks()
+            body: ReadInto = reply.read_into
             known = self._sizes.get(resource.digest)
             coding = content_coding(reply.headers)
             if coding and (size is None or size != known):  # else the header is there by mistake
                 if reply.status == 206:
                     raise RangesNotSupported(f"{reply.name} sends ranges of {subject} encoded")
                 size = known
-                chunks = decoded(reply, coding, subject)
+                body = DecodedBody(reply, coding, subject).read_into
             elif size is None:
                 size = known if known is not None else (await self.state(resource)).size
             if size is not None:
                 try:
-                    yield BlobStream(reply, chunks, wanted, size, subject)
+                    yield BlobStream(reply, body, wanted, size, subject)
                 except WrongSize:
                     self._sizes.pop(resource.digest, None)
                     raise
@@ -270,9 +277,35 @@ class RegistryClient(RegistryApi):
             if not resource.digest:
                 raise Unavailable(f"{reply.name} does not report the size of {subject}")
             log.info("%s does not report the size of %s: reading it twice", reply.name, subject)
-            self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks])
+            self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks_of(body)])
         async with self.open(resource, wanted) as stream:
             yield stream
+
+    @asynccontextmanager
+    async def _get(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[Reply]:
+        """A range goes straight to the storage that the registry has just redirected to."""
+        if wanted.headers() and (reply := await self._get_from_storage(resource, wanted)):
+            with closing(reply):
+                yield reply
+            return
+        async with self._read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
+            if reply.was_redirected and reply.status in (200, 206):
+                self._redirects[resource] = reply.request, self._clock() + _REDIRECT_TTL_S
+            yield reply
+
+    async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
+        """None at any failure: the signature of the URL may have expired."""
+        request, until = self._redirects.get(resource, (None, 0.0))
+        if request is None or self._clock() > until:
+            return None
+        with suppress(Unavailable):
+            headers = {**request.headers, **wanted.headers()}
+            reply = await self._transport.open(replace(request, headers=headers))
+            if reply.status == 206:
+                return reply
+            reply.close()
+        self._redirects.pop(resource, None)
+        return None
 
     async def _checked_size(
         self, resource: Resource, wanted: RequestedRange, reply: Reply
@@ -296,13 +329,25 @@ class RegistryClient(RegistryApi):
             check_content_type(reply, resource.subject)
 
     def _read(
-        self, method: str, resource: Resource, headers: Mapping[str, str]
+        self,
+        method: str,
+        resource: Resource,
+        headers: Mapping[str, str],
+        *,
+        is_for_thread: bool = False,
     ) -> AbstractAsyncContextManager[Reply]:
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
         url = endpoint.url(resource.path)
         headers = {"Accept": "*/*", **headers, "Accept-Encoding": "identity"}
-        request = RegistryRequest(endpoint, method, url, headers, named_by=repository.named_by)
+        request = RegistryRequest(
+            endpoint,
+            method,
+            url,
+            headers,
+            named_by=repository.named_by,
+            is_for_thread=is_for_thread,
+        )
         return self._send(request, resource.credentials, protection_space=repository.name)
 
     @asynccontextmanager

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections.abc import AsyncIterator, Iterable, Mapping, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Set
 from itertools import islice
 
 from msgspec import Struct
@@ -23,6 +23,7 @@ from eagle_node.common.errors import (
     Unverifiable,
 )
 from eagle_node.common.metrics import Source
+from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.registry.transport import Reply
 
@@ -267,20 +268,31 @@ def manifest_response(
 
 _DETECT_HEADER = zlib.MAX_WBITS | 32
 """zlib's window size that reads gzip and deflate alike."""
-_MAX_DECODED_CHUNK = 1 << 18
+_CHUNK = 64 << 10
 
 
 class WrongSize(Unavailable):
     """A complete body has an unexpected length."""
 
 
+ReadInto = Callable[[memoryview], int]
+"""Fills the start of a buffer, and returns the number of bytes: 0 at the end. It blocks."""
+
+
+async def chunks_of(read_into: ReadInto) -> AsyncIterator[bytes]:
+    """The bytes of ``read_into`` for the event loop. That is slow: it is for few of them."""
+    buffer = memoryview(bytearray(_CHUNK))
+    while count := await start_thread(read_into, buffer):
+        yield bytes(buffer[:count])
+
+
 class BlobStream:
     """The bytes ``[start, stop)`` of a blob of ``size`` bytes. It can be read once."""
 
     def __init__(
-        self, reply: Reply, body: AsyncIterator[bytes], wanted: RequestedRange, size: int, name: str
+        self, reply: Reply, body: ReadInto, wanted: RequestedRange, size: int, name: str
     ) -> None:
-        self._chunks = body
+        self._body = body
         self._source = reply.name
         self._subject = name
         self.size = size
@@ -289,48 +301,75 @@ class BlobStream:
         """Whether the server ignored ``Range`` and sends the whole blob."""
         self.start = 0 if self.ignores_range else wanted.start
         self.stop = size if self.ignores_range else wanted.stop_in(size)
+        self._received = 0
 
-    async def chunks(self) -> AsyncIterator[bytes]:
-        """The bytes in order, exactly ``stop - start`` of them; they are not verified here.
+    def read_into(self, buffer: memoryview) -> int:
+        """A `ReadInto` of exactly ``stop - start`` bytes; they are not verified here.
 
         Raises `Unavailable` if the server stalls, disconnects or sends the wrong length. A download
-        can resume after the bytes that were yielded.
+        can resume after the bytes that it has got.
         """
         wanted = self.stop - self.start
-        received = 0
-        total = f"{wanted} bytes of {self._subject}"
+        if self._received == wanted:
+            return 0
+        progress = f"received {self._received} of {wanted} bytes of {self._subject}"
         try:
-            async for chunk in self._chunks:
-                data = chunk[: wanted - received]
-                received += len(data)
-                if data:
-                    yield data
-                if len(data) < len(chunk):
-                    raise WrongSize(f"{self._source} sends more than {wanted} bytes")
-                if received == wanted:
-                    return
-        except WrongSize:
-            raise
+            count = self._body(buffer[: wanted - self._received])
         except Unavailable as error:
-            raise Unavailable(f"{error}; received {received} of {total}") from error
-        if received < wanted:
-            raise WrongSize(f"{self._source} ended early; received {received} of {total}")
+            raise Unavailable(f"{error}; {progress}") from error
+        if not count:
+            raise WrongSize(f"{self._source} ended early; {progress}")
+        self._received += count
+        if self._received == wanted and self._has_more():
+            raise WrongSize(f"{self._source} sends more than {wanted} bytes")
+        return count
+
+    def _has_more(self) -> bool:
+        try:
+            return self._body(memoryview(bytearray(1))) > 0
+        except Unavailable:
+            return False
+
+    def chunks(self) -> AsyncIterator[bytes]:
+        """See `chunks_of`."""
+        return chunks_of(self.read_into)
 
 
-async def decoded(reply: Reply, coding: str, subject: str) -> AsyncIterator[bytes]:
-    """Decompress the body of ``reply``. Raises `Unavailable` if that fails."""
-    if coding not in ("gzip", "x-gzip", "deflate"):
-        raise Unavailable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
-    decoder = zlib.decompressobj(_DETECT_HEADER)
-    try:
-        async for chunk in reply.chunks():
-            while chunk:
-                if decoder.eof:  # gzip may consist of several members (RFC 1952 section 2.2)
-                    decoder = zlib.decompressobj(_DETECT_HEADER)
-                yield decoder.decompress(chunk, _MAX_DECODED_CHUNK)
-                chunk = decoder.unconsumed_tail or decoder.unused_data
-        yield decoder.flush()
-    except zlib.error:
-        raise Unavailable(f"{reply.name} sent {subject} in a damaged {coding} coding") from None
-    if not decoder.eof:
-        raise Unavailable(f"{reply.name} sent {subject} in a truncated {coding} coding")
+class DecodedBody:
+    """The decompressed body of ``reply``. Raises `Unavailable` for an unknown ``coding``."""
+
+    def __init__(self, reply: Reply, coding: str, subject: str) -> None:
+        if coding not in ("gzip", "x-gzip", "deflate"):
+            raise Unavailable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
+        self._reply = reply
+        self._coding = coding
+        self._sent = f"{reply.name} sent {subject}"
+        self._decoder = zlib.decompressobj(_DETECT_HEADER)
+        self._encoded = memoryview(bytearray(_CHUNK))
+        self._unread = b""
+
+    def read_into(self, buffer: memoryview) -> int:
+        """A `ReadInto`. Raises `Unavailable` if the body is damaged."""
+        while not (data := self._decode(len(buffer))):
+            if self._unread:
+                continue
+            self._unread = bytes(self._encoded[: self._reply.read_into(self._encoded)])
+            if not self._unread and not self._decoder.eof:
+                raise Unavailable(f"{self._sent} in a truncated {self._coding} coding")
+            if not self._unread:
+                break
+        buffer[: len(data)] = data
+        return len(data)
+
+    def _decode(self, limit: int) -> bytes:
+        if self._decoder.eof and self._unread:  # several members (RFC 1952 section 2.2)
+            self._decoder = zlib.decompressobj(_DETECT_HEADER)
+        if self._decoder.eof:
+            return b""
+        decoder = self._decoder
+        try:
+            data = decoder.decompress(self._unread, limit)
+        except zlib.error:
+            raise Unavailable(f"{self._sent} in a damaged {self._coding} coding") from None
+        self._unread = decoder.unused_data if decoder.eof else decoder.unconsumed_tail
+        return data

@@ -17,6 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Self
 
+import aiohappyeyeballs
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.connector import Connection
@@ -30,6 +31,7 @@ from eagle_node.common import tracing
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
+    DnsError,
     DnsTimeout,
     NamedBy,
     RefusedAddress,
@@ -44,6 +46,14 @@ from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
+from eagle_node.registry.connections import (
+    CLOSED_EARLY,
+    CLOSED_IN_BODY,
+    MAX_HEAD,
+    Connections,
+    ProxyRefusal,
+    ThreadResponse,
+)
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
 
@@ -64,8 +74,8 @@ _SEGMENT_HEADERS = 66
 _CONNECT_S = 5.0
 """The longest connect timeout. TCP retransmits a SYN after 1 and 3 s (RFC 6298)."""
 _MAX_WARNED = 1024
-_MAX_HEADERS_SIZE = 64 << 10
-"""Total bytes of a response's headers. aiohttp limits only their number and each length."""
+_NEXT_ADDRESS_S = 0.25
+"""A host's next address is tried after this time (RFC 8305 section 5)."""
 
 
 class RegistryRequest(Struct, frozen=True):
@@ -82,6 +92,8 @@ class RegistryRequest(Struct, frozen=True):
     """Whether redirects of a GET or HEAD are followed. Other methods never follow them."""
     timeout_s: float | None = None
     """A timeout that is shorter than the default."""
+    is_for_thread: bool = False
+    """Whether it is a GET whose body a thread will read, by `Reply.read_into`."""
 
     def __repr__(self) -> str:
         """Omits headers, body and query, which may contain secrets."""
@@ -117,6 +129,13 @@ class _RegistryResponse(aiohttp.ClientResponse):
             self.sender = NamedBy.peer(connection.transport.get_extra_info("peername"))
         return await super().start(connection)
 
+    async def read_some(self) -> bytes:
+        """The next bytes; empty at the end."""
+        return await self.content.readany()
+
+
+_Response = _RegistryResponse | ThreadResponse
+
 
 class Reply:
     """A response whose body is not read yet. The caller must close it."""
@@ -125,12 +144,14 @@ class Reply:
         self,
         transport: Transport,
         request: RegistryRequest,
-        response: _RegistryResponse,
+        response: _Response,
         first: URL,
     ) -> None:
         self._transport = transport
         self._response = response
         self._timeout_s = transport.timeout_of(request)
+        self.request = request
+        """The last one, after all redirects."""
         self.name = request.name
         self.was_redirected = not same_origin(first, request.url)
         """Whether it comes from another origin than the ``first`` URL."""
@@ -143,11 +164,20 @@ class Reply:
         """Stream the body within the download limit. Raises `Unavailable` if it stalls or fails."""
         while True:
             with translated(self.name, self._timeout_s):
-                chunk = await self._response.content.readany()
+                chunk = await self._response.read_some()
             if not chunk:
                 return
-            await self._transport.throttle(len(chunk))
+            await self._transport.download.take(self._transport.count(len(chunk)))
             yield chunk
+
+    def read_into(self, buffer: memoryview) -> int:
+        """As `chunks`, into ``buffer``; blocks. Returns the number of bytes, and 0 at the end."""
+        assert isinstance(self._response, ThreadResponse)
+        limit = self._transport.download
+        with translated(self.name, self._timeout_s):
+            count = self._response.read_into(buffer[: limit.step(len(buffer))])
+        limit.take_blocking(self._transport.count(count))
+        return count
 
     async def read(self, limit: int, *, too_long: type[EagleError] = Unavailable) -> bytes:
         """The whole body; ``too_long`` if it is longer than ``limit`` bytes."""
@@ -178,7 +208,7 @@ class Transport:
         self.endpoints = Endpoints(config)
         self._timeout_s = config.registry_timeout
         self._metrics = metrics
-        self._download = download
+        self.download = download
         self._targets = targets
         self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
         """The versions of its files and the TLS context, by these files."""
@@ -186,6 +216,7 @@ class Transport:
         """One connection pool per `NamedBy`, because a reused connection is not checked again."""
         # DNS times out before the connection attempt, so that the error names the cause.
         self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self._timeout_s))
+        self._connections = Connections(self._dial)
         self._unreachable = BoundedDict[str, bool](_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
@@ -202,6 +233,7 @@ class Transport:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._connections.close()
         while self._sessions:
             await self._sessions.popitem()[1].close()
 
@@ -239,10 +271,10 @@ class Transport:
             request = replace(request, url=target, named_by=response.sender)
             seen.append(target)
 
-    async def throttle(self, count: int) -> None:
-        """Count ``count`` body bytes and wait until the download limit allows them."""
-        self._metrics.registry_bytes.inc(count)
-        await self._download.take(count + count * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD)
+    def count(self, size: int) -> int:
+        """Count so many bytes of a body. Returns what they take of the download limit."""
+        self._metrics.registry_bytes.inc(size)
+        return size + size * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD
 
     def timeout_of(self, request: RegistryRequest) -> float:
         """The timeout in seconds. A request can shorten the transport's, but not extend it."""
@@ -253,12 +285,34 @@ class Transport:
         family, kind, protocol, _, where = info
         self._targets.check(where, named_by)
         sock = socket.socket(family, kind, protocol)
-        if self._download.rate > 0:
-            window = max(_MIN_RECEIVE_WINDOW, int(self._download.rate * _RECEIVE_WINDOW_S))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if self.download.rate > 0:
+            window = max(_MIN_RECEIVE_WINDOW, int(self.download.rate * _RECEIVE_WINDOW_S))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, window)
         return sock
 
-    async def _exchange(self, request: RegistryRequest) -> _RegistryResponse:
+    async def _dial(self, target: Address, named_by: NamedBy, timeout_s: float) -> socket.socket:
+        """Connect as aiohttp does."""
+        found = await self._resolver.addresses(target.host)
+        infos: list[aiohttp.AddrInfoType] = [
+            (family, socket.SOCK_STREAM, 0, "", (host, target.port, *scope))
+            for family, (host, _, *scope) in found
+        ]
+        try:
+            async with asyncio.timeout(min(_CONNECT_S, timeout_s)):
+                return await aiohappyeyeballs.start_connection(
+                    infos,
+                    happy_eyeballs_delay=_NEXT_ADDRESS_S,
+                    socket_factory=partial(self._socket, named_by),
+                )
+        except TimeoutError as error:
+            raise aiohttp.ConnectionTimeoutError from error
+        except RefusedAddress:
+            raise
+        except OSError as error:
+            raise OSError(f"cannot connect: {error_text(error)}") from error
+
+    async def _exchange(self, request: RegistryRequest) -> _Response:
         """Send one request, directly or through the HTTP proxy."""
         url = request.url
         endpoint = request.endpoint
@@ -279,25 +333,12 @@ class Transport:
             "server.address": target.host,
             "server.port": target.port,
         }
-        timeout = aiohttp.ClientTimeout(
-            connect=timeout_s, sock_connect=min(_CONNECT_S, timeout_s), sock_read=timeout_s
-        )
         try:
             with (
                 tracing.span("registry request", "client", attributes),
-                translated(name, timeout_s, registry=endpoint.name),
+                translated(name, timeout_s, registry=endpoint.name, server=target),
             ):
-                response = await self._sessions[named_by].request(
-                    request.method,
-                    url,
-                    headers=self._headers(request, proxy),
-                    data=request.body,
-                    allow_redirects=False,
-                    ssl=context or True,
-                    proxy=proxy.url if proxy else None,
-                    proxy_headers=proxy.headers if proxy else None,
-                    timeout=timeout,
-                )
+                response = await self._request(request, named_by, context, proxy)
                 tracing.note({"http.response.status_code": response.status})
         except RefusedAddress:
             raise
@@ -311,12 +352,40 @@ class Transport:
             raise error from error.__cause__
         if self._unreachable.pop(url.authority, False):
             log.info("%s answers again", url.authority)
-        if sum(map(len, chain(*response.raw_headers))) > _MAX_HEADERS_SIZE:
-            response.close()
-            raise Unavailable(f"{request.name} sent more than {_MAX_HEADERS_SIZE} bytes of headers")
-        assert isinstance(response, _RegistryResponse)
+        if sum(map(len, chain(*response.raw_headers))) > MAX_HEAD:
+            response.release()
+            raise Unavailable(f"{request.name} sent more than {MAX_HEAD} bytes of headers")
         if proxy is not None:
             response.sender = NamedBy.ANOTHER_HOST  # wherever the proxy itself is
+        return response
+
+    async def _request(
+        self,
+        request: RegistryRequest,
+        named_by: NamedBy,
+        tls: ssl.SSLContext | None,
+        proxy: OutboundProxy | None,
+    ) -> _Response:
+        headers = self._headers(request, proxy)
+        timeout_s = self.timeout_of(request)
+        if request.is_for_thread:
+            return await self._connections.get(
+                request.url, headers, named_by=named_by, tls=tls, proxy=proxy, timeout_s=timeout_s
+            )
+        response = await self._sessions[named_by].request(
+            request.method,
+            request.url,
+            headers=headers,
+            data=request.body,
+            allow_redirects=False,
+            ssl=tls or True,
+            proxy=proxy.url if proxy else None,
+            proxy_headers=proxy.headers if proxy else None,
+            timeout=aiohttp.ClientTimeout(
+                connect=timeout_s, sock_connect=min(_CONNECT_S, timeout_s), sock_read=timeout_s
+            ),
+        )
+        assert isinstance(response, _RegistryResponse)
         return response
 
     def _headers(self, request: RegistryRequest, proxy: OutboundProxy | None) -> CIMultiDict[str]:
@@ -447,47 +516,48 @@ def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
 
 
 @contextmanager
-def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterator[None]:
+def translated(
+    name: str, timeout_s: float, *, registry: str = "NAME", server: Address | None = None
+) -> Iterator[None]:
     """Translate network and aiohttp errors to `Unavailable`, and timeouts to `NoResponse`.
 
-    ``registry`` is the name for hints about ``--registry``.
+    ``registry`` and ``server`` are for hints about ``--registry``.
     """
     try:
         yield
     except aiohttp.ConnectionTimeoutError as error:
         raise NoResponse(f"{name}: connection timed out") from error
-    except aiohttp.ClientConnectorDNSError as error:
-        kind = NoResponse if isinstance(error.os_error, DnsTimeout) else Unavailable
-        raise kind(f"{name}: {error.os_error}") from error
     except TimeoutError as error:
         raise NoResponse(f"{name}: no data for {timeout_s:g} s") from error
     except (aiohttp.ClientError, OSError, UnicodeError) as error:
-        if isinstance(inner := getattr(error, "os_error", None), RefusedAddress):
+        inner = getattr(error, "os_error", error)
+        if isinstance(inner, DnsError):
+            kind = NoResponse if isinstance(inner, DnsTimeout) else Unavailable
+            raise kind(f"{name}: {inner}") from error
+        if isinstance(inner, RefusedAddress):
             raise RefusedAddress(f"{name}: {inner}") from error
-        raise Unavailable(f"{name}: {_reason(error, registry)}") from error
+        if getattr(inner, "reason", None) == "WRONG_VERSION_NUMBER":
+            hint = f"if it is plain HTTP: --registry {registry}=http://{server}"
+            raise Unavailable(f"{name}: it does not speak TLS; {hint}") from error
+        raise Unavailable(f"{name}: {_reason(error)}") from error
 
 
-def _reason(error: Exception, registry: str) -> str:
+def _reason(error: Exception) -> str:
     match error:
-        case aiohttp.ClientHttpProxyError(status=407):
+        case aiohttp.ClientHttpProxyError(status=407) | ProxyRefusal(status=407):
             return "the proxy requires a user and a password: write them into its URL"
-        case aiohttp.ClientHttpProxyError():
+        case aiohttp.ClientHttpProxyError() | ProxyRefusal():
             reason = first_line(error.message)
             return f"the proxy does not connect: it answers {error.status} {reason}"
-        case aiohttp.ClientConnectorCertificateError():
-            return error_text(error)
-        case aiohttp.ClientConnectorSSLError():
-            if getattr(error.os_error, "reason", None) == "WRONG_VERSION_NUMBER":  # plain HTTP
-                url = f"http://{error.host}:{error.port}"
-                return f"it does not speak TLS; if it is plain HTTP: --registry {registry}={url}"
+        case aiohttp.ClientSSLError() | ssl.SSLError():
             return error_text(error)
         case aiohttp.ClientConnectorError():
             number = error.os_error.errno
             return f"cannot connect: {os.strerror(number) if number else error.os_error}"
         case aiohttp.ServerDisconnectedError():
-            return "connection closed without a response"
+            return CLOSED_EARLY
         case aiohttp.ClientPayloadError():
-            return "connection closed in the middle of the body"
+            return CLOSED_IN_BODY
         case aiohttp.ClientResponseError():
             return f"its response is not HTTP: {first_line(error.message)}"
     return first_line(str(error)) or type(error).__name__

@@ -21,9 +21,8 @@ from eagle_node.cache.files import BlobFiles
 from eagle_node.common.errors import Denied, DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
-from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, Origin
-from eagle_node.download.from_origin import ResumingStream
+from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
@@ -157,7 +156,10 @@ class FileResolver:
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
         async with _Spool(self._cache, file, state.size) as spool:
-            digest = await self._read(file, credentials, state.size, spool)
+            try:
+                digest = await self._read(file, credentials, state.size, spool)
+            except DiskFailure:
+                digest = await self._read(file, credentials, state.size, spool)
             if await self._upstreams.of(file).resolve(file, credentials) != state:
                 raise Unavailable(f"file {file} changed while it was read; ask again")
             found = FileDigest(digest=digest, size=state.size)
@@ -177,10 +179,8 @@ class FileResolver:
         try:
             async with stream:
                 while stream.offset < size:
-                    data = await stream.read(size - stream.offset)
-                    await start_thread(hashed.update, data)
+                    await spool.copy_from(stream, hashed.update)
                     self._received[file.name] = stream.offset
-                    await spool.append(data)
         finally:
             self._received.pop(file.name, None)
         return Digest(f"sha256:{hashed.hexdigest()}")
@@ -208,7 +208,6 @@ class _Spool:
         self._size = size
         self._stack = AsyncExitStack()
         self._parts: list[tuple[ByteRange, BlobFiles]] = []
-        self._offset = 0
         self._has_failed = False
 
     async def __aenter__(self) -> Self:
@@ -219,17 +218,30 @@ class _Spool:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def append(self, data: memoryview) -> None:
-        """Write the next bytes."""
+    async def copy_from(self, stream: ResumingStream, digest: Callable[[memoryview], None]) -> None:
+        """Read the next bytes of ``stream``, pass them to ``digest``, and keep them.
+
+        Raises `DiskFailure` once, if a write fails. The stream is of no use then.
+        """
         try:
-            while data and not self._has_failed:
-                run, part = await self._last_part()
-                fitting = data[: run.stop - self._offset]
-                await part.disk.run(part.write, fitting, self._offset - run.start)
-                self._offset += len(fitting)
-                data = data[len(fitting) :]
+            last = None if self._has_failed else await self._last_part(stream.offset)
         except DiskFailure as error:
             await self._give_up(error)
+            return
+        if last is None:
+            await stream.copy(self._size - stream.offset, digest)
+            return
+        run, part = last
+
+        def write(data: memoryview) -> None:
+            digest(data)
+            part.write(data, stream.offset - run.start)
+
+        try:
+            await stream.copy(run.stop - stream.offset, write, in_thread=part.disk.run)
+        except DiskFailure as error:
+            await self._give_up(error)
+            raise
 
     async def add_to_cache(self, digest: Digest, origin: Origin) -> None:
         """Make it the blob ``digest``, if all bytes are here."""
@@ -246,10 +258,10 @@ class _Spool:
         finally:
             self._cache.release(blob)
 
-    async def _last_part(self) -> tuple[ByteRange, BlobFiles]:
-        """The one with room for the next byte."""
-        if not self._parts or self._parts[-1][0].stop == self._offset:
-            run = ByteRange(self._offset, min(self._size, max(_FIRST_PART, 2 * self._offset)))
+    async def _last_part(self, offset: int) -> tuple[ByteRange, BlobFiles]:
+        """The one with room for the byte at ``offset``."""
+        if not self._parts or self._parts[-1][0].stop == offset:
+            run = ByteRange(offset, min(self._size, max(_FIRST_PART, 2 * offset)))
             part = await self._stack.enter_async_context(self._cache.temporary_file(run.length))
             self._parts.append((run, part))
         return self._parts[-1]

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import queue
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Protocol
 
+from eagle_node.common.tasks import background
+from eagle_node.common.threads import call_in_loop
 from eagle_node.common.values import Origin
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission, RequestedRange
 
+_CHUNKS_AHEAD = 2
 Name = BlobRef | FileRef
 """A blob, or a URL whose digest is not known yet. Nodes pass both to each other as they are."""
 
@@ -27,8 +32,12 @@ class ByteStream(Protocol):
     def ignores_range(self) -> bool:
         """Whether the whole blob comes, though a range was asked for."""
 
-    def chunks(self) -> AsyncIterator[bytes]:
-        """The bytes in order. Raises `Unavailable` if they stall or end early."""
+    def read_into(self, buffer: memoryview) -> int:
+        """Fill the start of ``buffer`` with the next bytes, and return their number; blocks.
+
+        That is 0 at the end. Raises `Unavailable` if they stall or end early, or if the event loop
+        closes the stream meanwhile.
+        """
 
 
 ByteSource = Callable[[RequestedRange], AbstractAsyncContextManager[ByteStream]]
@@ -58,3 +67,52 @@ class Upstream(Protocol):
         A copy is served under every name of the same origin. So an origin must not hold content of
         owners who cannot read each other's, unless it checks the digests that they claim.
         """
+
+
+@asynccontextmanager
+async def stream_of(
+    size: int, chunks: AsyncIterator[bytes], *, ignores_range: bool = False
+) -> AsyncIterator[ByteStream]:
+    """A `ByteStream` for a library that yields its bytes in the event loop."""
+    stream = _ChunkStream(size, ignores_range)
+    async with background(stream.feed(chunks), name="chunks") as feeding:
+        feeding.add_done_callback(stream.close)
+        yield stream
+
+
+class _ChunkStream:
+    """A task hands chunks over to the reading thread."""
+
+    def __init__(self, size: int, ignores_range: bool) -> None:
+        self.size = size
+        self.ignores_range = ignores_range
+        self._loop = asyncio.get_running_loop()
+        self._chunks: queue.SimpleQueue[bytes | Exception] = queue.SimpleQueue()
+        self._room = asyncio.Semaphore(_CHUNKS_AHEAD)
+        self._unread = memoryview(b"")
+
+    async def feed(self, chunks: AsyncIterator[bytes]) -> None:
+        """Hand over ``chunks``, and then their end or their error."""
+        try:
+            async for chunk in chunks:
+                if chunk:
+                    await self._room.acquire()
+                    self._chunks.put(chunk)
+        except Exception as error:  # noqa: BLE001 - the reader gets it
+            self._chunks.put(error)
+
+    def close(self, *_: object) -> None:
+        """No chunk follows."""
+        self._chunks.put(b"")
+
+    def read_into(self, buffer: memoryview) -> int:
+        """See `ByteStream.read_into`."""
+        if not self._unread:
+            if isinstance(chunk := self._chunks.get(), Exception):
+                raise chunk
+            call_in_loop(self._loop, self._room.release)
+            self._unread = memoryview(chunk)
+        count = min(len(buffer), len(self._unread))
+        buffer[:count] = self._unread[:count]
+        self._unread = self._unread[count:]
+        return count

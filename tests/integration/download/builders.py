@@ -65,7 +65,7 @@ from eagle_node.tracker.messages import (
     PlanRequest,
     address_of,
 )
-from eagle_node.upstream.interface import ByteSource, Name
+from eagle_node.upstream.interface import ByteSource, Name, stream_of
 from eagle_node.upstream.upstreams import Upstreams
 from tests.support import KIB, MIB
 from tests.support.listener import http_handler
@@ -103,12 +103,6 @@ async def once(signal: Signal, fact: Callable[[], object]) -> None:
         async for _ in signal.changes():
             if fact():
                 return
-
-
-class _Response(Struct, frozen=True):
-    size: int
-    chunks: Callable[[], AsyncIterator[bytes]]
-    ignores_range: bool
 
 
 class MemorySource:
@@ -150,7 +144,9 @@ class MemorySource:
         served = wanted if self.has_ranges else RequestedRange()
         self.live += 1
         try:
-            yield _Response(len(self.data), partial(self._send, number, served), served != wanted)
+            chunks = self._send(number, served)
+            async with stream_of(len(self.data), chunks, ignores_range=served != wanted) as stream:
+                yield stream
         finally:
             self.live -= 1
 

@@ -13,7 +13,7 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import BlobName
 from eagle_node.peer.server import Caller
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
-from eagle_node.registry.responses import RequestedRange
+from eagle_node.registry.responses import RequestedRange, chunks_of
 from eagle_node.upstream.interface import Name
 from eagle_node.upstream.upstreams import Upstreams
 from tests.integration.registry.builders import CONTENT, client_for, joined
@@ -42,7 +42,7 @@ async def upstreams(server: Server) -> AsyncIterator[Upstreams]:
 
 async def read(upstreams: Upstreams, name: Name, credentials: Credentials = RIGHT) -> bytes:
     async with upstreams.source(name, credentials)(WHOLE) as stream:
-        return await joined(stream.chunks())
+        return await joined(chunks_of(stream.read_into))
 
 
 def requests(
@@ -87,7 +87,7 @@ async def test_a_range_comes_with_the_size_of_the_whole(
     async with upstreams.source(server.blob, RIGHT)(RequestedRange(start, stop)) as stream:
         assert stream.size == SIZE
         expected = CONTENT if stream.ignores_range else CONTENT[start:stop]
-        assert await joined(stream.chunks()) == expected
+        assert await joined(chunks_of(stream.read_into)) == expected
 
 
 async def test_a_stream_that_is_left_unread_disturbs_no_other(

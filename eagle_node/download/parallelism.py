@@ -1,0 +1,116 @@
+"""Finds out how many connections an origin needs. It does no I/O.
+
+Object stores limit each connection, but elsewhere more connections only put the bytes out of order.
+So their number doubles for as long as the total rate grows by a quarter.
+"""
+
+from __future__ import annotations
+
+import math
+
+from msgspec import Struct
+
+MAX_CONNECTIONS = 16
+MIN_SIZE = 32 << 20
+"""Fewer missing bytes are not worth a trial."""
+_MIN_LEFT_S = 2.0
+"""Nor are those that arrive within this time."""
+_GAIN = 1.25
+_MEASURE_S = 0.3
+_START_S = 2.0
+"""A measurement waits at most so long for its connections to get their first bytes."""
+_PAUSES_S = (2.0, 300.0)
+"""Bounds of the time without a trial. It grows fourfold with each trial in vain."""
+_FORGET_S = 60.0
+"""After so long without a large download, the next one starts with one connection."""
+_RANGE_S = 2.0
+"""A range takes about so long, so the wait for each response costs little."""
+_RANGE_SIZES = (1 << 20, 64 << 20)
+
+
+class _Measurement(Struct, frozen=True):
+    since: float
+    received: int
+
+
+class _Trial(Struct, frozen=True):
+    """What the trial has to beat."""
+
+    limit: int
+    rate: float
+
+
+class Parallelism:
+    """The connections of all downloads from one origin. Times are those of `monotonic`."""
+
+    def __init__(self) -> None:
+        self.limit = 1
+        """Large downloads add connections up to this number. Each download may have one."""
+        self.connections = 0
+        """Those that are open or being opened."""
+        self.delivering = 0
+        """Those that have got bytes."""
+        self.received = 0
+        self._rate = 0.0
+        """Bytes/s of one connection."""
+        self._measurement: _Measurement | None = None
+        self._trial: _Trial | None = None
+        self._changed_at = -math.inf
+        self._updated_at = -math.inf
+        self._no_trial_until = -math.inf
+        self._pause_s = _PAUSES_S[0]
+
+    def range_size(self, left: int) -> int:
+        """Bytes that a connection should request, of ``left`` ones that none has requested."""
+        smallest, largest = _RANGE_SIZES
+        is_first_trial = self._trial is not None and self._trial.limit == 1
+        seconds = 2 * _MEASURE_S if is_first_trial else _RANGE_S  # a failure must cost little
+        return int(max(smallest, min(self._rate * seconds, left / self.limit, largest)))
+
+    def update(self, now: float, *, left: int, is_link_full: bool) -> None:
+        """Adjust `limit`. A download calls this many times a second, with its missing bytes."""
+        if now - self._updated_at > _FORGET_S:
+            self._set_limit(now, 1)
+            self._pause_s = _PAUSES_S[0]
+        elif now - self._updated_at > _MEASURE_S * 2:
+            self._set_limit(now, self._trial.limit if self._trial else self.limit)
+        self._updated_at = now
+        if (rate := self._measure(now)) is None:
+            return
+        trial = self._trial
+        if trial is not None and rate < _GAIN * trial.rate:
+            self._set_limit(now, trial.limit)
+            self._no_trial_until = now + self._pause_s
+            self._pause_s = min(4 * self._pause_s, _PAUSES_S[1])
+            return
+        self._trial = None
+        self._rate = rate / max(1, self.delivering)
+        is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_link_full
+        doubled = min(MAX_CONNECTIONS, 2 * self.connections)
+        if is_worth_it and rate and doubled > self.limit and now >= self._no_trial_until:
+            before = _Trial(self.limit, rate)
+            self._set_limit(now, doubled)
+            self._trial = before
+
+    def refused(self, now: float) -> None:
+        """An added connection has failed, as by a 429, or its range was ignored."""
+        self._set_limit(now, 1)
+        self._no_trial_until = now + _PAUSES_S[1]
+
+    def _set_limit(self, now: float, limit: int) -> None:
+        self.limit = limit
+        self._trial = None
+        self._measurement = None
+        self._changed_at = now
+
+    def _measure(self, now: float) -> float | None:
+        """The total rate, whenever a measurement ends."""
+        measurement = self._measurement
+        if measurement is None:
+            if self.delivering >= self.limit or now - self._changed_at > _START_S:
+                self._measurement = _Measurement(now, self.received)
+            return None
+        if now - measurement.since < _MEASURE_S:
+            return None
+        self._measurement = _Measurement(now, self.received)
+        return (self.received - measurement.received) / (now - measurement.since)

@@ -1,0 +1,181 @@
+"""Reads a range from an origin in a thread, and resumes it where it breaks off."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from typing import Self
+
+from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.threads import start_thread
+from eagle_node.registry.health import retry_after_s
+from eagle_node.registry.responses import RangesNotSupported, RequestedRange
+from eagle_node.upstream.interface import ByteSource, ByteStream
+
+log = logging.getLogger(__name__)
+MAX_LIMITED_S = 10.0
+"""The longest ``Retry-After`` that a running download waits for. Clients wait at least 30 s."""
+_RETRIES_AT_START = 1
+"""Retries before the size is known. They are few, because another source may work."""
+_FIRST_PAUSE_S = 0.2
+_MAX_PAUSE_S = 5.0
+_TURN_S = 0.5
+"""The thread returns to its task after this time."""
+InThread = Callable[[Callable[[], Unavailable | None]], Awaitable[Unavailable | None]]
+
+
+class ResumingStream:
+    """A range of a blob; an async context manager.
+
+    Entering waits for the first response. If that ignores the range, the stream is the whole blob.
+    Raises `Denied`, or `Unavailable` after ``retries`` in a row without a byte.
+    """
+
+    def __init__(
+        self,
+        source: ByteSource,
+        wanted: RequestedRange,
+        *,
+        size: int | None,
+        retries: int,
+        subject: str,
+    ) -> None:
+        self._source = source
+        self._size = size
+        self.retries = retries
+        self._subject = subject
+        self._stop = wanted.stop
+        self.offset = wanted.start
+        """Of the next byte that `copy` passes on."""
+        self.received = 0
+        """Bytes that have arrived. It grows while the thread runs."""
+        self.has_ranges = True
+        self._failures = 0
+        self._buffer = memoryview(b"")
+        self._filled = 0
+        """Bytes at the buffer's start that are less than a unit."""
+        self._skip = 0
+        """Bytes at the response's start that an earlier one has had."""
+        self._response: ByteStream | None = None
+        self._responses = self._resumed()
+
+    async def __aenter__(self) -> Self:
+        self._response = await anext(self._responses)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._responses.aclose()
+
+    @property
+    def size(self) -> int:
+        """Bytes of the whole blob."""
+        assert self._size is not None
+        return self._size
+
+    @property
+    def stop(self) -> int:
+        """Where the stream ends."""
+        return self._stop or self.size
+
+    async def copy(
+        self,
+        count: int,
+        write: Callable[[memoryview], object],
+        *,
+        unit: int = 1,
+        in_thread: InThread = start_thread,
+    ) -> None:
+        """Pass on up to ``count`` bytes: those that arrive soon. Also raises what ``write`` raises.
+
+        A thread calls ``write`` with whole units, but for the last of the ``count`` bytes.
+        """
+        assert self._response is not None
+        if len(self._buffer) < (size := min(count, BUFFER_SIZE)):
+            kept = self._buffer[: self._filled]
+            self._buffer = memoryview(bytearray(size))
+            self._buffer[: len(kept)] = kept
+        if error := await in_thread(partial(self._copy, self._response, count, write, unit)):
+            self._response = await self._responses.athrow(error)
+
+    def _copy(
+        self, response: ByteStream, count: int, write: Callable[[memoryview], object], unit: int
+    ) -> Unavailable | None:
+        """Blocks. Returns the response's error."""
+        buffer = self._buffer
+        until = monotonic() + _TURN_S
+        while count and monotonic() < until:
+            try:
+                self._receive(response, buffer[self._filled : count])
+            except Unavailable as error:
+                return error
+            ready = count if self._filled == count else self._filled - self._filled % unit
+            if ready:
+                write(buffer[:ready])
+                self._filled -= ready
+                buffer[: self._filled] = buffer[ready : ready + self._filled]
+                self.offset += ready
+                count -= ready
+        return None
+
+    def _receive(self, response: ByteStream, free: memoryview) -> None:
+        count = response.read_into(free[: self._skip or None])
+        if not count:
+            raise Unavailable(f"the source of {self._subject} ended early")
+        self.received += count
+        if self._skip:
+            self._skip -= count
+        else:
+            self._filled += count
+            self._failures = 0
+
+    async def _resumed(self) -> AsyncGenerator[ByteStream, None]:
+        """A response for the rest, and another one for each error that is thrown in."""
+        while True:
+            try:
+                async with self._source(self._rest()) as response:
+                    self._begin(response)
+                    yield response
+            except RangesNotSupported as error:
+                if not self.has_ranges:
+                    raise
+                log.info("%s", error)
+                self.has_ranges = False
+            except (Unavailable, Denied) as error:
+                self._failures += 1
+                await self._back_off(error)
+
+    def _rest(self) -> RequestedRange:
+        if not self.has_ranges:
+            return RequestedRange()
+        stop = None if self._stop == self._size else self._stop
+        return RequestedRange(self.offset + self._filled, stop)
+
+    def _begin(self, response: ByteStream) -> None:
+        if self._size not in (None, response.size):
+            raise Unavailable(
+                f"{self._subject} changed while it was read: {response.size} bytes, "
+                f"not {self._size}"
+            )
+        self._size = response.size
+        self.has_ranges &= not response.ignores_range
+        if not self.has_ranges and self._response is None:
+            self.offset = 0
+            self._stop = None
+        self._skip = 0 if self.has_ranges else self.offset + self._filled
+
+    async def _back_off(self, error: EagleError) -> None:
+        """Wait longer after each failure in a row. A denial is final, unless it is a short 429."""
+        is_known = self._size is not None
+        limited_s = 0.0
+        if isinstance(error, Denied) and error.status == 429 and is_known:
+            limited_s = retry_after_s({"Retry-After": error.retry_after or ""})
+        may_pass = isinstance(error, Unavailable) or 0 < limited_s <= MAX_LIMITED_S
+        if not may_pass or self._failures > (self.retries if is_known else _RETRIES_AT_START):
+            raise error
+        log.info("resuming %s at %d: %s", self._subject, self.offset + self._filled, error)
+        pause_s = min(_MAX_PAUSE_S, _FIRST_PAUSE_S * 2 ** (self._failures - 1))
+        await asyncio.sleep(max(limited_s, pause_s))
