@@ -134,7 +134,7 @@ class MemorySource:
         await once(self._changed, lambda: self.sent >= sent and len(self.opened) >= opened)
 
     @asynccontextmanager
-    async def __call__(self, wanted: RequestedRange) -> AsyncIterator[_Response]:
+    async def __call__(self, wanted: RequestedRange) -> AsyncIterator[ByteStream]:
         number = len(self.opened)
         self.opened.append((wanted.start, wanted.stop))
         self._changed.notify()
@@ -210,7 +210,7 @@ class ScriptedOrigins(Upstreams):
     @asynccontextmanager
     async def _open(
         self, name: Name, credentials: Credentials, wanted: RequestedRange
-    ) -> AsyncIterator[_Response]:
+    ) -> AsyncIterator[ByteStream]:
         self.fetched.append(credentials)
         async with self._find(name)(wanted) as response:
             if credentials not in self.allowed:
