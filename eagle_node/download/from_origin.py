@@ -38,6 +38,8 @@ _WINDOW_TICK_S = 0.25
 _PARALLEL_TICK_S = 0.1
 _MAX_BLOCKED_S = 10.0
 """A connection waits so long for a window while a reader lacks other bytes."""
+_STRAGGLER_S = 4.0
+"""Bytes that a slow connection will not reach in this time go to another one."""
 _RANGES_AHEAD = 3
 """For each connection, so many ranges may lie beyond the first missing byte."""
 
@@ -115,13 +117,15 @@ class OriginFetch:
             self._connect(tasks, stream, 0.0)
 
     def _next_range(self, file: BlobFile, needed: list[ByteRange], size: int) -> ByteRange | None:
-        """The first needed bytes that no connection will reach within ``size`` bytes of its own."""
-        size += -size % file.layout.piece_size
+        """Up to ``size`` of the first needed bytes that no connection will reach soon."""
         covered = IntervalSet()
         for each in self._connections.values():
-            stop = each.stop if each in self._added else min(each.stop, each.offset + size)
+            stop = max(each.offset + _SOON, each.offset_after(_STRAGGLER_S))
+            stop = min(stop, each.stop)
+            if each not in self._added:  # it has requested all the rest
+                stop = min(stop, each.offset + size)
             if stop > each.offset:
-                covered.add(ByteRange(each.offset, stop))
+                covered.add(file.layout.aligned(ByteRange(each.offset, stop)))
         run = next((gap for run in needed for gap in covered.gaps(run)), None)
         first = file.next_wanted(file.range)
         if run is None or first is None:

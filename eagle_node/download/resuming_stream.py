@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from functools import partial
 from typing import Self
 
 from eagle_node.cache.files import BUFFER_SIZE
@@ -25,7 +24,8 @@ _FIRST_PAUSE_S = 0.2
 _MAX_PAUSE_S = 5.0
 _TURN_S = 0.5
 """The thread returns to its task after this time."""
-InThread = Callable[[Callable[[], Unavailable | None]], Awaitable[Unavailable | None]]
+_RATE_KNOWN_S = 1.0
+InThread = Callable[..., Awaitable[None]]
 
 
 class ResumingStream:
@@ -50,9 +50,9 @@ class ResumingStream:
         self._subject = subject
         self._stop = wanted.stop
         self.offset = wanted.start
-        """Of the next byte that `copy` passes on."""
-        self.received = 0
-        """Bytes that have arrived. It grows while the thread runs."""
+        """Of the next byte that `copy` passes on. It moves before each ``write``."""
+        self._received = 0
+        self._made_at = monotonic()
         self.has_ranges = True
         self._failures = 0
         self._buffer = memoryview(b"")
@@ -61,6 +61,8 @@ class ResumingStream:
         self._skip = 0
         """Bytes at the response's start that an earlier one has had."""
         self._response: ByteStream | None = None
+        self._error: Unavailable | None = None
+        """What has ended the response. Errors of a ``write`` are not resumed."""
         self._responses = self._resumed()
 
     async def __aenter__(self) -> Self:
@@ -81,6 +83,13 @@ class ResumingStream:
         """Where the stream ends."""
         return self._stop or self.size
 
+    def offset_after(self, seconds: float) -> int:
+        """Where it will be at its rate so far; at its end, while that rate is not known."""
+        age_s = monotonic() - self._made_at
+        if age_s < _RATE_KNOWN_S:
+            return self.stop
+        return min(self.stop, self.offset + int(self._received / age_s * seconds))
+
     async def copy(
         self,
         count: int,
@@ -98,34 +107,35 @@ class ResumingStream:
             kept = self._buffer[: self._filled]
             self._buffer = memoryview(bytearray(size))
             self._buffer[: len(kept)] = kept
-        if error := await in_thread(partial(self._copy, self._response, count, write, unit)):
+        await in_thread(self._copy, self._response, count, write, unit)
+        if (error := self._error) is not None:
+            self._error = None
             self._response = await self._responses.athrow(error)
 
     def _copy(
         self, response: ByteStream, count: int, write: Callable[[memoryview], object], unit: int
-    ) -> Unavailable | None:
-        """Blocks. Returns the response's error."""
+    ) -> None:
         buffer = self._buffer
         until = monotonic() + _TURN_S
         while count and monotonic() < until:
             try:
                 self._receive(response, buffer[self._filled : count])
             except Unavailable as error:
-                return error
+                self._error = error
+                return
             ready = count if self._filled == count else self._filled - self._filled % unit
             if ready:
+                self.offset += ready
                 write(buffer[:ready])
                 self._filled -= ready
                 buffer[: self._filled] = buffer[ready : ready + self._filled]
-                self.offset += ready
                 count -= ready
-        return None
 
     def _receive(self, response: ByteStream, free: memoryview) -> None:
         count = response.read_into(free[: self._skip or None])
         if not count:
             raise Unavailable(f"the source of {self._subject} ended early")
-        self.received += count
+        self._received += count
         if self._skip:
             self._skip -= count
         else:

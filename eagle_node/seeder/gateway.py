@@ -235,7 +235,7 @@ class _Spool:
 
         def write(data: memoryview) -> None:
             digest(data)
-            part.write(data, stream.offset - run.start)
+            part.write(data, stream.offset - len(data) - run.start)
 
         try:
             await stream.copy(run.stop - stream.offset, write, in_thread=part.disk.run)

@@ -40,6 +40,8 @@ class Behaviour:
     """Once it is set, a body that has stalled continues."""
     rate: int = 0
     """Bytes/s of the body; 0 is no limit."""
+    until: asyncio.Event | None = None
+    """Once it is set, ``rate`` ends."""
     wrong: bool = False
     """Send other bytes, as many as promised."""
     ranges: bool = True
@@ -216,7 +218,7 @@ class Origin:
             chunk = bytes(body[start : start + _CHUNK])
             await response.write(chunk)
             exchange.sent += len(chunk)
-            if behaviour.rate:
+            if behaviour.rate and not (behaviour.until and behaviour.until.is_set()):
                 await asyncio.sleep(len(chunk) / behaviour.rate)
 
 

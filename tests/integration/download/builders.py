@@ -65,7 +65,7 @@ from eagle_node.tracker.messages import (
     PlanRequest,
     address_of,
 )
-from eagle_node.upstream.interface import ByteSource, Name, stream_of
+from eagle_node.upstream.interface import ByteSource, ByteStream, Name, stream_of
 from eagle_node.upstream.upstreams import Upstreams
 from tests.support import KIB, MIB
 from tests.support.listener import http_handler

@@ -12,7 +12,7 @@ from eagle_node.common.metrics import by_label
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.prefetcher import CACHE_SHARE, UNREQUESTED_S
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
-from tests.integration.download.builders import CHUNK, RIGHT, WRONG, LocalNode, Nodes, blob_of
+from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of
 from tests.support import MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until
@@ -119,7 +119,7 @@ async def test_a_prefetch_pauses_for_a_requested_blob(nodes: Nodes, is_requested
     prefetched.may_send.set()
     seeder.note(2)
     await settle()
-    assert prefetched.sent <= HELD + CHUNK
+    assert prefetched.sent < len(prefetched.data), "the rest of a segment may come"
     assert queued.opened == []
     if is_requested:
         await seeder.request(0)

@@ -29,6 +29,7 @@ from tests.integration.registry.builders import (
     manifest,
     read,
     respond,
+    well_behaved,
 )
 from tests.support.origin import NAME
 
@@ -238,3 +239,42 @@ async def test_a_config_that_is_larger_than_its_descriptor_is_not_read(servers: 
     with pytest.raises(Unavailable, match="its descriptor says 2"):
         await resolve_image(client, image, platform="a/b", credentials=ANONYMOUS, strict=True)
     assert total(metrics.registry_bytes) < 1000
+
+
+async def test_ranges_go_straight_to_the_storage_until_it_refuses(servers: Servers) -> None:
+    signatures = ["first"]
+
+    async def sign(_: web.Request) -> web.Response:
+        return web.Response(status=307, headers={"Location": f"{storage.url}/?{signatures[-1]}"})
+
+    async def store(request: web.Request) -> web.StreamResponse:
+        is_valid = request.query_string == signatures[-1]
+        return await (well_behaved if is_valid else respond(403))(request)
+
+    storage = await servers.serve(store)
+    registry, client = await servers.connect(sign)
+    assert await read(client) == CONTENT
+    assert await read(client, start=5, stop=9) == CONTENT[5:9]
+    assert len(registry.requests) == 1
+    await read(client, "Bearer another", start=5)
+    assert len(registry.requests) == 2, "each client needs its own permission"
+    signatures.append("second")
+    assert await read(client, start=7) == CONTENT[7:]
+    assert len(registry.requests) == 3
+    assert set(storage.authorizations) == {None}
+
+
+async def test_a_connection_serves_the_next_blob_only_after_a_whole_body(servers: Servers) -> None:
+    ports = []
+
+    async def handle(request: web.Request) -> web.Response:
+        assert request.transport is not None
+        ports.append(request.transport.get_extra_info("peername")[1])
+        return web.Response(body=bytes(20 << 20))
+
+    _, client = await servers.connect(handle)
+    await read(client)
+    async with client.open_blob(BLOB):
+        pass
+    await read(client)
+    assert ports[0] == ports[1] != ports[2]

@@ -1,0 +1,83 @@
+"""The number of connections, against origins whose limits are known."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from eagle_node.download.parallelism import MAX_CONNECTIONS, MIN_SIZE, Parallelism
+
+MB = 10**6
+TICK_S = 0.1
+
+
+class Run:
+    """A download from an origin that sends ``rate(connections)`` bytes/s in all."""
+
+    def __init__(self, rate: Callable[[int], float]) -> None:
+        self.parallelism = Parallelism()
+        self.rate = rate
+        self.now = 0.0
+
+    def limits(self, seconds: float, *, left: int = 10**12, is_full: bool = False) -> list[int]:
+        """The limit at each tick."""
+        parallelism = self.parallelism
+        limits = []
+        for _ in range(round(seconds / TICK_S)):
+            parallelism.connections = parallelism.delivering = parallelism.limit
+            parallelism.received += int(self.rate(parallelism.limit) * TICK_S)
+            self.now += TICK_S
+            parallelism.update(self.now, left=left, is_link_full=is_full)
+            limits.append(parallelism.limit)
+        return limits
+
+
+def limited(each: float, link: float = 10**12) -> Run:
+    return Run(lambda connections: min(link, connections * each))
+
+
+@pytest.mark.parametrize(
+    ("link", "best"), [(10 * MB, 1), (40 * MB, 4), (45 * MB, 4), (10_000 * MB, MAX_CONNECTIONS)]
+)
+def test_it_settles_where_more_connections_gain_little(link: int, best: int) -> None:
+    run = limited(10 * MB, link)
+    assert best in run.limits(2.5)
+    later = run.limits(120)
+    assert min(later) == best
+    assert later.count(best) > 0.97 * len(later), "trials become rare"
+
+
+def test_a_trial_that_failed_by_chance_is_repeated_soon() -> None:
+    run = limited(10 * MB, 10 * MB)
+    assert run.limits(1.5)[-1] == 1
+    run.rate = limited(10 * MB).rate
+    assert run.limits(5)[-1] == MAX_CONNECTIONS
+
+
+def test_there_is_no_trial_for_a_full_link_or_for_few_bytes() -> None:
+    assert set(limited(MB).limits(10, is_full=True)) == {1}
+    assert set(limited(MB).limits(10, left=MIN_SIZE - 1)) == {1}
+    assert set(limited(500 * MB).limits(10, left=900 * MB)) == {1}
+
+
+def test_a_refusal_means_one_connection_for_minutes() -> None:
+    run = limited(10 * MB)
+    run.limits(5)
+    run.parallelism.refused(run.now)
+    assert set(run.limits(120)) == {1}
+
+
+@pytest.mark.parametrize(("idle_s", "first"), [(5, MAX_CONNECTIONS), (600, 1)])
+def test_the_next_download_starts_with_what_is_still_known(idle_s: float, first: int) -> None:
+    run = limited(10 * MB)
+    run.limits(5)
+    run.now += idle_s
+    assert run.limits(TICK_S) == [first]
+
+
+def test_the_last_bytes_are_shared_among_all_connections() -> None:
+    run = limited(10 * MB)
+    run.limits(5)
+    assert run.parallelism.range_size(10**12) == pytest.approx(20 * MB)
+    assert run.parallelism.range_size(64 * MB) == 4 * MB
