@@ -42,7 +42,7 @@ class HttpRoute:
 
 
 def routes() -> Iterator[HttpRoute]:
-    """The routes of the control API, the peer port and the webhooks, with placeholders filled in."""
+    """The routes of control API, peer port and webhooks, with placeholders filled in."""
     for route in ROUTES:
         yield HttpRoute("api", route.method, route.template.format(**_PARTS))
     for call in Call.__subclasses__():

@@ -185,7 +185,7 @@ async def test_concurrent_callers_share_one_download(node: LocalNode, data: byte
     async with resolving(node, data) as (resolve, origin):
         assert await asyncio.gather(*(resolve(FILE) for _ in range(5))) == [found] * 5
         assert await resolve(FILE) == found
-        assert gets(origin) == ([None] if data else [])
+        assert gets(origin) == [None]
     assert (node.cache.blobs(), node.cache.used) == ({found.digest: len(data)}, len(data))
 
 

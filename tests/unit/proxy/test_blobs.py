@@ -228,7 +228,7 @@ async def test_all_ranges_of_a_request_are_fetched_at_once(proxy: RunningProxy) 
 async def test_an_error_half_way_is_an_incomplete_body(proxy: RunningProxy, ranges: str) -> None:
     """The connection closes short of Content-Length: clients resume, or fail, never accept it."""
     source = proxy.node.origins.add(DATA, hold_at=CHUNK)
-    source.breaks = {0: 2 * CHUNK, 1: 1}
+    source.breaks = {0: 2 * CHUNK} | dict.fromkeys(range(1, 9), 1)
     source.break_with = refusal()
     async with proxy.client.get(proxy.url + PATH, headers={"Range": ranges}) as answer:
         await answer.content.readuntil(DATA[:2])
