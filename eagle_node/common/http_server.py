@@ -278,6 +278,8 @@ class BodyWriter:
 
     def write(self, data: memoryview) -> None:
         """Send bytes; blocks. One thread calls it at a time."""
+        if self._is_closed:
+            raise ConnectionAbortedError("the response has ended")
         self._left -= len(data)
         if self._left <= 0:
             self._last = bytes(data[-1:])
@@ -290,7 +292,7 @@ class BodyWriter:
 
     def _write_encrypted(self, data: bytes) -> None:
         self._writing = asyncio.run_coroutine_threadsafe(self._response.write(data), self._loop)
-        if self._is_closed:
+        if self._is_closed:  # the block has ended meanwhile
             self._writing.cancel()
         try:
             self._writing.result()
