@@ -20,7 +20,7 @@ from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import Clock, RateLimit, background, monotonic
+from eagle_node.common.tasks import Clock, RateLimit, background, monotonic, retrieve_error
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest, NodeId, Origin, digest_of
 from eagle_node.config.config import Config
@@ -538,7 +538,8 @@ class Nodes(AsyncExitStack):
     ) -> asyncio.Task[bytes]:
         """`LocalNode.read` in a task, which ends with the test."""
         task = asyncio.create_task(node.read(blob, wanted, **options))
-        self.push_async_callback(asyncio.gather, task, return_exceptions=True)
+        task.add_done_callback(retrieve_error)
+        self.push_async_callback(asyncio.wait, [task])
         self.callback(task.cancel)
         return task
 

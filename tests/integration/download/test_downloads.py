@@ -288,7 +288,7 @@ async def test_a_download_that_hangs_is_replaced_behind_the_open_response(
 ) -> None:
     node = await nodes.start(origin_source=source, deadline_s=1.0)
     node.origins.add(DATA)
-    assert await asyncio.gather(node.read(BLOB), node.read(BLOB)) == [DATA, DATA]
+    assert set(await asyncio.gather(node.read(BLOB), node.read(BLOB))) == {DATA}
     assert by_label(node.metrics.blob_failures) == {"NoProgress": 1}
 
 

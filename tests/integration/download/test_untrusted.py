@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -41,7 +42,7 @@ async def lying(nodes: Nodes, data: bytes = FALSE) -> LocalNode:
     return liar
 
 
-async def victim_of(nodes: Nodes, other: LocalNode, trust: Trust, **options: float) -> LocalNode:
+async def victim_of(nodes: Nodes, other: LocalNode, trust: Trust, **options: Any) -> LocalNode:
     """A node that asks ``other``: as a holder if its seeder is configured, else as its seeder."""
     seeder = other
     if trust is Trust.CONFIGURED:
@@ -194,7 +195,7 @@ async def test_a_seeder_passes_on_no_roots_of_a_lying_holder(nodes: Nodes) -> No
     reading = nodes.start_reading(child, BLOB, who=ANONYMOUS)
     await child.download(BLOB)
     finish(liar)
-    assert await asyncio.gather(own, reading) == [DATA, DATA]
+    assert await own == await reading == DATA
     assert total(child.metrics.peer_download_bytes) == SIZE
 
 
