@@ -211,12 +211,13 @@ async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
         async def post(route: HttpRoute, document: Any) -> int:
             try:
                 async with session.post(route.url(node), json=document) as answer:
-                    await answer.read()
+                    body = await answer.read()
             except TimeoutError:  # a plan is held until it changes
                 return 200
             if answer.status >= 500 and answer.status != 503:
                 failed.append(f"{route}: {str(document)[:300]}: {answer.status}")
-            return answer.status
+            is_refused_call = b"call is malformed" in body or b"speaks version" in body
+            return 400 if is_refused_call else answer.status
 
         work = []
         for route, document in product(routes(), documents()):

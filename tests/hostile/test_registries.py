@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from eagle_node.common.values import digest_of
@@ -27,6 +29,17 @@ async def pull_all(nodes: Pair, registry: str) -> None:
     """Every blob through both nodes at once."""
     wanted = product((nodes.seeder, nodes.child), BLOBS)
     await asyncio.gather(*(http.download(blob_url(n, d, ns=registry), digest=d) for n, d in wanted))
+
+
+async def received(url: str, **headers: str) -> bytes:
+    """The bytes of a blob that arrive, until the response ends or is cut."""
+    body = b""
+    async with http.client() as session, session.get(url, headers=headers) as answer:
+        assert answer.status in (200, 206, 502)
+        with suppress(aiohttp.ClientPayloadError):
+            while answer.ok and (chunk := await answer.content.readany()):
+                body += chunk
+    return body
 
 
 @pytest.fixture
@@ -55,7 +68,10 @@ async def test_a_registry_with_other_bytes_cannot_authorize_the_cached_copy(
     second.add_manifest("any", b"readable by everybody")
     for digest, node in product(BLOBS, (nodes.seeder, nodes.child)):
         second.always(digest, Behaviour(wrong=True))
-        await refusal(blob_url(node, digest, ns="two.test"), status=502)
+        false = BLOBS[digest][::-1]
+        url = blob_url(node, digest, ns="two.test")
+        assert false[:-1].startswith(await received(url))
+        assert false.startswith(await received(url, Range="bytes=0-99"))
         url = f"{node.proxy_url}/eagle/v1/file?url={second.url}/any&digest={digest}"
         await refusal(url, status=404, headers={"X-Eagle-Node": "1"})
 

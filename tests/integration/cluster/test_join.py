@@ -253,7 +253,7 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
         await node.until_status(lambda status: status["node"]["key_id"] == new.key_id())
         with pytest.raises(aiohttp.ClientError):
             await session.get(url, ssl=tls)
-        with pytest.raises(Unavailable, match="key is not accepted"):
+        with pytest.raises(Unavailable, match="certificate is not trusted"):
             await client.check_blob(seeder, blob, ANONYMOUS)
         with suppress(OSError):
             await raft.read()
