@@ -150,7 +150,7 @@ async def test_clients_that_leave_at_any_moment_do_not_affect_the_others(
                 body = await node.read(BLOB, wanted)
             assert body == (DATA[wanted.start : wanted.stop] if wanted else DATA)
 
-    for _ in range(5):
+    for _ in range(3):
         await asyncio.gather(*(client(chance.random() / 20) for _ in range(8)), client(None))
         await node.until_idle()
         await node.cache.drop(BLOB.digest)

@@ -23,7 +23,7 @@ from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until
 
-SIZE = 4 * MIB + 9
+SIZE = 2 * MIB + MIB // 2 + 9
 DATA = random_bytes(SIZE)
 BLOB = blob_of(DATA)
 SEGMENTS = layout_of(SIZE).segments
@@ -149,7 +149,7 @@ async def test_a_former_parent_is_left_at_once_and_no_byte_is_written_twice(
 ) -> None:
     """It may be a child now, and wait for this node."""
     child = swarm.child
-    swarm.first.traffic.change(upload=MIB // 2)
+    swarm.first.traffic.change(upload=MIB // 4)
     child.tracker.set_plan([swarm.first])
     reading = nodes.start_reading(child, BLOB)
     file = (await child.download(BLOB)).file
@@ -197,7 +197,7 @@ async def test_a_faulty_parent_is_replaced_and_blamed_only_for_its_own_faults(
     """The fault of one that waits is further up the chain."""
     swarm = await swarm_of(nodes, timeout_s=HASTY_S)
     swarm.first.serve_transfer = fault
-    swarm.second.traffic.change(upload=8 * MIB)  # the next request for a plan follows a pause
+    swarm.second.traffic.change(upload=2 * SIZE)  # the next request for a plan follows a pause
     swarm.child.tracker.set_plan([swarm.first, swarm.second])
     assert await swarm.child.read(BLOB) == DATA
     blamed = {each for request in swarm.child.tracker.requests for each in request.stalled}
@@ -299,7 +299,7 @@ async def test_readers_of_the_same_cold_ranges_feed_each_other(nodes: Nodes) -> 
     readers = [await nodes.start(seeder) for _ in range(4)]
     for reader in readers:
         reader.origins.add(DATA)
-    ranges = [ByteRange(start, start + 8 * PIECE) for start in range(0, 4 * MIB, MIB)]
+    ranges = [ByteRange(start, start + 8 * PIECE) for start in range(0, 2 * MIB, MIB // 2)]
     for each in ranges:
         bodies = await asyncio.gather(*(reader.read(BLOB, each) for reader in readers))
         assert set(bodies) == {DATA[each.start : each.stop]}

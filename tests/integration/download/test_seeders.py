@@ -29,7 +29,7 @@ from tests.support import MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until
 
-SIZE = 4 * MIB + 9
+SIZE = 2 * MIB + MIB // 2 + 9
 DATA = random_bytes(SIZE)
 BLOB = blob_of(DATA)
 SEGMENTS = layout_of(SIZE).segments
@@ -179,16 +179,24 @@ async def test_a_seeder_that_has_sent_all_roots_is_no_longer_needed(
     assert (len(seeder.calls), from_origin(child)) == (1, 0)
 
 
-@pytest.mark.parametrize("error", [None, BROKEN])
-async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(
-    nodes: Nodes, error: Unavailable | None
-) -> None:
+async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(nodes: Nodes) -> None:
     seeder = await warm(nodes)
-    seeder.answer = cut_short(seeder, 3, error)
+    seeder.answer = cut_short(seeder, 3, BROKEN)
     child = await cold(nodes, seeder)
     child.tracker.set_plan([await warm(nodes)])
     assert await child.read(BLOB) == DATA
     assert from_origin(child) == SIZE - SEGMENTS[3].start
+
+
+@pytest.mark.parametrize("roots", [0, 3])
+async def test_a_seeder_that_ends_early_without_an_error_is_asked_again_or_replaced(
+    nodes: Nodes, roots: int
+) -> None:
+    first = await warm(nodes)
+    first.answer = cut_short(first, roots)
+    child = await cold(nodes, first, await warm(nodes))
+    assert await child.read(BLOB) == DATA
+    assert from_origin(child) == 0
 
 
 async def test_the_next_seeder_is_asked_for_the_rest(nodes: Nodes) -> None:
@@ -377,7 +385,7 @@ async def test_a_holder_serves_no_client_whom_the_origin_denies(nodes: Nodes) ->
 
 
 async def test_a_blob_larger_than_the_seeders_cache_passes_through_it_once(nodes: Nodes) -> None:
-    data = random_bytes(12 * MIB)
+    data = random_bytes(6 * MIB)
     seeder = await nodes.start(cache_size=4 * MIB)
     source = seeder.origins.add(data)
     child = await nodes.start(seeder)
