@@ -38,6 +38,8 @@ MIN_WINDOW = 2 << 20
 """Bytes of the smallest window."""
 PEER_WAIT_S = 3.0
 """How long a full window waits for an upload that lags, and for the first one to begin."""
+MAX_RELAPSES = 16
+"""Repaired pieces may be found damaged again so often. Then the disk is given up."""
 _CATCH_UP = 4
 """If the digest lags, each write hashes so many times its own length."""
 
@@ -128,6 +130,8 @@ class BlobFile:
         self._is_verified = is_verified
         self._error: EagleError | None = None
         self._received = 0
+        self._dropped = IntervalSet()
+        self._relapses = 0
 
         self._sha256 = hashlib.sha256()
         self._digested = 0
@@ -485,10 +489,14 @@ class BlobFile:
         with self._lock:
             gone = IntervalSet(self._have.gaps(self.range))  # a window may have moved, too
             here = [part for run in IntervalSet(runs) for part in gone.gaps(run)]
+            self._relapses += any(list(self._dropped.gaps(run)) != [run] for run in here)
             for run in here:
+                self._dropped.add(run)
                 self._have.discard(run)
                 for part in self._final.gaps(run):
                     self._hashes.known.discard(part)
+        if self._relapses >= MAX_RELAPSES:
+            self.fail(self._disk.take_out_of_use("it returns other bytes than were written"))
         self.changed.notify()
         if here and is_new:
             self._on_damage(self, sum(-(-run.length // self.layout.piece_size) for run in here))

@@ -65,11 +65,15 @@ class Disk:
             with self.reading():
                 yield
         except OSError as error:
-            text = f"cannot write to {self._name}: {error.strerror}"
-            if not self._write_error:
-                log.warning("%s; pulls pass through until it works again", text)
-            self._write_error = text
-            raise DiskFailure(text) from error
+            raise self.take_out_of_use(str(error.strerror)) from error
+
+    def take_out_of_use(self, reason: str) -> DiskFailure:
+        """The disk takes no new blobs until a `probe` succeeds. Returns the error to raise."""
+        text = f"cannot write to {self._name}: {reason}"
+        if not self._write_error:
+            log.warning("%s; pulls pass through until it works again", text)
+        self._write_error = text
+        return DiskFailure(text)
 
     async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
         """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall."""

@@ -69,6 +69,10 @@ class Unreachable(Unavailable):
     """Another node cannot be reached."""
 
 
+class SizeMismatch(Unavailable):
+    """A source has another size of a blob than the bytes so far."""
+
+
 class NoProgress(Unavailable):
     """A download has passed its deadline without a byte."""
 

@@ -216,7 +216,6 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
     Each handler runs in a task. ``connections`` counts that task as an idle connection, so TLS
     handshakes are limited too.
     """
-    loop = asyncio.get_running_loop()
 
     async def connect(accepted: socket.socket) -> None:
         try:
@@ -230,7 +229,7 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
     async with TaskSet() as handshakes:
         while True:
             try:
-                accepted, peer = await loop.sock_accept(listener)
+                accepted, peer = await _next_connection(listener)
             except OSError as error:  # usually for lack of file descriptors
                 log.warning("no connection is accepted for 1 s: %s", error.strerror)
                 await asyncio.sleep(1)
@@ -238,6 +237,23 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
             handshake = handshakes.spawn(connect(accepted), name="connection")
             connections.opened(handshake, str(peer[0]), handshake.cancel)
             handshake.add_done_callback(connections.closed)
+
+
+async def _next_connection(listener: socket.socket) -> tuple[socket.socket, tuple[object, ...]]:
+    """``loop.sock_accept`` logs an error and loses a connection that arrives as it is cancelled."""
+    loop = asyncio.get_running_loop()
+    number = listener.fileno()
+    while True:
+        with suppress(BlockingIOError):
+            accepted, peer = listener.accept()
+            accepted.setblocking(False)
+            return accepted, peer
+        is_readable = asyncio.Event()
+        loop.add_reader(number, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(number)
 
 
 class BodyWriter:

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.values import Origin
 from eagle_node.registry.credentials import Credentials
@@ -142,7 +142,7 @@ class Download:
                 self._cache.release(file)
             await self._wait_for_reader()
         if self.file.size != size:
-            raise Unavailable(
+            raise SizeMismatch(
                 f"sources disagree on the size of {self.digest}: {self.file.size} and {size}"
             )
         return self.file

@@ -21,6 +21,7 @@ from eagle_node.common.errors import (
     DiskFailure,
     EagleError,
     NoProgress,
+    SizeMismatch,
     Unavailable,
 )
 from eagle_node.common.metrics import Metrics
@@ -198,7 +199,8 @@ class Downloads:
         self._metrics.blob_failures.labels(type(error).__name__).inc()
         level = logging.INFO if isinstance(error, Denied | DiskFailure) else logging.WARNING
         log.log(level, "fetching %s failed: %s", download.digest, error)
-        if download.has_begun and isinstance(error, DigestMismatch | DiskFailure | NoProgress):
+        is_spoiled = isinstance(error, DigestMismatch | DiskFailure | NoProgress | SizeMismatch)
+        if download.has_begun and is_spoiled:
             self._cache.discard(download.file, error)
             if isinstance(error, DigestMismatch):
                 self._metrics.digest_mismatches.labels(download.file.source).inc()

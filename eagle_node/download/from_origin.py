@@ -12,7 +12,7 @@ from functools import partial
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer
-from eagle_node.common.errors import Denied, DiskFailure, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DiskFailure, EagleError, SizeMismatch, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
@@ -125,7 +125,7 @@ class ResumingStream:
     def _begin(self, stream: ByteStream) -> int:
         """Check a response. Returns how many of its bytes are known already."""
         if self._size not in (None, stream.size):
-            raise Unavailable(
+            raise SizeMismatch(
                 f"{self._subject} changed while it was read: {stream.size} bytes, not {self._size}"
             )
         self._size = stream.size

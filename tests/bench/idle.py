@@ -63,9 +63,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
             "nodes": len(rows),
             "everything": options.everything,
         },
-        limit=Limit(
-            "resident memory of aiohttp imported and idle", bare_mib, "MiB"
-        ),
+        limit=Limit("resident memory of aiohttp imported and idle", bare_mib, "MiB"),
         baseline={"rss_mib": bare_mib},
         result=result,
         ratio=max(memory) / bare_mib,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -107,6 +107,16 @@ async def test_a_blob_whose_size_changes_is_not_resumed(nodes: Nodes, node: Loca
     source.data = DATA
     with pytest.raises(Unavailable, match="changed while it was read"):
         await reading
+
+
+async def test_a_partial_blob_with_a_wrong_size_is_not_kept(node: LocalNode) -> None:
+    source = node.origins.add(DATA)
+    source.data = DATA + DATA
+    await assert_reads(node, 0, count=100)
+    source.data = DATA
+    with suppress(Unavailable):
+        await node.read(BLOB)
+    assert await node.read(BLOB) == DATA
 
 
 async def test_a_footer_gets_its_own_connection(nodes: Nodes, node: LocalNode) -> None:

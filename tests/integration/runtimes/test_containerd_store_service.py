@@ -1,4 +1,4 @@
-"""A changing content store, with a real cache and BitTorrent session."""
+"""A changing content store, with a real cache."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 
-from eagle_node.common.errors import Unavailable
-from eagle_node.common.metrics import total
+from eagle_node.cache.cache import BlobCache
+from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd_store import STORE, ContainerdStore
-from tests.integration.download import builders
 from tests.support.waiting import until
-from tests.unit.cache.builders import content, ingest
+from tests.unit.cache.builders import content, ingest, make_cache, opened, read_back, read_now
 
 DATA = [content(2 << 20, seed) for seed in range(3)]
 
@@ -39,43 +38,42 @@ def blob_path(directory: Path, digest: Digest) -> Path:
 @asynccontextmanager
 async def running_store(
     directory: Path, **options: Any
-) -> AsyncIterator[tuple[ContainerdStore, builders.Parts]]:
+) -> AsyncIterator[tuple[ContainerdStore, BlobCache]]:
+    metrics = options.pop("metrics", Metrics())
     config = Config(containerd_store=directory / "root", **options)
-    async with builders.parts(directory / "cache") as parts:
-        parts.downloads.seeding.http_port = 6969
+    async with make_cache(directory / "cache") as cache:
         store = ContainerdStore(
             config,
-            cache=parts.cache,
-            downloads=parts.downloads,
-            metrics=parts.metrics,
+            cache=cache,
+            metrics=metrics,
             index=directory / "containerd-store.sqlite",
             scan_s=0.05,
             idle_s=0.3,
         )
         async with store, background(store.run(), name="containerd store"):
-            yield store, parts
+            yield store, cache
 
 
-async def until_offered(store: ContainerdStore, *digests: Digest) -> None:
-    """Wait until exactly these blobs are verified, and offered to peers."""
-    await until(lambda: (store.state.blobs, {*store.offered()}) == (len(digests), {*digests}))
+async def until_offered(cache: BlobCache, *digests: Digest) -> None:
+    """Wait until exactly these blobs are verified, and offered."""
+    await until(lambda: {*cache.external_blobs()} == {*digests})
 
 
 async def test_a_missing_store_is_reported_once_and_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    async with running_store(tmp_path) as (store, parts):
+    async with running_store(tmp_path) as (store, cache):
         error = await until(lambda: store.state.error)
         assert "does not exist: start containerd, or give its root" in error
         digests = [put(tmp_path, data) for data in DATA]
-        await until_offered(store, *digests)
+        await until_offered(cache, *digests)
         assert (store.state.error, store.state.bytes) == ("", 6 << 20)
         aside = (tmp_path / "root").rename(tmp_path / "aside")
-        await until_offered(store)
-        assert all(digest not in parts.cache for digest in digests)
+        await until_offered(cache)
+        assert all(digest not in cache for digest in digests)
         aside.rename(tmp_path / "root")
-        await until_offered(store, *digests)
+        await until_offered(cache, *digests)
     lines = [each for each in caplog.records if "containerd's content" in each.message]
     assert all(one.message != other.message for one, other in pairwise(lines))
     # A scan during a change of the directories may report another reason first.
@@ -84,67 +82,49 @@ async def test_a_missing_store_is_reported_once_and_recovers(
 
 async def test_a_restart_reads_only_changed_files_again(tmp_path: Path) -> None:
     digests = [put(tmp_path, data) for data in DATA]
-    async with running_store(tmp_path) as (store, _):
-        await until_offered(store, *digests)
-        torrents = dict(store.offered())
+    async with running_store(tmp_path) as (store, cache):
+        await until_offered(cache, *digests)
     put(tmp_path, DATA[0])
     # At this rate only requested files are verified.
-    async with running_store(tmp_path, containerd_verify_rate=1) as (store, _):
-        await until_offered(store, *digests[1:])
+    async with running_store(tmp_path, containerd_verify_rate=1) as (store, cache):
+        await until_offered(cache, *digests[1:])
         await store.ready(digests[0])
-        await until_offered(store, *digests)
-        assert store.offered() == torrents
+        await until_offered(cache, *digests)
+        assert [await read_back(cache, each) for each in digests] == DATA
 
 
 async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -> None:
     right, wrong = put(tmp_path, DATA[0]), put(tmp_path, DATA[1], name=digest_of(DATA[2]))
-    async with running_store(tmp_path, containerd_verify_rate=1) as (store, parts):
+    metrics = Metrics()
+    async with running_store(tmp_path, containerd_verify_rate=1, metrics=metrics) as (store, cache):
         await until(lambda: store.state.unverified == 2)
         for digest in (right, wrong):
-            await parts.downloads.ready(digest)
-        assert (right in parts.cache, wrong in parts.cache) == (True, False)
-        assert store.state.corrupt == total(parts.metrics.digest_mismatches) == 1
+            await cache.look_outside(digest)
+        assert (right in cache, wrong in cache) == (True, False)
+        assert store.state.corrupt == total(metrics.digest_mismatches) == 1
 
 
 async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
     digest = put(tmp_path, DATA[0])
-    async with running_store(tmp_path) as (store, parts):
-        await until_offered(store, digest)
+    async with running_store(tmp_path) as (store, cache):
+        await until_offered(cache, digest)
         assert await store.verify(digest)
         blob_path(tmp_path, digest).write_bytes(DATA[1])
-        assert parts.cache.open(digest) is None
-        with pytest.raises(Unavailable):
-            await parts.downloads.seeding.torrents_of(digest)
-        await until_offered(store)
+        assert await cache.open(digest) is None
+        await until_offered(cache)
         await until(lambda: store.state.corrupt == 1)
         put(tmp_path, DATA[0])
-        await until_offered(store, digest)
+        await until_offered(cache, digest)
 
 
 async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
-    async with running_store(tmp_path, containerd_dedupe=True) as (store, parts):
-        cache = parts.cache
+    async with running_store(tmp_path, containerd_dedupe=True) as (_, cache):
         read, pinned, idle = [await ingest(cache, data) for data in DATA]
         await cache.pin(pinned, pinned=True)
-        reader = cache.open(read)
-        assert reader is not None
-        await until_offered(store, *(put(tmp_path, data) for data in DATA))
-        await until(lambda: not cache.has_own_copy(idle))
-        assert (cache.has_own_copy(read), await reader.read()) == (True, DATA[0])
-        reader.close()
+        async with opened(cache, read) as file:
+            await until_offered(cache, *(put(tmp_path, data) for data in DATA))
+            await until(lambda: not cache.has_own_copy(idle))
+            assert (cache.has_own_copy(read), read_now(file)) == (True, DATA[0])
         await until(lambda: cache.used == 2 << 20)
         assert (cache.has_own_copy(pinned), cache.has_own_copy(read)) == (True, False)
-        assert parts.downloads.seeding.external().keys() >= {read, idle}
-        reader = cache.open(idle)
-        assert reader is not None
-        assert await reader.read() == DATA[2]
-        reader.close()
-
-
-async def test_max_torrents_replaces_the_least_recently_used_offer(tmp_path: Path) -> None:
-    digests = {put(tmp_path, data) for data in DATA}
-    async with running_store(tmp_path, max_torrents=11) as (store, parts):
-        await until(lambda: (store.state.blobs, len(store.offered())) == (3, 1))
-        other = min(digests - store.offered().keys())
-        torrents = await parts.downloads.seeding.torrents_of(other)
-        assert store.offered() == {other: torrents}
+        assert await read_back(cache, idle) == DATA[2]

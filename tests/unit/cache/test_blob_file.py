@@ -20,9 +20,9 @@ from hypothesis.stateful import (
     rule,
 )
 
-from eagle_node.cache.blob_file import BlobFile, Cursor, Reading, Writer, WrongPiece
+from eagle_node.cache.blob_file import MAX_RELAPSES, BlobFile, Cursor, Reading, Writer, WrongPiece
 from eagle_node.cache.cache import BlobCache
-from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.common.errors import DigestMismatch, DiskFailure, Unavailable
 from eagle_node.common.layout import piece_size_of
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.threads import start_thread
@@ -300,3 +300,20 @@ class BlobFileMachine(RuleBasedStateMachine):
 
 TestBlobFileUnderRandomHistories = BlobFileMachine.TestCase
 TestBlobFileUnderRandomHistories.settings = settings(max_examples=20, stateful_step_count=25)
+
+
+async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> None:
+    first = ByteRange(0, piece_size_of(len(DATA)))
+    async with make_cache(tmp_path) as cache, creating(cache, DATA) as file:
+        [path] = tmp_path.glob("**/data")
+
+        async def repair_and_read() -> bytes:
+            await fill(file, DATA, first)
+            overwrite(path, 0, b"spoiled")
+            return read_now(file, first)
+
+        for _ in range(MAX_RELAPSES):
+            assert await repair_and_read() == b""
+        with pytest.raises(DiskFailure, match="other bytes than were written"):
+            await repair_and_read()
+        assert "other bytes" in cache.problem
