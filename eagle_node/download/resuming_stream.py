@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
 from eagle_node.cache.files import BUFFER_SIZE
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.registry.health import retry_after_s
@@ -166,7 +166,7 @@ class ResumingStream:
 
     def _begin(self, response: ByteStream) -> None:
         if self._size not in (None, response.size):
-            raise Unavailable(
+            raise SizeMismatch(
                 f"{self._subject} changed while it was read: {response.size} bytes, "
                 f"not {self._size}"
             )
