@@ -305,7 +305,7 @@ TestBlobFileUnderRandomHistories.settings = settings(max_examples=20, stateful_s
 async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> None:
     first = ByteRange(0, piece_size_of(len(DATA)))
     async with make_cache(tmp_path) as cache, creating(cache, DATA) as file:
-        [path] = tmp_path.glob("**/data")
+        [path] = await start_thread(list, tmp_path.glob("**/data"))
 
         async def repair_and_read() -> bytes:
             await fill(file, DATA, first)
