@@ -20,6 +20,7 @@ import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Self
 

@@ -26,7 +26,7 @@ from eagle_node.common.errors import DigestMismatch, DiskFailure, Unavailable
 from eagle_node.common.layout import piece_size_of
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.threads import start_thread
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import digest_hex, digest_of
 from tests.unit.cache.builders import (
     MIB,
     ORIGIN,
@@ -305,7 +305,8 @@ TestBlobFileUnderRandomHistories.settings = settings(max_examples=20, stateful_s
 async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> None:
     first = ByteRange(0, piece_size_of(len(DATA)))
     async with make_cache(tmp_path) as cache, creating(cache, DATA) as file:
-        [path] = await start_thread(list, tmp_path.glob("**/data"))
+        name = digest_hex(file.digest)
+        path = tmp_path / name[:2] / name / "data"
 
         async def repair_and_read() -> bytes:
             await fill(file, DATA, first)
