@@ -33,7 +33,7 @@ from statistics import median
 from typing import Any
 
 from tests.bench.report import Limit, Report, bench
-from tests.bench.usage import Fetched, fetch
+from tests.bench.usage import Fetched, fetch, touch_memory
 from tests.support import MIB, http
 from tests.support.images import Descriptor, push, random_image
 from tests.support.netns import network
@@ -107,7 +107,7 @@ async def _through_nodes(
     The cached copy is verified outside the timing.
     """
     node = await here.node("reader", *holder.pins)
-    await asyncio.to_thread(_touch_memory, here.directory / "touched", 2 * blob.size)
+    await asyncio.to_thread(touch_memory, here.directory / "touched", 2 * blob.size)
     url, digest = blob_url(node, blob.digest), blob.digest if hashed else None
     pids = {"holder": holder.process.pid, "reader": node.process.pid}
     fetched = await fetch(url, pids, digest=digest, namespace=node.namespace)
@@ -116,14 +116,6 @@ async def _through_nodes(
     await node.aclose()
     await asyncio.to_thread(shutil.rmtree, node.directory)
     return fetched, origin_bytes
-
-
-def _touch_memory(path: Path, size: int) -> None:
-    """Fill ``size`` bytes of the page cache, then free them."""
-    with path.open("wb") as file:
-        for _ in range(size // MIB):
-            file.write(bytes(MIB))
-    path.unlink()
 
 
 def _figures(size: int, samples: Sequence[Fetched]) -> dict[str, Any]:

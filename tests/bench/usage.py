@@ -5,21 +5,41 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 
+from tests.support import MIB
 from tests.support.http import BadAnswer
 from tests.support.process import command_in
+
+IDLE_CORES = 0.03
+"""Processes that use less CPU than this are idle."""
+_IDLE_WINDOW_S = 0.25
 
 
 def cpu_seconds(pid: int) -> float:
     """User and system time of a process and all its threads so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    clock = ~pid << 3 | 2  # Linux's clock_getcpuclockid(3), which `time` lacks
+    return time.clock_gettime(clock)
+
+
+def main_thread_cpu_seconds(pid: int) -> float:
+    """CPU time of a process's first thread so far. In a node it runs the event loop."""
+    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
+
+
+async def until_idle(pids: Sequence[int], *, timeout_s: float = 20.0) -> None:
+    """Wait until each process is idle, or for ``timeout_s``."""
+    for _ in range(int(timeout_s / _IDLE_WINDOW_S)):
+        before = {pid: cpu_seconds(pid) for pid in pids}
+        await asyncio.sleep(_IDLE_WINDOW_S)
+        if all(cpu_seconds(pid) - before[pid] < IDLE_CORES * _IDLE_WINDOW_S for pid in pids):
+            return
 
 
 def group_cpu_seconds(leader: int) -> float:
@@ -53,6 +73,18 @@ def resident_mib(pid: int) -> float:
     return memory_mib(pid)["VmRSS"]
 
 
+def touch_memory(path: Path, size: int) -> None:
+    """Fill ``size`` bytes of the page cache through the file ``path``, then free them.
+
+    A hypervisor reclaims memory that is idle for some seconds. Faulting it back in costs up to five
+    times the write.
+    """
+    with path.open("wb") as file:
+        for _ in range(size // MIB):
+            file.write(bytes(MIB))
+    path.unlink()
+
+
 @dataclass(frozen=True, slots=True)
 class Fetched:
     """A body that all clients have read to its end."""
@@ -61,6 +93,8 @@ class Fetched:
     """From the first request to the last byte, without the clients' start-up."""
     cpu_s: Mapping[str, float]
     """CPU time meanwhile: of ``client``, and of each server by its name."""
+    hashing_s: float
+    """The part of the clients' CPU time that SHA-256 took."""
 
 
 async def fetch(
@@ -68,6 +102,7 @@ async def fetch(
     servers: Mapping[str, int],
     *,
     digest: str | None = None,
+    write_to: Path | None = None,
     clients: int = 1,
     namespace: str | None = None,
     own_session: bool = True,
@@ -75,9 +110,12 @@ async def fetch(
     """GET ``url`` with several `tests.bench.sink` at once; `BadAnswer` when one fails.
 
     ``servers`` are process groups by name. The clients hash the body only to check a ``digest``.
+    They write it to temporary files in the directory ``write_to``, if that is given.
     A client in its ``own_session`` may get a share of the CPU of its own (sched(7), autogroup).
     """
     sink = [sys.executable, "-m", "tests.bench.sink", *(["--sha256"] if digest else []), url]
+    if write_to:
+        sink.append(f"--write={write_to}")
     argv = command_in(namespace, sink)
     sinks: list[asyncio.subprocess.Process] = []
     start = partial(asyncio.create_subprocess_exec, *argv, start_new_session=own_session)
@@ -96,7 +134,7 @@ async def fetch(
             await each.wait()
     cpu_s = {name: group_cpu_seconds(pid) - before[name] for name, pid in servers.items()}
     lines = [output.decode().split() for output, _ in outputs]
-    if not all(line and (not digest or digest == f"sha256:{line[3]}") for line in lines):
+    if not all(line and (not digest or digest == f"sha256:{line[4]}") for line in lines):
         raise BadAnswer(f"GET {url}: a client has failed, or has other bytes: {lines}")
-    started, finished, used = zip(*(map(float, line[:3]) for line in lines), strict=True)
-    return Fetched(max(finished) - min(started), cpu_s | {"client": sum(used)})
+    started, finished, used, hashing = zip(*(map(float, line[:4]) for line in lines), strict=True)
+    return Fetched(max(finished) - min(started), cpu_s | {"client": sum(used)}, sum(hashing))
