@@ -59,10 +59,10 @@ class GoProgram:
         return self.path
 
 
-def _containerd(version: str) -> GoProgram:
+def _containerd(version: str, command: str = "containerd") -> GoProgram:
     module = "github.com/containerd/containerd" + ("/v2" if version.startswith("v2") else "")
     return GoProgram(
-        package=f"{module}/cmd/containerd",
+        package=f"{module}/cmd/{command}",
         version=version,
         tags=_TAGS,
         stamp=f"{module}/version.Version",
@@ -70,6 +70,8 @@ def _containerd(version: str) -> GoProgram:
 
 
 CONTAINERDS = {version: _containerd(version) for version in ("v1.7.32", "v2.2.10", "v2.4.2")}
+CTR = _containerd("v2.4.2", "ctr")
+"""A client that pulls through containerd's transfer service. Only benchmarks build it."""
 
 
 def containerd(version: str) -> Path:

@@ -20,6 +20,13 @@ disabled_plugins = ["io.containerd.grpc.v1.cri"]
 address = "{socket}"
 """
 
+PARALLEL_RANGES = """\
+[plugins."io.containerd.transfer.v1.local"]
+max_concurrent_downloads = {count}
+concurrent_layer_fetch_buffer = {size}
+"""
+"""With these settings containerd 2.1 and later fetch ``count`` ranges of ``size`` bytes at once."""
+
 SNAPSHOTTER = "native"
 """Copies files, so it works on every file system; overlayfs does not stack on itself."""
 
@@ -61,6 +68,12 @@ class Containerd:
         fetch += ["--user", user] if user else []
         await self._ctr(*fetch, reference, timeout=timeout)
 
+    async def transfer(self, reference: str, *, timeout: float = 300) -> None:
+        """As `fetch`, but the daemon fetches, with its own settings. It needs ``ctr`` 2.x."""
+        pull = ["images", "pull", "--hosts-dir", str(self._hosts)]
+        pull.append("--all-platforms")  # unpacks none of them
+        await self._ctr(*pull, reference, timeout=timeout)
+
     def received(self) -> int:
         """Bytes in the content store's files, those of unfinished blobs included."""
         files = [*self._store.glob("blobs/sha256/*"), *self._store.glob("ingest/*/data")]
@@ -98,12 +111,20 @@ class Containerd:
 
 @asynccontextmanager
 async def containerd(
-    directory: Path, *routes: Route, namespace: str | None = None, env: Mapping[str, str] = OFFLINE
+    directory: Path,
+    *routes: Route,
+    namespace: str | None = None,
+    env: Mapping[str, str] = OFFLINE,
+    settings: str = "",
 ) -> AsyncIterator[Containerd]:
-    """Run containerd; ``ctr`` resolves and fetches, so it runs in the same namespace."""
+    """Run containerd; ``ctr`` resolves and fetches, so it runs in the same namespace.
+
+    ``settings`` are added to its configuration file. ``PATH`` in ``env`` selects the release.
+    """
     with short_directory() as sockets:
         socket = sockets / "containerd.sock"
-        config = write(directory / "config.toml", CONFIG.format(directory=directory, socket=socket))
+        text = CONFIG.format(directory=directory, socket=socket) + settings
+        config = write(directory / "config.toml", text)
         client = Containerd(directory, socket, namespace, env)
         for route in routes:
             server = f'server = "http://{route.origin}"\n' if route.origin else ""
