@@ -14,12 +14,14 @@ import contextlib
 import itertools
 import json
 import os
+import tempfile
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.process import CommandFailed, run
+from tests.support import write
+from tests.support.process import CommandFailed, run, running
 
 BURST_S = 0.005
 """The tbf bucket size in seconds: above the kernel's timer resolution, but negligible."""
@@ -27,6 +29,8 @@ MIN_BURST = 96 << 10
 """Bytes: tbf needs room for whole packets at low rates."""
 QUEUE_LATENCY = "50ms"
 """How long a packet may wait in a shaper before it is dropped (tc-tbf(8) ``latency``)."""
+DELAYED_PACKETS = 10_000
+"""The queue of a delay line. It is long, so that only shapers drop packets."""
 
 CONGESTION_CONTROL = "cubic"
 """Linux's default. It is fixed so that results do not depend on the machine's setting."""
@@ -125,12 +129,14 @@ async def network(
     zones: Mapping[str, Sequence[str]] | Sequence[str],
     *,
     rate: int | None = None,
+    rtt_ms: float = 0.0,
     congestion_control: str = CONGESTION_CONTROL,
 ) -> AsyncIterator[Network]:
     """Create hosts by zone, or by name in one zone. Each link is shaped to ``rate`` bits/s.
 
     Zone uplinks are unshaped until `Network.shape` is called. CAP_NET_ADMIN is required.
     ``congestion_control`` is the kernel's name of the algorithm for all connections between hosts.
+    ``rtt_ms`` is added to the round trip between any two hosts, over IPv4.
     """
     by_zone = zones if isinstance(zones, Mapping) else {"": zones}
     prefix = f"eagle-{os.getpid()}-{next(_sequence)}"
@@ -142,12 +148,17 @@ async def network(
     switch = f"{prefix}-switch"
     await _remove_orphans()
     _allow_neighbours()
-    async with _cleanup_process([switch, *(host.namespace for host in hosts)]):
+    async with AsyncExitStack() as stack:
+        namespaces = [switch, *(host.namespace for host in hosts)]
+        await stack.enter_async_context(_cleanup_process(namespaces))
         ports = await _wire(switch, hosts, list(by_zone), congestion_control)
         made = Network(switch, hosts, ports)
         if rate is not None:
             for host in hosts:
                 await made.shape(host.name, rate)
+        if rtt_ms:
+            for host in hosts:
+                await stack.enter_async_context(_delayed(host, rtt_ms / 2))
         yield made
 
 
@@ -199,6 +210,66 @@ async def _shape(namespace: str, device: str, rate: int | None) -> None:
     burst = max(MIN_BURST, int(rate / 8 * BURST_S))
     tbf = ["tbf", "rate", f"{rate}bit", "burst", f"{burst}b", "latency", QUEUE_LATENCY]
     await run([*device_at, "replace", "dev", device, "root", *tbf])
+
+
+@asynccontextmanager
+async def _delayed(host: Host, delay_ms: float) -> AsyncIterator[None]:
+    """Delay the IPv4 packets that ``host`` receives, after the shapers.
+
+        eth0 ──tc-mirred(8)── delay0 ──netem or wirefilter── delay1 ── the host's IP stack
+
+    Only one direction is delayed, because wirefilter costs CPU time for each packet.
+    """
+    async with AsyncExitStack() as stack:
+        if not await _add_netem_line(host, delay_ms):
+            await stack.enter_async_context(_wirefilter_line(host, delay_ms))
+        (link,) = json.loads(await host.ip("-j link show eth0"))
+        await host.ip(
+            f"link set delay0 txqueuelen {DELAYED_PACKETS} up",
+            f"link set delay1 address {link['address']} up",
+        )
+        # Answers leave through eth0, so the reverse path of delay1 must not be checked.
+        no_check = "echo 0 | tee /proc/sys/net/ipv4/conf/{all,delay1}/rp_filter"
+        await run(["bash", "-c", no_check], namespace=host.namespace)
+        await _tc(host, "qdisc add dev eth0 ingress")
+        redirect = "u32 match u32 0 0 action mirred egress redirect dev delay0"
+        await _tc(host, f"filter add dev eth0 ingress protocol ip {redirect}")
+        yield
+
+
+async def _add_netem_line(host: Host, delay_ms: float) -> bool:
+    """Connect ``delay0`` to ``delay1`` through netem; False if the kernel has none."""
+    await host.ip("link add delay0 type veth peer name delay1")
+    netem = f"netem delay {delay_ms}ms limit {DELAYED_PACKETS}"
+    try:
+        await _tc(host, f"qdisc add dev delay0 root {netem}")
+    except CommandFailed:
+        await host.ip("link del delay0")
+        return False
+    return True
+
+
+@asynccontextmanager
+async def _wirefilter_line(host: Host, delay_ms: float) -> AsyncIterator[None]:
+    """Connect the tap devices ``delay0`` and ``delay1`` through wirefilter(1)."""
+    await host.ip("tuntap add delay0 mode tap", "tuntap add delay1 mode tap")
+    with tempfile.TemporaryDirectory(prefix="eagle-") as directory:
+        # The first plug's name cannot have a colon, but it may be a file that holds the name.
+        plug = write(Path(directory, "plug"), "tap://delay0\n")
+        log = Path(directory, "log")
+        # It would end at the end of its input, so it gets a pipe that it holds open itself.
+        script = 'exec wirefilter -v "$0:tap://delay1" -d "$1" 0<> <(:)'
+        async with running(
+            ["bash", "-c", script, str(plug), str(delay_ms)],
+            log=log,
+            namespace=host.namespace,
+            ready=lambda: "starting" in log.read_text(),
+        ):
+            yield
+
+
+async def _tc(host: Host, command: str) -> None:
+    await run(["tc", "-n", host.namespace, *command.split()])
 
 
 @asynccontextmanager

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -39,6 +40,16 @@ async def _fetch(registry: Registry, image: Image, namespace: str) -> http.Downl
     blob = image.layers[0]
     url = f"{registry.url}/v2/app/blobs/{blob.digest}"
     return await http.download(url, digest=blob.digest, namespace=namespace)
+
+
+async def test_a_handshake_takes_at_least_the_round_trip() -> None:
+    async with network(["a", "b"], rtt_ms=200) as net:
+        with http.entered(net["a"].namespace):
+            server = socket.create_server((net["a"].address, 80))
+        with server, http.entered(net["b"].namespace):
+            started = time.monotonic()
+            socket.create_connection(server.getsockname(), timeout=30).close()
+            assert time.monotonic() - started >= 0.19
 
 
 @pytest.mark.parametrize("name", ["cubic", "reno"])
