@@ -38,6 +38,7 @@ WAVE = {
     "nodes": "",
     "rate": "Mbit/s of every node's link, each way",
     "origin_rate": "Mbit/s of the origin's link; 0: as the nodes'",
+    "rtt": "milliseconds of round trip between any two hosts",
     "zones": "",
     "border": "Mbit/s of each zone's uplink; 0: not shaped",
     "spread": "seconds over which nodes arrive",
@@ -52,7 +53,10 @@ WAVE = {
     "warm": "the first node holds the image already",
 }
 """Fields of `Scenario` that are options."""
-SHARED = {"runtime": "the nodes' clients: http or containerd", "congestion_control": "all hosts'"}
+SHARED = {
+    "runtime": "the nodes' clients: http, containerd, or discard (does not hash)",
+    "congestion_control": "all hosts'",
+}
 """Options that also apply to cases."""
 
 
@@ -71,10 +75,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     layer = int(options.size * MIB / options.layers) // TAR_BLOCK * TAR_BLOCK
     chosen = {name: getattr(options, name) for name in WAVE}
     scenario = Scenario(**chosen, **clients, sizes=(layer,) * options.layers)
-    return _report(scenario, [await _once(scenario, directory) for _ in range(options.runs)])
+    return _report(scenario, [await run_once(scenario, directory) for _ in range(options.runs)])
 
 
-async def _once(scenario: Scenario, directory: Path) -> Outcome:
+async def run_once(scenario: Scenario, directory: Path) -> Outcome:
+    """Run one wave in a temporary directory below ``directory``."""
     with tempfile.TemporaryDirectory(dir=directory) as name:
         async with prepared_wave(scenario, Path(name)) as wave:
             return await wave.run()
@@ -83,7 +88,7 @@ async def _once(scenario: Scenario, directory: Path) -> Outcome:
 async def _add_run(runs: Runs, directory: Path) -> str:
     """Run a case once, and record the outcome or the failed setup; a line about it."""
     try:
-        outcome = await _once(runs.scenario, directory)
+        outcome = await run_once(runs.scenario, directory)
     except BROKEN as error:
         runs.broken.append(first_line(error))
         return runs.broken[-1]

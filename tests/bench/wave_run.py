@@ -7,11 +7,12 @@ import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.bench.usage import cpu_seconds, peak_rss_mib
+from tests.bench import sink
+from tests.bench.usage import cpu_seconds, main_thread_cpu_seconds, peak_rss_mib, touch_memory
 from tests.bench.wave_faults import NO_ANSWER, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
@@ -51,6 +52,8 @@ class Client:
     """``host:port`` of a node's proxy, or of the origin."""
     namespace: str
     containerd: Containerd | None
+    is_discarding: bool
+    """Plain HTTP discards the bytes in the kernel, so the client costs little CPU time."""
 
     async def pull(self, pull: Pull, started: float) -> None:
         """Record the times in ``pull`` or raise `PullFailed`. ``started`` is the wave's start."""
@@ -59,6 +62,10 @@ class Client:
         try:
             if self.containerd:
                 await self.containerd.fetch(f"{NAME}/{REPOSITORY}:latest", timeout=3600)
+            elif self.is_discarding:
+                async with asyncio.TaskGroup() as group:
+                    for blob in self.image.layers:
+                        group.create_task(asyncio.to_thread(self._discard, blob.digest))
             else:
                 async with asyncio.TaskGroup() as group:
                     layers = [group.create_task(self._get(b.digest)) for b in self.image.layers]
@@ -70,7 +77,9 @@ class Client:
         pull.finished = time.monotonic() - started
 
     async def verify(self) -> None:
-        """Hash containerd's files, outside the timing. Plain HTTP has hashed the bytes."""
+        """Hash containerd's files, or the discarded layers once more, outside the timing."""
+        if self.is_discarding:
+            await replace(self, is_discarding=False).pull(Pull(node=""), time.monotonic())
         if self.containerd:
             wanted = {self.image.digest, *(blob.digest for blob in self.image.blobs)}
             if missing := wanted - await asyncio.to_thread(self.containerd.stored):
@@ -78,9 +87,16 @@ class Client:
 
     async def _get(self, digest: str) -> float:
         """The time of the first byte."""
-        begun, url = time.monotonic(), f"http://{self.address}/v2/{REPOSITORY}/blobs/{digest}"
-        got = await http.download(url, digest=digest, namespace=self.namespace)
+        begun = time.monotonic()
+        got = await http.download(self._url(digest), digest=digest, namespace=self.namespace)
         return begun + got.first_byte_s
+
+    def _discard(self, digest: str) -> None:
+        with http.entered(self.namespace):
+            sink.get(self._url(digest))
+
+    def _url(self, digest: str) -> str:
+        return f"http://{self.address}/v2/{REPOSITORY}/blobs/{digest}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +110,8 @@ class _Counters:
     uploaded: int | None
     """Bytes that the seeder sent to peers; None if it is dead or elected."""
     cpu_s: float
+    loop_cpu_s: dict[int, float]
+    """CPU time of each live node's event loop, by process id."""
 
 
 class Wave:
@@ -131,6 +149,8 @@ class Wave:
             await self._warm_up()
         for index in range(scenario.slow_from, scenario.nodes) if scenario.sudden else ():
             await self._net.shape(f"n{index}", int(scenario.rate_of(index) * MBIT))
+        touched = self._site.directory / "touched"
+        await asyncio.to_thread(touch_memory, touched, scenario.nodes * size)
         before = await self._counters()
         pulls = await self._pull_all(direct.took)
         after = await self._counters()
@@ -143,6 +163,7 @@ class Wave:
         uploads = None
         if after.uploaded is not None and before.uploaded is not None:
             uploads = (after.uploaded - before.uploaded) / size
+        loops = [used - before.loop_cpu_s[pid] for pid, used in after.loop_cpu_s.items()]
         return Outcome(
             direct_s=direct.took,
             direct_first_byte_s=direct.first_byte,
@@ -154,6 +175,7 @@ class Wave:
                 zone: (n - before.received[zone]) / size for zone, n in after.received.items()
             },
             cpu_s=after.cpu_s - before.cpu_s,
+            loop_cpu_s=max(loops, default=0.0),
             peak_rss_mib=max(map(peak_rss_mib, self._live_pids()), default=0.0),
         )
 
@@ -163,7 +185,7 @@ class Wave:
 
         async def start(index: int, *flags: str) -> Node:
             zone = [f"--zone=z{scenario.zone_of(index)}"] if scenario.zones > 1 else []
-            return await self._site.node(f"n{index}", *zone, *flags)
+            return await self._site.node(f"n{index}", *zone, *flags, program=scenario.program)
 
         others: Sequence[str]
         if scenario.elected:
@@ -190,11 +212,12 @@ class Wave:
 
     async def _client(self, name: str, host: Host, address: str, stack: AsyncExitStack) -> Client:
         daemon = None
-        if self.scenario.runtime != "http":
+        if self.scenario.runtime == "containerd":
             route, directory = Route(name=NAME, mirror=address), self._site.directory / name
             started = containerd(directory, route, namespace=host.namespace)
             daemon = await stack.enter_async_context(started)
-        return Client(self._image, address, host.namespace, daemon)
+        is_discarding = self.scenario.runtime == "discard"
+        return Client(self._image, address, host.namespace, daemon, is_discarding)
 
     async def _direct(self) -> Pull:
         """Download directly from the origin with the same client. A failure is a setup error."""
@@ -261,7 +284,8 @@ class Wave:
                 uploaded = (await asyncio.wait_for(traffic(self.nodes[0]), 5))["peer_upload_bytes"]
         zones = {n: link.received_payload for n, link in links.items() if n.startswith("zone:z")}
         cpu_s = self._killed_cpu_s + sum(map(cpu_seconds, self._live_pids()))
-        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s)
+        loops = {pid: main_thread_cpu_seconds(pid) for pid in self._live_pids()}
+        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s, loops)
 
     def _live_pids(self) -> list[int]:
         return [node.process.pid for node in self.nodes if node.process.status is None]
@@ -274,7 +298,7 @@ async def prepared_wave(scenario: Scenario, directory: Path) -> AsyncIterator[Wa
     for index in range(scenario.nodes):
         zones.setdefault(f"z{scenario.zone_of(index)}", []).append(f"n{index}")
     async with (
-        network(zones, congestion_control=scenario.congestion_control) as net,
+        network(zones, rtt_ms=scenario.rtt, congestion_control=scenario.congestion_control) as net,
         docker_registry(directory / "origin", on=net["origin"]) as registry,
         AsyncExitStack() as stack,
     ):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from tests.support import MIB
 from tests.support.layers import SMALLEST_LAYER
 from tests.support.netns import CONGESTION_CONTROL
+from tests.support.node import EAGLE_NODE
 
 MBIT = 1_000_000
 TAR_BLOCK = 512
@@ -27,6 +28,8 @@ class Scenario:
     rate: float = 20.0
     origin_rate: float = 0.0
     """The origin's link rate; 0 uses the nodes' rate."""
+    rtt: float = 0.0
+    """Milliseconds of round trip between any two hosts, including the origin."""
     sizes: tuple[int, ...] = (64 * MIB,)
     """Bytes of each layer; all are pulled at once."""
     zones: int = 1
@@ -51,11 +54,13 @@ class Scenario:
     warm: bool = False
     """The first node holds the image already."""
     runtime: str = "http"
-    """The nodes' clients: ``http`` or ``containerd``."""
+    """The nodes' clients: ``http``, ``containerd``, or ``discard``, which does not hash."""
     congestion_control: str = CONGESTION_CONTROL
     """The kernel's name of the algorithm for all hosts, including the origin."""
     flags: tuple[str, ...] = ()
     """Further flags for every node."""
+    program: tuple[str, ...] = EAGLE_NODE
+    """The command that starts a node."""
 
     def __post_init__(self) -> None:
         for wrong, why in self._contradictions():
@@ -110,6 +115,7 @@ class Scenario:
             (bool(small), f"layers are whole blocks of 512 bytes, at least four, not {small}"),
             (not all(0 <= share <= 1 for share in shares), "a share is between 0 and 1"),
             (self.sudden and not self.slow, "--sudden needs nodes that become slow: give --slow"),
+            (self.rtt < 0, "--rtt is a time: it cannot be negative"),
             (self.spread < 0, "--spread is a time: it cannot be negative"),
             (
                 not 1 <= self.zones <= self.nodes,
@@ -168,6 +174,8 @@ class Outcome:
     zone_copies: dict[str, float]
     """TCP payload (image, metainfo, plans, gossip) into each zone, divided by the image size."""
     cpu_s: float
+    loop_cpu_s: float
+    """CPU time of the busiest event loop."""
     peak_rss_mib: float
 
     @property
