@@ -18,10 +18,11 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from subprocess import CalledProcessError
 
-from tests.bench import fast_pulls
+from tests.bench import fast_pulls, fast_waves
 from tests.bench.fast_figures import Figure, Samples, Trial, fast_report
 from tests.bench.report import Report, bench
 from tests.bench.wave import BROKEN
@@ -45,6 +46,14 @@ ROWS: Mapping[str, Row] = {
     "limited": Row(fast_pulls.limited),
     "ranges": Row(fast_pulls.ranges),
     "small": Row(fast_pulls.small),
+    "wave-1000": Row(partial(fast_waves.gigabit, runtime="http")),
+    "wave-1000-discard": Row(partial(fast_waves.gigabit, runtime="discard")),
+    "wave-100": Row(fast_waves.hundred_megabit),
+    "wave-rtt": Row(fast_waves.delayed),
+    "wave-20": Row(partial(fast_waves.slow, rate=20)),
+    "wave-10": Row(partial(fast_waves.slow, rate=10)),
+    "simulated": Row(fast_waves.simulated, has_variants=False),
+    "control": Row(fast_waves.control, has_variants=False),
 }
 KEY_MODES = {"without": [False], "with": [True], "both": [False, True]}
 
@@ -71,7 +80,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
                 case = f"{name}, key" if variant.has_key else name
                 samples = others[case] if variant.is_other_version else ours[case]
                 with tempfile.TemporaryDirectory(dir=directory) as place:
-                    trial = _trial(options, variant, Path(place), shared)
+                    trial = _trial(options, variant, number, Path(place), shared)
                     summary = await _add_run(samples, ROWS[name], trial)
                 version = ", other version" if variant.is_other_version else ""
                 print(f"{case}{version} {number}/{options.runs}: {summary}", file=sys.stderr)
@@ -86,9 +95,14 @@ def _variants(row: Row, options: argparse.Namespace) -> list[_Variant]:
 
 
 def _trial(
-    options: argparse.Namespace, variant: _Variant, directory: Path, shared: dict[str, float]
+    options: argparse.Namespace,
+    variant: _Variant,
+    number: int,
+    directory: Path,
+    shared: dict[str, float],
 ) -> Trial:
     return Trial(
+        number=number,
         directory=directory,
         program=(options.baseline,) if variant.is_other_version else EAGLE_NODE,
         key_flags=cluster_key(directory / "key") if variant.has_key else (),

@@ -14,12 +14,16 @@ from tests.bench.wave_scenario import TAR_BLOCK
 from tests.support import MIB
 
 MAX_RSS_MIB = 150
+MAX_LOOP_TO_C = 0.3
+"""The CPU time of a node's event loop, as a multiple of that of receiving and writing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
     """One run of a row, with one version of the program, with or without the cluster key."""
 
+    number: int
+    """Counts the runs from 1."""
     directory: Path
     program: tuple[str, ...]
     """The command that starts a node."""

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.bench.fast_figures import Figure, Trial, memory_figure
+from tests.bench.fast_figures import MAX_LOOP_TO_C, Figure, Trial, memory_figure
 from tests.bench.fast_hosts import Cpu, Hosts, TlsCost, cpu_of, hosts
 from tests.bench.usage import fetch, until_idle
 from tests.support import MIB
@@ -23,8 +23,6 @@ from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, tra
 
 CONNECTION_RATE = 10_000_000
 """Bytes/s of each connection to the limited registry."""
-MAX_LOOP_TO_C = 0.3
-"""The event loop's thread may use this multiple of C."""
 SMALL_LAYER = 3_000_320
 """3 MB, in whole tar blocks."""
 SMALL_IMAGES = 20

@@ -54,6 +54,25 @@ async def test_a_benchmark_prints_its_report_last(name: str) -> None:
     await _report(name, *SMALL[name])
 
 
+async def test_the_fast_benchmark_judges_figures_by_baselines_of_the_same_run() -> None:
+    report = await _report("fast", "--rows=limited", "--runs=1", "--scale=0.004", "--key=without")
+    medians, limits = report["result"]["medians"], report["result"]["limits"]
+    assert not report["result"]["broken"]
+    assert medians["limited: direct, s"] > 0.15, "2 MiB at 10 MB/s"
+    name = "limited: time to direct"
+    assert (name in report["result"]["missed"]) == (medians[name] > limits[name])
+
+
+@pytest.mark.slow
+async def test_the_fast_benchmark_takes_relative_limits_from_another_version() -> None:
+    other = Path(sys.executable).with_name("eagle-node")
+    flags = ("--rows=cpu,small", "--runs=1", "--scale=0.01", "--key=with", f"--baseline={other}")
+    report = await _report("fast", *flags)
+    name = "small, key: both nodes, CPU ms"
+    assert not report["result"]["broken"]
+    assert report["result"]["limits"][name] == pytest.approx(0.4 * report["baseline"][name], 0.01)
+
+
 async def test_a_benchmark_prints_only_json_when_asked() -> None:
     await _report("idle", *SMALL["idle"], "--json")
 
