@@ -80,8 +80,7 @@ class OriginFetch:
                     self._add_connections(tasks, file)
                 for run in file.wanted():
                     if self._needs_connection(file, run.start):
-                        stream = self._stream(RequestedRange(run.start, run.stop))
-                        self._connect(tasks, stream, age_s)
+                        self._connect(tasks, self._stream_from(file, run.start), age_s)
                 if not self._connections and not file.wanted():
                     return
 
@@ -102,6 +101,12 @@ class OriginFetch:
             each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams
         )
         return not is_reached and bool(file.needed(ByteRange(offset, offset + 1)))
+
+    def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
+        """One stream for adjoining ranges of all readers, up to where another stream is."""
+        run = file.next_wanted(ByteRange(offset, file.size))
+        stops = [each.offset for each in self._connections.values() if each.offset > offset]
+        return self._stream(RequestedRange(offset, min([run.stop if run else file.size, *stops])))
 
     def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
         parallelism = self._parallelism

@@ -146,7 +146,17 @@ class DownloadManager:
             if self.cache.acquire(file):
                 break
             await download.wait_finished()
+        if not file.is_verified and (maker := self.downloads.opening(request)) is not None:
+            await self._wait_until_begun(maker, file)
         return file
+
+    async def _wait_until_begun(self, download: Download, file: BlobFile) -> None:
+        """The cache has a new file a moment before its download. A second one would start."""
+        try:
+            await asyncio.wait([download.opened])
+        except asyncio.CancelledError:
+            self.cache.release(file)
+            raise
 
     async def authorize(self, request: BlobRequest) -> BlobPermission:
         """The client's right to read the blob.

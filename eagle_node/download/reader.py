@@ -10,14 +10,15 @@ byte now and then, which comes from the origin.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
-from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
+from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.threads import start_thread
@@ -73,16 +74,37 @@ class BlobReader:
     def __exit__(self, *error: object) -> None:
         self._blob.__exit__(*error)
 
-    @contextmanager
-    def prefetching(self, ranges: Sequence[ByteRange]) -> Iterator[None]:
-        """Fetch all ``ranges`` at the same time during the block, before they are sent."""
+    @asynccontextmanager
+    async def fetching(self, ranges: Sequence[ByteRange]) -> AsyncIterator[None]:
+        """Fetch all ``ranges`` at the same time during the block, in which they are sent.
+
+        Entering waits a while for the first piece, and raises the download's error. containerd
+        resumes a broken response with a range: it turns to the next host after an error status,
+        but gives up after a few empty bodies.
+        """
         file = self._blob.file
-        with ExitStack() as cursors:
-            if len(ranges) > 1 and not file.is_windowed:
-                for each in filter(file.missing, ranges):
-                    cursors.enter_context(file.cursor(Reading.FETCH, each))
-                    self._blob.download()
+        if self._blob.request.is_whole or not ranges:
             yield
+            return
+        first = ByteRange(ranges[0].start, ranges[0].start + 1)
+        with ExitStack() as cursors:
+            for each in filter(file.missing, [first] if file.is_windowed else ranges):
+                cursors.enter_context(file.cursor(Reading.FETCH, each))
+                self._blob.download()
+            if file.missing(first):
+                with suppress(TimeoutError, DiskFailure):
+                    async with asyncio.timeout(self._keepalive_s):
+                        await self._wait_for(file, first)
+            yield
+
+    async def _wait_for(self, file: BlobFile, wanted: ByteRange) -> None:
+        download = self._blob.download()
+        async for _ in file.changed.changes():
+            if not file.missing(wanted) or file.error is not None:
+                return
+            if download.finished.done():
+                download.finished.result()
+                return
 
     async def send(self, wanted: ByteRange, write: Write) -> None:
         """Send a range. Of the whole blob, the last byte is sent after the digest is verified.

@@ -99,8 +99,9 @@ class BlobHandler(Struct, frozen=True):
                 except TooManyRanges:
                     why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
                     raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
-                self.metrics.first_byte_seconds.observe(time.monotonic() - started)
-                return await _send_blob(request, response, reader, body, progress)
+                async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
+                    self.metrics.first_byte_seconds.observe(time.monotonic() - started)
+                    return await _send_blob(request, response, reader, body, progress)
 
 
 async def _send_blob(
@@ -116,7 +117,6 @@ async def _send_blob(
     that the body is incomplete, and resumes or fails.
     """
     await response.prepare(request)
-    ranges = [part for part in body if isinstance(part, ByteRange)]
     try:
         async with BodyWriter(request, response) as client:
 
@@ -124,12 +124,11 @@ async def _send_blob(
                 client.write(data)
                 progress.served(source, len(data))
 
-            with reader.prefetching(ranges):
-                for part in body:
-                    if isinstance(part, bytes):
-                        await start_thread(client.write, memoryview(part))
-                    else:
-                        await reader.send(part, write)
+            for part in body:
+                if isinstance(part, bytes):
+                    await start_thread(client.write, memoryview(part))
+                else:
+                    await reader.send(part, write)
     except EagleError as error:
         log.warning(
             "blob %s: closed the client's connection before the end: %s", reader.digest, error

@@ -176,7 +176,7 @@ async def test_podman_gets_the_files_of_a_chunked_layer_by_ranges(tmp_path: Path
         sent = await here.registry.blob_bytes()
         assert sent.keys() == {blob.digest for blob in image.blobs}
         # A range that is asked for before the rest is on its way is sent with it once more.
-        assert all(sent[blob.digest] <= 2 * blob.size for blob in image.blobs)
+        assert max(sent[blob.digest] / blob.size for blob in image.blobs) <= 2
 
 
 async def test_containerd_goes_on_at_the_registry_where_the_node_broke_off(tmp_path: Path) -> None:
