@@ -25,6 +25,12 @@ HOP_S = 0.07
 """Seconds that one more hop of a chain costs, measured with 20 nodes at 10 and 20 Mbit/s."""
 LEVEL_S = 0.45
 """Seconds that one more level costs where nodes have two children, measured likewise."""
+FAST_RATE = 31_250_000
+"""Bytes/s from which a link counts as fast: 250 Mbit/s, half of the most that a probe reports."""
+FAST_HOP_S = 0.01
+"""A hop on fast links: the shortest batch of a receiver, or 1 MiB at about 1 Gbit/s."""
+FAST_LEVEL_S = 0.02
+"""A level on fast links. Two children share an uplink, so a batch takes twice as long."""
 
 
 class TreeShape(Struct, frozen=True):
@@ -41,9 +47,10 @@ TREE = TreeShape(stripes=1, arity=2)
 
 def shape_for(nodes: int, size: int, median_rate: int) -> TreeShape:
     """The shape in which ``nodes`` get ``size`` bytes first."""
-    levels = (nodes.bit_length() + 1) * LEVEL_S
+    is_fast = median_rate >= FAST_RATE
+    levels = (nodes.bit_length() + 1) * (FAST_LEVEL_S if is_fast else LEVEL_S)
     costs = {
-        CHAIN: nodes * HOP_S,
+        CHAIN: nodes * (FAST_HOP_S if is_fast else HOP_S),
         STRIPED: levels if segment_count(size) > 1 else math.inf,
         TREE: levels + size / median_rate,
     }

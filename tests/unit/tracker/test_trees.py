@@ -53,6 +53,15 @@ def test_a_growing_peer_group_leaves_the_chain_once_for_two_stripes() -> None:
     assert shapes == [CHAIN] * chains + [STRIPED] * (2000 - chains)
 
 
+@pytest.mark.parametrize(
+    ("nodes", "mbit", "shape"),
+    [(40, 20, CHAIN), (8, 50, CHAIN), (8, 100, CHAIN), (4, 500, CHAIN), (20, 500, STRIPED)],
+)
+def test_chains_are_short_on_fast_links(nodes: int, mbit: int, shape: TreeShape) -> None:
+    """Probes report about 500 Mbit/s for every faster link."""
+    assert shape_for(nodes, SIZE, mbit * 125_000) == shape
+
+
 @pytest.mark.parametrize("size", [0, 1, 256 << 10])
 def test_a_blob_of_one_segment_goes_through_one_tree_if_that_is_quick(size: int) -> None:
     """One tree halves the rate: where a segment takes minutes, hundreds of hops are quicker."""
