@@ -38,6 +38,7 @@ from eagle_node.config.values import Role
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import find_holders
 from eagle_node.peer.bandwidth_probe import serve_probes
+from eagle_node.peer.lag import LagReporter
 from eagle_node.peer.protocol import FetchCall, SeedCall
 from eagle_node.peer.remote_registry import FilesViaSeeder
 from eagle_node.peer.sender import Sender
@@ -154,7 +155,9 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
         app = (await parts.open(tracker)).app(names)
     _add_calls(parts, CallServer(app, parts.trust, config.registry, parts.tracer), prefetcher)
     serve_probes(app, parts.traffic.upload)
-    listener.add_handler(Preface.TRANSFER, Sender(parts.cache, parts.traffic, identity).serve)
+    reporter = LagReporter(parts.tracker, parts.own.node_id)
+    sender = Sender(parts.cache, parts.traffic, identity, reporter)
+    listener.add_handler(Preface.TRANSFER, sender.serve)
     if identity is None or parts.key_file is None:
         await serve_peer_port(parts, app)
         return

@@ -27,7 +27,7 @@ from eagle_node.download.plan import PlanFollower
 from eagle_node.download.roots import RootFetch
 from eagle_node.download.seeders import MAX_HOLDERS, Peers, Torrents, find_holders
 from eagle_node.download.swarm import Swarm
-from eagle_node.peer.protocol import Header
+from eagle_node.peer.protocol import Child, Header
 from eagle_node.peer.receiver import Disconnected, Missing, Transfer
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
@@ -258,8 +258,13 @@ class _Stripes:
 
     async def _receive(self, stripe: _Stripe) -> None:
         file = self._file
+        child = None
+        if self._plan is not None:
+            child = Child(self._peers.own_node.node_id, stripe.index, stripe.count)
         try:
-            async with self._peers.receiver.transfer(stripe.parent.address, file) as transfer:
+            async with self._peers.receiver.transfer(
+                stripe.parent.address, file, child
+            ) as transfer:
                 async for _ in file.changed.changes(_WINDOW_TICK_S):
                     await self._request_more(transfer, stripe)
                     if not transfer.pending() and self._swarm.next_wanted(self._run) is None:

@@ -20,7 +20,7 @@ FIRST_PLAN_S = 1.0
 """How long the first plan may take. Then the seeder is the parent."""
 _RETRY_S = 0.5
 """Seconds between attempts while no tracker answers."""
-_PAUSE_S = 0.1
+PAUSE_S = 0.1
 """Minimum seconds between two changes of a plan, which are frequent at the start of a wave."""
 
 
@@ -54,7 +54,7 @@ class PlanFollower:
                 try:
                     if (plan := await self._next_plan()) is not None:
                         self._apply(plan)
-                        await asyncio.sleep(_PAUSE_S)
+                        await asyncio.sleep(PAUSE_S)
                 except Unavailable as error:
                     if not self.stripes:
                         log.warning("tracker gave no peers for %s: %s", self._file.digest, error)

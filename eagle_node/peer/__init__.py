@@ -5,7 +5,8 @@
 ``server``           answers calls
 ``receiver``         fetches pieces from a peer, in a thread
 ``sender``           sends pieces to peers, in threads
-``traffic``          counts the bytes of both
+``lag``              reports a child that falls behind this node
+``traffic``          counts the bytes of transfers
 ``remote_registry``  asks registries and web servers through seeders
 ``bandwidth_probe``  measures this node's link
 """

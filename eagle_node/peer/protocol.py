@@ -50,7 +50,7 @@ from eagle_node.common.errors import (
     Unverifiable,
 )
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import Digest, digest_hex
+from eagle_node.common.values import Digest, NodeId, digest_hex
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -391,16 +391,26 @@ WAITING_S = 0.5
 """A sender that waits says so at this interval."""
 
 
+class Child(Struct, frozen=True):
+    """A receiver that follows a plan. It wants every ``stripes``-th segment from ``stripe`` on."""
+
+    node_id: NodeId
+    stripe: int
+    stripes: int
+
+
 class TransferRequest(Struct, frozen=True, kw_only=True):
     """Asks for the ``wanted`` pieces of a span."""
 
-    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!B?32sQQQ32sQQ")
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!B?32sQQQ32sQQ16sBB")
     digest: Digest
     size: int
     """Bytes of the blob. They decide its layout."""
     root: Root
     wanted: ByteRange
     has_hashes: bool = False
+    child: Child | None = None
+    """The sender reports a child that falls behind (`peer.lag`). None has 0 stripes on the wire."""
     version: int = MAX_VERSION
 
     def encode(self) -> bytes:
@@ -408,17 +418,22 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
         blob = bytes.fromhex(digest_hex(self.digest)), self.size
         span = self.root.start, self.root.stop, self.root.hash
         wanted = self.wanted.start, self.wanted.stop
-        return self.LAYOUT.pack(self.version, self.has_hashes, *blob, *span, *wanted)
+        child = b"", 0, 0
+        if self.child is not None:
+            child = bytes.fromhex(self.child.node_id), self.child.stripe, self.child.stripes
+        return self.LAYOUT.pack(self.version, self.has_hashes, *blob, *span, *wanted, *child)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
-        version, has_hashes, digest, size, *span, start, stop = cls.LAYOUT.unpack(data)
+        *fields, node_id, stripe, stripes = cls.LAYOUT.unpack(data)
+        version, has_hashes, digest, size, *span, start, stop = fields
         return cls(
             digest=Digest(f"sha256:{digest.hex()}"),
             size=size,
             root=Root(*span),
             wanted=ByteRange(start, stop),
             has_hashes=has_hashes,
+            child=Child(NodeId(node_id.hex()), stripe, stripes) if stripes else None,
             version=version,
         )

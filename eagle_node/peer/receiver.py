@@ -23,7 +23,7 @@ from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.common.threads import start_thread
-from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
+from eagle_node.peer.protocol import FRAME_HEAD, Child, Frame, Root, TransferRequest
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
@@ -80,9 +80,9 @@ class Receiver:
     async def __aexit__(self, *_: object) -> None:
         self._close_idle()
 
-    def transfer(self, peer: Address, file: BlobFile) -> Transfer:
-        """A transfer of pieces of ``file`` from the IP address ``peer``."""
-        return Transfer(self, peer, file)
+    def transfer(self, peer: Address, file: BlobFile, child: Child | None = None) -> Transfer:
+        """A transfer of pieces of ``file`` from the IP address ``peer`` to its ``child``."""
+        return Transfer(self, peer, file, child)
 
     async def connect(self, peer: Address) -> ThreadSocket:
         """An idle connection, or a new one, until `release`. Raises `Unreachable`."""
@@ -148,8 +148,11 @@ class Transfer:
     Leaving it closes the writers that are left. The file's ``changed`` signal follows it.
     """
 
-    def __init__(self, receiver: Receiver, peer: Address, file: BlobFile) -> None:
+    def __init__(
+        self, receiver: Receiver, peer: Address, file: BlobFile, child: Child | None
+    ) -> None:
         self._receiver = receiver
+        self._child = child
         self._peer = peer
         self._file = file
         self._queue: deque[tuple[Writer, Root]] = deque()
@@ -191,7 +194,9 @@ class Transfer:
     async def _run(self) -> None:
         while self._queue:
             connection = await self._receiver.connect(self._peer)
-            download = _Download(self._receiver, connection, self._peer, self._file, self._batches)
+            download = _Download(
+                self._receiver, connection, self._peer, self._file, self._batches, self._child
+            )
             is_reusable = False
             try:
                 await start_thread(download.run, self._queue)
@@ -211,7 +216,9 @@ class _Download:
         peer: Address,
         file: BlobFile,
         batches: deque[tuple[int, float]],
+        child: Child | None,
     ) -> None:
+        self._child = child
         self._receiver = receiver
         self._traffic = receiver.traffic
         self._connection = connection
@@ -252,6 +259,7 @@ class _Download:
                 root=root,
                 wanted=writer.run,
                 has_hashes=self._file.root(root.span) == root.hash,
+                child=self._child,
             )
             self._connection.write(request.encode())
             self._sent.append(request)

@@ -23,6 +23,7 @@ from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.common.threads import start_thread
+from eagle_node.peer.lag import LagReporter, UploadWatch
 from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, check_version
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
@@ -43,8 +44,13 @@ class Sender:
     """Serves the transfer connections of the peer port from ``cache``."""
 
     def __init__(
-        self, cache: BlobCache, traffic: PeerTraffic, identity: NodeIdentity | None = None
+        self,
+        cache: BlobCache,
+        traffic: PeerTraffic,
+        identity: NodeIdentity | None = None,
+        reporter: LagReporter | None = None,
     ) -> None:
+        self._reporter = reporter
         self._cache = cache
         self._traffic = traffic
         self._identity = identity
@@ -61,7 +67,9 @@ class Sender:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * _UNREAD_S))
         connection = ThreadSocket(accepted)
-        upload = _Upload(connection, peer, self._traffic, self._identity)
+        upload = _Upload(
+            connection, peer, self._traffic, self._identity, UploadWatch(self._reporter)
+        )
         self._connections.opened(task, peer.host, task.cancel)
         try:
             if self._identity is not None:
@@ -74,6 +82,7 @@ class Sender:
                     request = await self._answer(upload, request)
                 self._connections.mark_idle(task, task.cancel)
         finally:
+            upload.watch.close()
             self._connections.closed(task)
             connection.abort()
 
@@ -82,6 +91,7 @@ class Sender:
         async with self._thread_for(upload.peer.host):
             files = await self._cache.open_for_upload(request.digest, request.size)
             try:
+                upload.watch.follow(request, files)
                 return await start_thread(upload.run, request, files)
             finally:
                 for file in files:
@@ -110,18 +120,20 @@ class _Upload:
         peer: Address,
         traffic: PeerTraffic,
         identity: NodeIdentity | None,
+        watch: UploadWatch,
     ) -> None:
+        self.watch = watch
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
         self._identity = identity
 
     def run(self, first: TransferRequest, files: Sequence[BlobFile]) -> TransferRequest | None:
-        """Answer requests while they follow each other. Returns one that ``files`` cannot serve."""
+        """Answer requests while they follow each other. Returns one for another blob or stripe."""
         request: TransferRequest | None = first
         buffer = memoryview(b"")
         with self._connection.in_use():
-            while request and (request.digest, request.size) == (first.digest, first.size):
+            while request and _is_same_transfer(request, first):
                 self._check_key()
                 try:
                     file = self._find(request, files)
@@ -173,6 +185,7 @@ class _Upload:
                     FRAME_HEAD.pack_into(buffer, 0, Frame.DATA, len(data))
                     self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
                     self._traffic.count_sent(file.digest, self.peer, len(data))
+                    self.watch.note_sent(cursor.offset, len(data))
                     file.advance(cursor, len(data))
                 elif file.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
                     self._send_frame(Frame.WAITING)
@@ -202,6 +215,10 @@ class _Upload:
                     raise TimeoutError("its request is incomplete")
                 return None
         return TransferRequest.decode(bytes(buffer))
+
+
+def _is_same_transfer(a: TransferRequest, b: TransferRequest) -> bool:
+    return (a.digest, a.size, a.child) == (b.digest, b.size, b.child)
 
 
 def _is_valid(request: TransferRequest, file: BlobFile) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import bisect
 import logging
-import math
 from collections.abc import Iterator
 from itertools import islice
 
@@ -20,8 +19,8 @@ _BAN_COMPLAINTS = 2
 """Complaints by so many nodes keep a node out of every plan, unless it is a seeder."""
 _RATE_CHANGE = 0.1
 """When the median rate changes by this share, all members are compared with it again."""
-_MAX_SLOW_CHILDREN = 2
-"""After so many children have fallen behind one parent, the parent counts as the slow one."""
+_SLOW_CHILDREN = 3
+"""If so many children have fallen behind one parent and no other, the parent is the slow one."""
 _ANCESTORS = 3
 """Ancestors above the parent that a plan lists, beside the topmost one."""
 _MAX_DEPTH = 64
@@ -75,8 +74,7 @@ class BlobSwarm:
         if segments is None:
             member.segments_done = segment_count(self._size)
             member.throughput = None
-            member.required_rate = 0.0
-            member.slowed_down = frozenset()
+            member.lagged_behind = frozenset()
             if member.group is not None:
                 member.group.is_closed = True
             self._groups.stop(member)
@@ -91,9 +89,8 @@ class BlobSwarm:
         if segments is not None and (member.is_downloading or from_registry):
             if member.throughput is None:
                 member.throughput = ThroughputHistory(self._size)
-            member.throughput.add(segments, member.parents, now)
-            if member.is_downloading:
-                self._check_throughput(member, member.throughput, now)
+            member.throughput.add(segments, now)
+            self._check_throughput(member, member.throughput.min_rate(), now)
 
     def expect(self, seeder: NodeRecord) -> None:
         """Add a seeder that will have the blob soon."""
@@ -155,6 +152,34 @@ class BlobSwarm:
         else:
             self._groups.move_to_end(member.node_id, member.group)
 
+    def report_lag(self, parent_id: NodeId, child_id: NodeId) -> None:
+        """A child has fallen behind its parent: move the one that is probably slow.
+
+        A child without children delays nobody, and stays. So does a seeder.
+        """
+        parent = self.members.get(parent_id)
+        if parent is None or child_id not in parent.children:
+            return
+        child = self.members[child_id]
+        if not (child.children and self._should_keep_up(child, parent)):
+            return
+        was_suspect = self._is_suspect(child)
+        earlier_parents = sorted(child.lagged_behind)
+        child.lagged_behind |= {parent_id}
+        child.throughput = None
+        parent.lagging_children |= {child_id}
+        hosts = child.record.info.host, parent.record.info.host
+        if self._has_slow_uplink(parent):
+            log.info("%s: %s falls behind %s, which uploads slowly", self._key[1], *hosts)
+            affected = [parent_id, *sorted(parent.lagging_children)]
+        else:
+            log.info("%s: %s falls behind %s, and moves back", self._key[1], *hosts)
+            affected = [child_id, *earlier_parents]
+        if was_suspect and not self._is_suspect(child) and child.group is not None:
+            self._groups.move_to_end(child_id, child.group)
+        for member in filter(None, map(self.members.get, affected)):
+            self._compare(member)
+
     def stripes(self, node_id: NodeId) -> tuple[tuple[PeerAddress, ...], ...]:
         """A member's peers for each stripe: its parent, then the fallbacks.
 
@@ -208,7 +233,9 @@ class BlobSwarm:
     def _is_slow(self, member: SwarmMember) -> bool:
         """Whether nobody should wait for ``member``."""
         is_banned = len(member.record.complaints) >= _BAN_COMPLAINTS
-        return is_banned or member.required_rate > 0 or self._groups.is_slow(member)
+        is_lagging = self._is_suspect(member) or len(member.lagged_behind) > 1
+        has_slow_uplink = self._has_slow_uplink(member)
+        return is_banned or is_lagging or has_slow_uplink or self._groups.is_slow(member)
 
     def _count_rate(self, member: SwarmMember, rate: int) -> None:
         """Replace a member's part in the median rate."""
@@ -240,60 +267,43 @@ class BlobSwarm:
             self._groups.reassign(member.node_id)
         if member.is_downloading and group and group.is_slow != is_slow:
             self._groups.move(member, is_slow=is_slow)
+            if self._is_suspect(member):
+                self._groups.advance(member, lambda other: not self._is_suspect(other))
 
-    def _check_throughput(
-        self, member: SwarmMember, history: ThroughputHistory, now: float
-    ) -> None:
-        """Correct a downloader's rate by its observed throughput."""
-        min_rate = history.min_rate()
-        if self._groups.is_slow(member):
-            if min_rate > member.record.rate:
-                member.record.record_rate(member.node_id, min_rate, now, is_inbound=True)
-                self._update_rate(member)
-        elif 0 < member.required_rate <= min_rate:
-            self._require_rate(member, 0.0)
-        elif member.group is not None and not member.group.is_slow:
-            self._check_lag(member, history, now)
+    def _check_throughput(self, member: SwarmMember, min_rate: int, now: float) -> None:
+        """A member of a slow group returns if its download proves a higher rate."""
+        if member.group is None or not member.group.is_slow:
+            return
+        if self._groups.is_slow(member) and min_rate > member.record.rate:
+            member.record.record_rate(member.node_id, min_rate, now, is_inbound=True)
+            self._update_rate(member)
+        parents = filter(None, map(self.members.get, member.lagged_behind))
+        rates = [each.throughput.min_rate() for each in parents if each.throughput is not None]
+        if 0 < SLOW * max(rates, default=0) <= min_rate:
+            member.lagged_behind = frozenset()
+            self._compare(member)
 
-    def _check_lag(self, member: SwarmMember, history: ThroughputHistory, now: float) -> None:
-        """Move a member to a slow group if it falls far behind parents that serve only it.
+    def _should_keep_up(self, child: SwarmMember, parent: SwarmMember) -> bool:
+        """It need not if it is known as slow, or if a border or other transfers limit its rate."""
+        has_other_blobs = any(each.record.transfers - {self._key} for each in (child, parent))
+        return (
+            (self._is_suspect(child) or not self._is_slow(child))
+            and child.record.info.zone == parent.record.info.zone
+            and parent.load <= len(child.parents)
+            and not has_other_blobs
+        )
 
-        If it is the third such child of a parent, the parent is moved instead. A parent in another
-        zone proves nothing, nor does a link that carries other blobs.
+    def _is_suspect(self, member: SwarmMember) -> bool:
+        """Whether it has fallen behind one parent only. It may just have paused.
+
+        Suspects come first in a slow group, so a healthy one keeps its rate.
         """
-        node = member.record.info
-        parents = [self.members[parent] for parent in {*member.parents} if parent is not None]
-        if any(each.record.transfers - {self._key} for each in (member, *parents)):
-            history.shared_until = now
-            return
-        rates = [
-            history.rate_behind(parent.throughput)
-            for parent in parents
-            if parent.throughput is not None
-            and parent.record.info.zone == node.zone
-            and parent.load <= len(member.parents)
-        ]
-        if not parents or len(rates) < len(parents) or not all(rates):
-            return
-        suspects = [parent for parent in parents if len(parent.slowed_down) >= _MAX_SLOW_CHILDREN]
-        for suspect in suspects:
-            self._demote_parent(suspect)
-        if not suspects:
-            hosts = ", ".join(parent.record.info.host for parent in parents)
-            log.info("%s is behind %s, and gets less than half as much", node.host, hosts)
-            for parent in parents:
-                parent.slowed_down |= {member.node_id}
-            self._require_rate(member, SLOW * min(rates))
+        if len(member.lagged_behind) != 1:
+            return False
+        parent = self.members.get(next(iter(member.lagged_behind)))
+        return parent is None or not self._has_slow_uplink(parent)
 
-    def _demote_parent(self, parent: SwarmMember) -> None:
-        """Move a slow uploader to a slow group, and its former children back. A seeder stays."""
-        if parent.is_downloading:
-            log.info("%s uploads slowly; peers will avoid it", parent.record.info.host)
-            self._require_rate(parent, math.inf)
-            for child in filter(None, map(self.members.get, sorted(parent.slowed_down))):
-                self._require_rate(child, 0.0)
-            parent.slowed_down = frozenset()
-
-    def _require_rate(self, member: SwarmMember, rate: float) -> None:
-        member.required_rate = rate
-        self._compare(member)
+    def _has_slow_uplink(self, parent: SwarmMember) -> bool:
+        children = filter(None, map(self.members.get, parent.lagging_children))
+        count = sum(child.lagged_behind == {parent.node_id} for child in children)
+        return count >= _SLOW_CHILDREN

@@ -30,6 +30,7 @@ from eagle_node.tracker.messages import (
     CountReply,
     CountRequest,
     Holder,
+    LagReport,
     NodeInfo,
     PeerAddress,
     Plan,
@@ -164,6 +165,13 @@ class TrackerClient:
             raise Unavailable(f"no tracker takes announcements: {reasons}")
         replies = self._replies().items()
         return any(reply.resend_all or (may_add and url not in urls) for url, reply in replies)
+
+    async def report_lag(self, report: LagReport) -> None:
+        """Tell the tracker that plans the blob. Raises `Unavailable` if it does not answer."""
+        planners = self._planners(report.digest)
+        if not planners:
+            raise _no_answer(())
+        await self._call(planners[0], "/v1/lag", object, encode(report))
 
     def report_unreachable(self, node_id: NodeId) -> None:
         """Have the next announcement tell all trackers that a peer does not answer."""

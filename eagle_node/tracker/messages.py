@@ -31,6 +31,7 @@ LONG_POLL_S = 8.0
 MAX_INTERVAL_S = 3600.0
 MAX_PEERS = 8
 """Peers of a stripe in a plan."""
+MAX_STRIPES = 8
 MAX_MEASURED = 8
 MAX_UNREACHABLE = 16
 MAX_TRACKERS = 32
@@ -153,12 +154,21 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Plan(Struct, frozen=True, kw_only=True):
     """The peers from which a node downloads a blob."""
 
-    stripes: tuple[tuple[PeerAddress, ...], ...]
+    stripes: Annotated[tuple[tuple[PeerAddress, ...], ...], Meta(max_length=MAX_STRIPES)]
     """Segment ``i`` comes from stripe ``i % len(stripes)``: its parent, then fallbacks in order."""
     interval_s: Annotated[float, Meta(gt=0, lt=1e9)]
     """The announce interval. A node that misses two is removed."""
     revision: Text = ""
     """Changes when the parents change."""
+
+
+class LagReport(Struct, frozen=True, kw_only=True):
+    """A parent says that its child gets a blob much more slowly than it does itself."""
+
+    parent: CheckedNodeId
+    child: CheckedNodeId
+    digest: CheckedDigest
+    size: Size
 
 
 class MeasuredRate(Struct, frozen=True, kw_only=True):

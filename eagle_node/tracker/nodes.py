@@ -16,7 +16,7 @@ import math
 import socket
 import zlib
 from collections import Counter, deque
-from collections.abc import Hashable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 
 from msgspec import Struct
@@ -245,8 +245,6 @@ _MIN_WINDOW_S = 3.5
 """The shortest time over which a rate is computed. A downloader announces every 4 s."""
 _IN_FLIGHT = 2
 """Segments of the largest size that may have been almost complete at a sample."""
-_LEAD = 5
-"""Segments of the largest size by which a parent must lead before its child counts as slow."""
 _MAX_SAMPLES = 16
 """Samples are at least one segment of the largest size apart."""
 
@@ -259,48 +257,26 @@ class _Sample(Struct, frozen=True):
 
 
 class ThroughputHistory:
-    """The progress of one node on a blob of ``blob_size`` bytes, since its parents last changed."""
+    """The progress of one node on a blob of ``blob_size`` bytes."""
 
     def __init__(self, blob_size: int) -> None:
         self._runs = tuple(segment_runs(blob_size))
         self._largest = max((length for length, _ in self._runs), default=0)
         self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)
         self._last = _Sample(0, 0.0)
-        self._parents: Hashable = ()
-        self.shared_until = -math.inf
-        """Other blobs have shared the link, so earlier samples do not prove that it is slow."""
 
-    def add(self, segments: bytes, parents: Hashable, now: float) -> None:
-        """Record an announcement. The history restarts when ``parents`` change."""
-        if parents != self._parents:
-            self._samples.clear()
-            self._parents = parents
-        size = self._size_of(segments)
-        self._last = _Sample(size, now)
-        before = self._samples[-1] if self._samples else _Sample(-self._largest, -math.inf)
-        if size - before.size >= self._largest or before.at < self.shared_until:
+    def add(self, segments: bytes, now: float) -> None:
+        """Record an announcement."""
+        self._last = _Sample(self._size_of(segments), now)
+        if not self._samples or self._last.size - self._samples[-1].size >= self._largest:
             self._samples.append(self._last)
 
     def min_rate(self) -> int:
         """A lower bound of its best rate in bytes/s; 0 if the history is too short."""
-        in_flight = _IN_FLIGHT * self._largest
-        return max((int(self._rate(each, in_flight)) for each in self._old_samples()), default=0)
-
-    def rate_behind(self, parent: ThroughputHistory) -> float:
-        """The rate of ``parent`` in bytes/s, if this node falls behind it; else 0.
-
-        It falls behind if the parent leads by `_LEAD` segments, and it got less than `SLOW` of that
-        rate meanwhile.
-        """
-        behind = parent._last.size - _LEAD * self._largest
-        ahead = next((each for each in parent._old_samples() if each.size <= behind), None)
-        if ahead is None or self._last.size > behind:
-            return 0.0
-        since = next((each for each in self._old_samples() if each.at <= ahead.at), None)
-        if since is None or since.at < self.shared_until:
-            return 0.0
-        rate = parent._rate(ahead)
-        return rate if self._rate(since, -self._largest) < SLOW * rate else 0.0
+        last = self._last
+        surely = last.size - _IN_FLIGHT * self._largest
+        old = (each for each in self._samples if last.at - each.at >= _MIN_WINDOW_S)
+        return max((int((surely - each.size) / (last.at - each.at)) for each in old), default=0)
 
     def _size_of(self, segments: bytes) -> int:
         """The bytes in the segments of this bitmap; 0 for an empty one."""
@@ -312,11 +288,3 @@ class ThroughputHistory:
             size += length * count_set(segments, start, start + count)
             start += count
         return size
-
-    def _old_samples(self) -> Iterator[_Sample]:
-        """The samples that are old enough, the latest first."""
-        now = self._last.at
-        return (each for each in reversed(self._samples) if now - each.at >= _MIN_WINDOW_S)
-
-    def _rate(self, since: _Sample, in_flight: int = 0) -> float:
-        return (self._last.size - since.size - in_flight) / (self._last.at - since.at)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice, takewhile
 from operator import attrgetter
 
@@ -152,11 +152,11 @@ class SwarmMember(Struct):
     counted_rate: int = 0
     """Its part in the median rate."""
     throughput: ThroughputHistory | None = None
-    """Its progress while it downloads."""
-    required_rate: float = 0.0
-    """It counts as slow until it reaches this rate in bytes/s; 0: it is not suspected."""
-    slowed_down: frozenset[NodeId] = frozenset()
-    """Its former children that were moved to a slow group because they fell behind it."""
+    """Its progress while it downloads, since it last fell behind."""
+    lagged_behind: frozenset[NodeId] = frozenset()
+    """The parents that have reported that it falls behind."""
+    lagging_children: frozenset[NodeId] = frozenset()
+    """The children that it has reported."""
 
     @property
     def is_seeder(self) -> bool:
@@ -263,11 +263,15 @@ class GroupScheduler:
         if now - self._generation_began > open_for_s(self._size, self.median_rate):
             self._generation += 1
             self._generation_began = now
-        group = self._join_group(member, is_slow=is_slow)
+        self._join_group(member, is_slow=is_slow)
         behind = member.segments_done - max(2, int(_LEAD * segment_count(self._size)))
-        moved = group.trees.advance(
-            member.node_id, lambda other: self.members[other].segments_done <= behind
-        )
+        self.advance(member, lambda other: other.segments_done <= behind)
+
+    def advance(self, member: SwarmMember, is_ahead_of: Callable[[SwarmMember], bool]) -> None:
+        """Move a member above the ancestors in its group that it is ahead of."""
+        group = member.group
+        assert group is not None
+        moved = group.trees.advance(member.node_id, lambda other: is_ahead_of(self.members[other]))
         self._refresh(group, moved)
 
     def stop(self, member: SwarmMember) -> None:
@@ -323,7 +327,7 @@ class GroupScheduler:
             assert not isinstance(group.upstream, PeerGroup) or group in group.upstream.downstream
             assert not isinstance(group.upstream, str) or group.upstream in self.members
 
-    def _join_group(self, member: SwarmMember, *, is_slow: bool) -> PeerGroup:
+    def _join_group(self, member: SwarmMember, *, is_slow: bool) -> None:
         node = member.record.info
         group = self._open_group(member, is_slow=is_slow)
         if group is None:
@@ -348,7 +352,6 @@ class GroupScheduler:
             for each in members:
                 moved |= group.trees.join(each)
         self._refresh(group, moved)
-        return group
 
     def _open_group(self, member: SwarmMember, *, is_slow: bool) -> PeerGroup | None:
         """The smallest group that a member fits into; None if a new one is better.

@@ -36,6 +36,7 @@ from eagle_node.tracker.messages import (
     AnnounceReply,
     CountReply,
     CountRequest,
+    LagReport,
     NodeInfo,
     Plan,
     PlanRequest,
@@ -169,6 +170,7 @@ class TrackerServer:
         app.router.add_get("/announce", self._bittorrent_announce, allow_head=False)
         app.router.add_get("/scrape", self._bittorrent_scrape, allow_head=False)
         app.router.add_post("/v1/plan", self._plan)
+        app.router.add_post("/v1/lag", self._report_lag)
         app.router.add_post("/v1/announce", self._announce)
         app.router.add_get("/v1/holders/{digest}", self._holders)
         app.router.add_post("/v1/holders/count", self._count_holders)
@@ -233,6 +235,13 @@ class TrackerServer:
         log.debug("%s: plan for %s:%d: %s", asked.digest, asked.node.host, asked.node.port, peers)
         self._metrics.tracker_plans.inc()
         return _json(plan)
+
+    async def _report_lag(self, request: web.Request) -> web.Response:
+        report = await _decoded(request, LagReport)
+        self._check_caller(request, report.parent)
+        self._state.report_lag(report)
+        self._end_long_polls()
+        return _json(None)
 
     async def _announce(self, request: web.Request) -> web.Response:
         if len(await request.read()) > _LONG_ANNOUNCEMENT:

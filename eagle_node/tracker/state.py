@@ -20,6 +20,7 @@ from eagle_node.tracker.blob_swarm import BlobSwarm
 from eagle_node.tracker.messages import (
     MAX_INTERVAL_S,
     Announcement,
+    LagReport,
     NodeInfo,
     PeerAddress,
     Plan,
@@ -191,6 +192,15 @@ class TrackerState:
             if swarm := self.swarms.get((node.group, blob.digest, blob.size)):
                 swarm.hold(record, blob.segments, now, from_registry=blob.from_registry)
         return is_new and not announcement.replaces_all
+
+    def report_lag(self, report: LagReport) -> None:
+        """Apply a parent's report. It counts only for a child that the plan has given to it."""
+        record = self.nodes.by_id.get(report.parent)
+        if record is None:
+            return
+        swarm = self.swarms.get((record.info.group, report.digest, report.size))
+        if swarm is not None:
+            swarm.report_lag(report.parent, report.child)
 
     def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
         """The peers with which a node should measure its bandwidth."""

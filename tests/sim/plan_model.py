@@ -31,6 +31,8 @@ class Network(Struct, frozen=True, kw_only=True):
     size: int = 64 << 20
     rate: float = RATE
     """Bytes/s of every link, each way."""
+    origin_rate: float = 0.0
+    """Bytes/s from the registry to the seeder; 0: the links' rate."""
     border_rate: float = math.inf
     """Bytes/s into, and out of, each zone."""
     hop_s: float = HOP_S
@@ -59,6 +61,10 @@ class Host(Struct):
     """Its death resets no connection: the host is gone, not the process."""
     rate: float = 0.0
     """Its true rate in bytes/s, each way; 0: the network's. ``info`` has the announced rate."""
+    upload_rate: float = 0.0
+    """The true rate of its uplink, if that differs."""
+    slows_at: float = 0.0
+    """Until then it has the network's rate."""
     is_warm: bool = False
     """It has the blob from the start."""
 
@@ -85,6 +91,7 @@ class Stripes:
         )
         self._stops = lengths.cumsum()
         self._ready: Floats = np.vstack([np.zeros(count), own.cumsum(axis=0)])
+        self._starts = [np.append(0.0, lengths[at::count].cumsum()) for at in range(count)]
         self._ends = [np.append(lengths[at::count].cumsum(), np.inf) for at in range(count)]
         self.lengths: Floats = self._ready[-1]
 
@@ -93,11 +100,18 @@ class Stripes:
         ready: Floats = self._ready[np.searchsorted(self._stops, arrived, side="right")]
         return ready
 
+    def complete(self, have: Floats) -> Floats:
+        """The bytes in complete segments, by node and stripe, of those that the nodes ``have``."""
+        columns = [
+            starts[np.searchsorted(starts, column + EPSILON, "right") - 1]
+            for starts, column in zip(self._starts, have.T, strict=True)
+        ]
+        return np.stack(columns, axis=1)
+
     def next_end(self, stripe: int, have: float) -> float:
-        """The offset in a stripe at which the active segment ends; ``have`` if there is none."""
+        """The offset in a stripe at which the segment after the first ``have`` bytes ends."""
         ends = self._ends[stripe]
-        at = int(np.searchsorted(ends, have - EPSILON, side="right"))
-        return float(ends[at]) if have - (ends[at - 1] if at else 0.0) > EPSILON else have
+        return float(ends[np.searchsorted(ends, have + EPSILON, side="right")])
 
     def bitmap(self, have: Floats) -> bytes:
         """The complete segments of a node, from its bytes of each stripe."""

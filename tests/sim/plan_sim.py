@@ -1,39 +1,46 @@
 """Simulates a wave with the real tracker logic and a fluid model of the network.
 
 A node downloads each stripe in order from one parent. It can forward data after `Network.hop_s`, or
-`Network.level_s` if it has several children. The seeder shares a segment once the registry, at link
-speed, has sent all of it. A node uses a new parent from the next segment on. If its parent has no
-new data for twice `STALL_S`, it takes one segment from another peer of its plan. Time advances in
-steps of half a hop.
+`Network.level_s` if it has several children. The seeder shares a segment once the registry has sent
+all of it. A node leaves its parent as soon as it has a new plan, and needs time to connect.
+If its parent has no new data for twice `STALL_S`, it takes one segment from another peer of its
+plan. Each upload has a real `LagDetector`. Time advances in steps of half a hop.
+
+A node's first plan takes no time: it joins when it has that plan.
 """
 
 from __future__ import annotations
 
 import math
 import random
+from collections import deque
 from collections.abc import Sequence
 
 import numpy as np
 
-from eagle_node.tracker.messages import Announcement, MeasuredRate, Plan, PlanRequest
+from eagle_node.download.plan import PAUSE_S
+from eagle_node.peer.lag import LagDetector
+from eagle_node.tracker.messages import Announcement, LagReport, MeasuredRate, Plan, PlanRequest
 from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
 from eagle_node.tracker.trees import STRIPED
 from tests.sim.plan_model import EPSILON, Flags, Floats, Host, Indices, Network, Stripes, allocate
-from tests.unit.tracker.builders import BLOB, holds, number_of, peers_of, request
+from tests.unit.tracker.builders import BLOB, holds, node_id, number_of, peers_of, request
 
 STALL_S = 3.0
 """Seconds until a node notices a silent parent ..."""
 _RESET_S = 0.3
 """... and one whose process has ended."""
-_LONG_POLL_S = 0.15
-"""Seconds until a node learns of a new parent."""
+_CALL_S = 0.02
+"""Seconds that a report takes to the tracker, and a plan to its node."""
+_PLAN_CPU_S = 0.00025
+"""The tracker answers one long poll after the other, 4,000 in a second (docs/large-site.md)."""
 _PROGRESS_S = 4.0
 """Seconds between the announcements of a node while it downloads."""
 _KEEPALIVE_S = 15.0
-_SUSPICIOUS_S = 0.75
-"""Seconds without data after which active segments switch to a new parent, as in a real node."""
-_TIMEOUT_S = 2.0
-"""Seconds after which they switch in any case."""
+_CONNECT_S = 0.02
+"""Seconds from a new plan to the new parent's first byte."""
+_BUFFERED_S, _MAX_BUFFERED = 0.2, 10 << 20
+"""Socket buffers hide so many seconds of a link from the sender, and at most so many bytes."""
 _NOBODY = -1
 
 
@@ -51,10 +58,19 @@ class Simulation:
         self.have = np.zeros(table)
         self.past = np.zeros((max(2, self.level_steps), *table))
         self.parent: Indices = np.full(table, _NOBODY)
-        self.coming: Indices = np.full(table, _NOBODY)
-        """Parents from the next segment on."""
-        self.heard, self.until = np.zeros(table), np.zeros(table)
-        """When a node heard of them, and where in the stripe that segment begins."""
+        self.planned: Indices = np.full(table, _NOBODY)
+        """The parents to return to ..."""
+        self.until = np.zeros(table)
+        """... at this offset in the stripe."""
+        self.is_striped: Flags = np.zeros(len(hosts), dtype=np.bool_)
+        """Its plan has two stripes. Otherwise one connection carries both simulated ones."""
+        self.complete = np.zeros(table)
+        """The bytes in complete segments."""
+        self.detectors: dict[tuple[int, int], LagDetector] = {}
+        """By child and stripe; they run at the parent."""
+        self.reports: deque[tuple[float, LagReport]] = deque()
+        """Reports on their way, and when they arrive."""
+        self.report_count = 0
         self.moved = np.zeros(table)
         """When a stripe last received data, changed its parent, or had nothing to receive."""
         self.since = np.zeros(table)
@@ -64,11 +80,17 @@ class Simulation:
         self.dies: Floats = np.array([host.dies for host in hosts])
         self.noticed_s = np.array([STALL_S if host.is_silent else _RESET_S for host in hosts])
         self.link = np.array([host.rate or network.rate for host in hosts], dtype=np.float64)
+        self.uplink = np.array([host.upload_rate for host in hosts], dtype=np.float64)
+        self.uplink = np.where(self.uplink > 0, self.uplink, self.link)
+        self.slows_at = np.array([host.slows_at for host in hosts])
         phase = random.Random(network.seed)
         self.announced = np.array([host.joins - phase.uniform(0, _PROGRESS_S) for host in hosts])
         self.failed: list[set[int]] = [set() for _ in hosts]
         self.notified: dict[int, float] = {}
         """When each node will learn that its plan has changed."""
+        self.polls_from = np.zeros(len(hosts))
+        """When each node's next long poll begins."""
+        self.tracker_busy_until = 0.0
         zones, self.zone = np.unique([host.info.zone for host in hosts], return_inverse=True)
         self.finished: dict[int, float] = {}
         self.seeder_copies = 0.0
@@ -76,8 +98,9 @@ class Simulation:
         self.zone_copies = np.zeros(len(zones))
         """Copies of the blob that have entered each zone."""
 
-    def run(self, limit_s: float) -> Simulation:
-        """Run until every living host has the blob, or ``limit_s``."""
+    def run(self, limit_s: float, awaited: Sequence[int] | None = None) -> Simulation:
+        """Run until all living hosts, or the ``awaited`` ones, have the blob; or ``limit_s``."""
+        watched = np.array(range(len(self.hosts)) if awaited is None else awaited)
         if self.network.is_measured:
             self._probe_all()
         for at in np.flatnonzero(self.done).tolist():
@@ -98,13 +121,14 @@ class Simulation:
                 self._plan(at)
             self._flow(tick)
             self._announce_progress()
-            self._switch_parents()
+            self._detect_lag()
+            self._return_to_parents()
             self._replace_parents()
             self._end_long_polls()
             if now >= keepalives_at:
                 self._send_keepalives()
                 keepalives_at += _KEEPALIVE_S
-            if not joins and np.all(self.done | (self.dies <= now)):
+            if not joins and np.all((self.done | (self.dies <= now))[watched]):
                 break
         return self
 
@@ -114,14 +138,19 @@ class Simulation:
 
     def _flow(self, tick: int) -> None:
         size = self.network.size
-        self.have[0] = self.stripes.ready(min(size, self.now * self.network.rate))
+        origin_rate = self.network.origin_rate or self.network.rate
+        self.have[0] = self.stripes.ready(min(size, self.now * origin_rate))
         self.past[tick % len(self.past)] = self.have
         room = self._offered(tick) - self.have
         has_parent = (self.parent >= 0) & (self.dies > self.now)[self.parent]
+        has_parent &= self.now - self.since >= _CONNECT_S
         child, stripe = np.nonzero((room > EPSILON) & has_parent & self._downloading[:, None])
         parent = self.parent[child, stripe]
         source, target, zones = self.zone[parent], self.zone[child], len(self.zone_copies)
-        bottlenecks = [(parent, self.link * self.dt), (child, self.link * self.dt)]
+        has_slowed = self.slows_at <= self.now
+        uplink = np.where(has_slowed, self.uplink, self.network.rate)
+        downlink = np.where(has_slowed, self.link, self.network.rate)
+        bottlenecks = [(parent, uplink * self.dt), (child, downlink * self.dt)]
         if math.isfinite(self.network.border_rate):  # The last link is for flows within a zone.
             border = np.append(np.full(zones, self.network.border_rate * self.dt), math.inf)
             bottlenecks += [
@@ -156,12 +185,48 @@ class Simulation:
                 self.done[at], self.finished[at] = True, self.now
             self._announce_blob(at, is_complete=is_whole[at])
 
-    def _switch_parents(self) -> None:
-        """Switch to the new parent wherever the active segment has ended."""
-        is_late = (self.now - self.moved >= _SUSPICIOUS_S) | (self.now - self.heard >= _TIMEOUT_S)
-        due = (self.coming >= 0) & (is_late | (self.have >= self.until - EPSILON))
-        self.parent[due], self.coming[due] = self.coming[due], _NOBODY
-        self.since[due] = self.moved[due] = self.now
+    def _detect_lag(self) -> None:
+        """A parent looks at its uploads whenever it completes a segment, until it has all."""
+        complete = self.stripes.complete(self.have)
+        has_changed = (complete != self.complete).any(axis=1)
+        self.complete = complete
+        is_looking = has_changed & (complete.sum(axis=1) < self.network.size)
+        is_looking &= self.dies > self.now
+        is_connected = (self.parent >= 0) & (self.now - self.since >= _CONNECT_S)
+        is_watched = is_connected & is_looking[self.parent] & self._downloading[:, None]
+        is_watched[~self.is_striped, 1:] = False
+        stripes = range(self.parent.shape[1])
+        buffered = min(_MAX_BUFFERED, _BUFFERED_S * self.network.rate)
+        buffered_each = np.where(self.is_striped, buffered, buffered / len(stripes))[:, None]
+        sent = np.minimum(self.have[self.parent, stripes], self.have + buffered_each)
+        sent = np.maximum(sent, self.have)
+        arrived = np.maximum(sent, complete[self.parent, stripes])
+        for each in (sent, arrived):
+            each[~self.is_striped, 0] = each[~self.is_striped].sum(axis=1)
+        uploads = np.argwhere(is_watched).tolist()
+        counts = zip(arrived[is_watched].tolist(), sent[is_watched].tolist(), strict=True)
+        for (at, stripe), (has_arrived, was_sent) in zip(uploads, counts, strict=True):
+            self._observe(at, stripe, has_arrived, was_sent)
+        while self.reports and self.reports[0][0] <= self.now:
+            self.tracker.report_lag(self.reports.popleft()[1])
+            self._notify()
+
+    def _observe(self, at: int, stripe: int, arrived: float, sent: float) -> None:
+        size = self.network.size
+        detector = self.detectors.get((at, stripe))
+        if detector is None:
+            self.detectors[at, stripe] = LagDetector(size, self.now, arrived=arrived, sent=sent)
+        elif detector.observe(self.now, arrived=arrived, sent=sent):
+            parent = node_id(int(self.parent[at, stripe]))
+            report = LagReport(parent=parent, child=node_id(at), digest=BLOB, size=size)
+            self.reports.append((self.now + _CALL_S, report))
+            self.report_count += 1
+
+    def _return_to_parents(self) -> None:
+        """Return to the planned parent after one segment from another peer."""
+        is_due = (self.planned >= 0) & (self.have >= self.until - EPSILON)
+        for at, stripe in np.argwhere(is_due).tolist():
+            self._connect(at, stripe, int(self.planned[at, stripe]))
 
     def _replace_parents(self) -> None:
         """Report dead parents, and take a segment from another peer where nothing arrives."""
@@ -178,35 +243,44 @@ class Simulation:
             peers = (peer for peer in stripes[stripe % len(stripes)] if self.dies[peer] > now)
             other = next((p for p in peers if have[p, stripe] > have[at, stripe] + EPSILON), None)
             if other is not None:
-                self._change_parent(at, stripe, self.parent[at, stripe], have[at, stripe] + 1)
-                self.parent[at, stripe] = other
+                planned = int(self.parent[at, stripe])
+                self._connect(at, stripe, other)
+                self.planned[at, stripe] = planned
+                self.until[at, stripe] = self.stripes.next_end(stripe, have[at, stripe])
             self.moved[at, stripe] = now
 
     def _end_long_polls(self) -> None:
         for at in _take_due(self.notified, self.now):
             if self.done[at] or self.dies[at] <= self.now:
                 continue
-            if not (plan := self.tracker.current_plan(self._request(at))).stripes:
+            if (plan := self.tracker.current_plan(self._request(at))).stripes:
+                self._apply(at, plan)
+            else:
                 self._plan(at)
-                continue
-            for stripe, parent in enumerate(self._parents(plan)):
-                coming = parent if parent != self.parent[at, stripe] else _NOBODY
-                self._change_parent(at, stripe, coming, self.have[at, stripe])
-
-    def _change_parent(self, at: int, stripe: int, parent: int, offset: float) -> None:
-        """Use ``parent`` after the segment at ``offset``."""
-        self.coming[at, stripe], self.heard[at, stripe] = parent, self.now
-        self.until[at, stripe] = self.stripes.next_end(stripe, offset)
 
     def _plan(self, at: int) -> Plan:
-        """Request a plan to join or to complain. It also applies to the active segments."""
+        """Request a plan to join or to complain."""
         plan = self.tracker.plan(self._request(at), self.now)
-        changed = self.parent[at] != (parents := self._parents(plan))
-        self.parent[at], self.coming[at] = parents, _NOBODY
-        self.since[at, changed] = self.moved[at, changed] = self.now
+        self._apply(at, plan)
         self._notify()
         self.notified.pop(at, None)
         return plan
+
+    def _apply(self, at: int, plan: Plan) -> None:
+        self.polls_from[at] = self.now + PAUSE_S
+        is_striped = len(plan.stripes) > 1
+        for stripe, parent in enumerate(self._parents(plan)):
+            if parent != self.parent[at, stripe] or is_striped != self.is_striped[at]:
+                self._connect(at, stripe, parent)
+        self.is_striped[at] = is_striped
+        self.planned[at] = _NOBODY
+
+    def _connect(self, at: int, stripe: int, parent: int) -> None:
+        self.parent[at, stripe] = parent
+        self.planned[at, stripe] = _NOBODY
+        self.since[at, stripe] = self.now
+        self.moved[at, stripe] = self.now
+        self.detectors.pop((at, stripe), None)
 
     def _parents(self, plan: Plan) -> list[int]:
         """The parent of each simulated stripe. The plan may have fewer stripes."""
@@ -219,9 +293,10 @@ class Simulation:
         return request(self.hosts[at].info, *sorted(stalled), unreachable=unreachable, size=size)
 
     def _notify(self) -> None:
-        for _, node_id in self.tracker.take_changed():
-            if self.joined[at := number_of(node_id)]:
-                self.notified.setdefault(at, self.now + _LONG_POLL_S)
+        for at in sorted(number_of(each) for _, each in self.tracker.take_changed()):
+            if self.joined[at] and at not in self.notified:
+                self.tracker_busy_until = max(self.tracker_busy_until, self.now) + _PLAN_CPU_S
+                self.notified[at] = max(self.tracker_busy_until, self.polls_from[at]) + _CALL_S
 
     def _announce_blob(self, at: int, *, is_complete: bool, from_registry: bool = False) -> None:
         info, size = self.hosts[at].info, self.network.size

@@ -26,6 +26,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.peer import protocol
 from eagle_node.peer.protocol import (
     EXPIRED_S,
+    Child,
     Error,
     Reply,
     Root,
@@ -132,8 +133,10 @@ def test_a_permission_never_gets_younger_on_the_wire(age_s: float) -> None:
         root=st.builds(Root, u64, u64, st.binary(min_size=32, max_size=32)),
         wanted=st.builds(ByteRange, u64, u64),
         has_hashes=st.booleans(),
+        child=st.none()
+        | st.builds(Child, st.just("0a" * 16), st.integers(0, 7), st.integers(1, 8)),
     )
 )
 def test_a_transfer_request_has_one_length_and_arrives_unchanged(request: TransferRequest) -> None:
-    assert len(request.encode()) == 106
+    assert len(request.encode()) == 124
     assert TransferRequest.decode(request.encode()) == request

@@ -12,6 +12,7 @@ from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.tracker.messages import (
     Announcement,
     HeldBlob,
+    LagReport,
     NodeInfo,
     Plan,
     PlanRequest,
@@ -135,6 +136,12 @@ class Tracker:
         members = self.state.swarms["", BLOB, SIZE].members
         found = (members[each].parents for each in map(node_id, numbers) if each in members)
         return [number_of(each) if each else None for parents in found for each in parents]
+
+    def lags(self, child: int, parent: int) -> None:
+        """A parent reports that its child falls behind."""
+        report = LagReport(parent=node_id(parent), child=node_id(child), digest=BLOB, size=SIZE)
+        self.state.report_lag(report)
+        self.state.check()
 
     def changed(self) -> set[int]:
         return {number_of(each) for _, each in self.state.take_changed()}

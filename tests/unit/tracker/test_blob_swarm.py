@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from itertools import pairwise
 
 import pytest
@@ -10,7 +9,6 @@ import pytest
 from tests.unit.tracker.builders import (
     NOTHING,
     SEEDER,
-    SIZE,
     Tracker,
     blob,
     cold,
@@ -146,112 +144,95 @@ def test_a_node_below_half_of_the_median_of_the_known_rates_is_slow(
     assert tracker.parents(3) == [1 if is_slow else 2]
 
 
-class Wave(Tracker):
-    """Nodes 2 to 9 in a chain behind the seeder; each has a link and an uplink."""
-
-    def __init__(self, in_other_zone: Collection[int] = ()) -> None:
-        super().__init__()
-        self.links = dict.fromkeys(range(1, 10), FAST)
-        self.uplinks = self.links.copy()
-        self.received = dict.fromkeys(self.links, 0.0)
-        self.holds(SEEDER, segments=NOTHING, from_registry=True)
-        self.join(*(node(n, zone="b" if n in in_other_zone else "a") for n in range(2, 10)))
-
-    def chain(self, last: int) -> list[int]:
-        """The path from the seeder's child to a node."""
-        (parent,) = self.parents(last)
-        assert parent is not None
-        return [last] if parent == 1 else [*self.chain(parent), last]
-
-    def run(self, seconds: int) -> None:
-        """All nodes download from their parents, and announce their progress every 4 s."""
-        received, children = self.received, list(self.links)[1:]
-        for _ in range(seconds // 4):
-            self.now += 4
-            received[1] += 4 * self.links[1]
-            for *_, parent, child in sorted(([1, *self.chain(n)] for n in children), key=len):
-                share = self.uplinks[parent] / self.parents(*children).count(parent)
-                wanted = received[child] + 4 * min(self.links[child], share)
-                received[child] = min(received[parent], wanted)
-            for number, size in received.items():
-                from_registry = number == 1 and size < SIZE
-                self.holds(number, segments=first_bytes(size), from_registry=from_registry)
+def chain(tracker: Tracker, last: int) -> list[int]:
+    """The path from the seeder's child to a node."""
+    (parent,) = tracker.parents(last)
+    assert parent is not None
+    return [last] if parent == 1 else [*chain(tracker, parent), last]
 
 
-CHAIN = list(range(2, 10))
+def test_a_node_that_falls_behind_moves_behind_all_others() -> None:
+    tracker = cold(2, 3, 4, 5)
+    tracker.lags(3, 2)
+    tracker.join(6)
+    assert chain(tracker, 3) == [2, 4, 5, 6, 3]
 
 
-def test_a_slow_registry_makes_no_node_slow() -> None:
-    wave = Wave()
-    wave.links[1] = SLOW
-    wave.run(60)
-    assert wave.chain(9) == CHAIN
+def test_a_node_that_has_fallen_behind_once_comes_before_one_that_has_twice() -> None:
+    """It may only have paused."""
+    tracker = cold(*range(2, 9))
+    tracker.lags(3, 2)
+    tracker.lags(5, 4)
+    assert chain(tracker, 5) == [2, 4, 6, 7, 8, 3, 5]
+    tracker.lags(3, 8)
+    tracker.lags(7, 6)
+    assert chain(tracker, 3) == [2, 4, 6, 8, 5, 7, 3]
+
+
+def test_after_three_children_the_parent_moves_and_they_return() -> None:
+    tracker = cold(*range(2, 9))
+    for child in 4, 5, 6:
+        tracker.lags(child, 3)
+    assert chain(tracker, 3) == [2, 6, 7, 8, 4, 5, 3]
+
+
+def test_a_seeder_with_a_slow_uplink_keeps_one_child_and_makes_nobody_slow() -> None:
+    tracker = cold(*range(2, 7))
+    for child in 2, 3, 4, 4, 4:
+        tracker.lags(child, 1)
+    tracker.join(7)
+    assert chain(tracker, 7) == [4, 5, 6, 2, 3, 7]
+
+
+@pytest.mark.parametrize(("child", "parent"), [(3, 4), (4, 2), (3, 77), (77, 2), (5, 4)])
+def test_only_a_parent_moves_a_node_and_only_one_with_children(child: int, parent: int) -> None:
+    tracker = cold(2, 3, 4, 5)
+    tracker.lags(child, parent)
+    tracker.join(6)
+    assert chain(tracker, 6) == [2, 3, 4, 5, 6]
 
 
 def test_a_slow_border_between_zones_makes_no_node_slow() -> None:
-    wave = Wave(in_other_zone=range(5, 10))
-    wave.uplinks[4] = SLOW
-    wave.run(40)
-    assert wave.chain(9) == CHAIN
+    tracker = cold(2, 3, *nodes((4, 5), zone="b"))
+    tracker.lags(4, 3)
+    assert chain(tracker, 5) == [2, 3, 4, 5]
 
 
 def test_a_node_that_shares_its_parent_is_not_taken_for_slow() -> None:
-    """Node 9 uploads to a later group, and to another zone."""
-    wave = Wave()
-    wave.join(node(11, zone="b"))
-    wave.now = 10.0
-    wave.join(10)
-    wave.links[10], wave.received[10] = SLOW, 0.0
-    wave.run(24)
-    assert wave.parents(10, 11) == [9, 9]
-    assert wave.peers(12)[0][0] == 10
+    """Node 3 uploads to a later group, and to another zone."""
+    tracker = cold(2, 3, node(11, zone="b"))
+    tracker.now = 10.0
+    tracker.join(4, 5)
+    tracker.lags(4, 3)
+    assert tracker.parents(11, 4, 5) == [3, 3, 4]
 
 
-def test_slow_nodes_move_to_the_end_one_by_one() -> None:
-    """A slow ancestor hides the rate of a node."""
-    wave = Wave()
-    wave.links[3] = wave.links[4] = wave.links[7] = SLOW
-    wave.run(8)
-    assert wave.chain(3) == [2, 4, 5, 6, 7, 8, 9, 3]
-    wave.run(24)
-    assert wave.chain(9) == [2, 5, 6, 8, 9]
-
-
-def test_a_slow_uplink_is_detected_after_three_slow_children() -> None:
-    """Two children may be slow themselves. After the third the parent moves, and they return."""
-    wave = Wave()
-    wave.uplinks[4] = SLOW
-    wave.run(16)
-    assert wave.parents(5) == [9]
-    wave.run(8)
-    assert wave.parents(6) == [5]
-    wave.run(8)
-    assert wave.chain(4) == [2, 3, 7, 8, 9, 5, 6, 4]
-
-
-@pytest.mark.parametrize("has_finished", [False, True])
-def test_a_slow_node_counts_as_fast_when_it_speeds_up_or_starts_again(has_finished: bool) -> None:
-    wave = Wave()
-    wave.links[4] = SLOW
-    wave.run(16)
-    assert wave.chain(4) == [2, 3, 5, 6, 7, 8, 9, 4]
-    if has_finished:
-        wave.holds(4)
-        wave.join(4)
-    else:
-        wave.links[4] = FAST
-        wave.run(12)
-    assert wave.peers(10)[0][0] == 4
-
-
-@pytest.mark.parametrize("busy", [3, 4])
-def test_progress_proves_nothing_while_another_blob_shares_a_link(busy: int) -> None:
+@pytest.mark.parametrize("busy", [2, 3])
+def test_lag_proves_nothing_while_another_blob_shares_a_link(busy: int) -> None:
     """This holds for the links of both the child and the parent."""
-    wave = Wave()
-    wave.plan(busy, digest=blob("other"))
-    wave.links[4] = SLOW
-    wave.run(24)
-    wave.holds(busy, blob("other"))
-    assert wave.chain(9) == CHAIN
-    wave.run(8)
-    assert wave.parents(4) == [9]
+    tracker = cold(2, 3, 4)
+    tracker.plan(busy, digest=blob("other"))
+    tracker.lags(3, 2)
+    assert chain(tracker, 4) == [2, 3, 4]
+    tracker.holds(busy, blob("other"))
+    tracker.lags(3, 2)
+    assert chain(tracker, 3) == [2, 4, 3]
+
+
+@pytest.mark.parametrize("rate", [SLOW, FAST])
+def test_a_node_that_has_fallen_behind_returns_when_it_speeds_up(rate: int) -> None:
+    tracker = cold(2, 3, 4)
+    tracker.lags(3, 2)
+    for second in 4, 8, 12:
+        tracker.now = second
+        tracker.holds(2, segments=first_bytes(second * FAST))
+        tracker.holds(3, segments=first_bytes(second * rate))
+    assert tracker.peers(10)[0][0] == (3 if rate == FAST else 4)
+
+
+def test_a_node_that_has_fallen_behind_starts_again_as_a_fast_one() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.lags(3, 2)
+    tracker.holds(3)
+    tracker.join(3)
+    assert tracker.peers(10)[0][0] == 3

@@ -1,0 +1,148 @@
+"""Notices a child that falls behind this node, and reports it to the tracker.
+
+The parent judges. It knows both rates at once, and it still works while the child is overloaded. A
+slow origin or ancestor slows both alike, so nobody below it lags. The tracker decides which end of
+the link is at fault (``docs/tracker.md``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.layout import segment_runs
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import NodeId
+from eagle_node.peer.protocol import Child, TransferRequest
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import LagReport
+
+log = logging.getLogger(__name__)
+_MIN_INTERVAL_S = 0.08
+_MIN_SHARE = 0.4
+"""A child lags below this share of its parent's rate. Each of two children may get only half."""
+_INTERVALS = 3
+"""Intervals in a row before a report. Together they are longer than a TCP retransmission timeout
+(0.2 s on Linux), and than one burst from the origin."""
+
+
+class LagDetector:
+    """Compares one upload of a blob of ``size`` bytes with its download. No I/O.
+
+    An interval lasts `_MIN_INTERVAL_S`, and until a segment of the largest size has arrived.
+    """
+
+    def __init__(self, size: int, now: float, *, arrived: float, sent: float) -> None:
+        self._segment_size = max(length for length, _ in segment_runs(size))
+        self._began = now
+        self._arrived = arrived
+        self._sent = sent
+        self._lagging_intervals = 0
+        self._needed_intervals = _INTERVALS
+
+    def observe(self, now: float, *, arrived: float, sent: float) -> bool:
+        """Whether to report the child now. Each report doubles the time to the next one.
+
+        ``sent`` counts the upload's bytes. ``arrived`` adds those that are ready to be sent.
+        """
+        gained = arrived - self._arrived
+        if now - self._began < _MIN_INTERVAL_S or gained < self._segment_size:
+            return False
+        is_lagging = sent - self._sent < _MIN_SHARE * gained
+        self._began = now
+        self._arrived = arrived
+        self._sent = sent
+        self._lagging_intervals = self._lagging_intervals + 1 if is_lagging else 0
+        if self._lagging_intervals < self._needed_intervals:
+            return False
+        self._lagging_intervals = 0
+        self._needed_intervals *= 2
+        return True
+
+
+class LagReporter(Struct, frozen=True):
+    """Where the node ``node_id`` reports its children."""
+
+    tracker: TrackerClient
+    node_id: NodeId
+
+
+class _Position(Struct, frozen=True):
+    """The next byte of an upload, and how many bytes its connection has sent."""
+
+    offset: int = 0
+    sent: int = 0
+
+
+class UploadWatch:
+    """Watches the uploads of one connection, until `close`. Without ``reporter`` it does nothing.
+
+    It also runs between requests: socket buffers may hold all that a slow child has asked for.
+    """
+
+    def __init__(self, reporter: LagReporter | None) -> None:
+        self._reporter = reporter
+        self._position = _Position()
+        self._watched: tuple[BlobFile, Child] | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def follow(self, request: TransferRequest, files: Sequence[BlobFile]) -> None:
+        """An upload begins or continues. It is watched if the blob is still arriving here."""
+        file = next((each for each in files if each.is_downloading), None)
+        if self._watched == (file, request.child):
+            return
+        self.close()
+        if self._reporter is None or file is None or request.child is None or not file.size:
+            return
+        self._watched = file, request.child
+        self._position = _Position(request.wanted.start, self._position.sent)
+        watching = self._watch(self._reporter, file, request.child)
+        self._task = asyncio.create_task(watching, name="upload watch")
+
+    def note_sent(self, offset: int, count: int) -> None:
+        """``count`` bytes from ``offset`` on were sent. The connection's thread calls this."""
+        self._position = _Position(offset + count, self._position.sent + count)
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._watched = None
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _watch(self, reporter: LagReporter, file: BlobFile, child: Child) -> None:
+        report = LagReport(
+            parent=reporter.node_id, child=child.node_id, digest=file.digest, size=file.size
+        )
+        detector = None
+        async for _ in file.changed.changes():
+            if not file.is_downloading:
+                self._watched = None
+                return
+            position = self._position
+            arrived = position.sent + _backlog(file, child, position.offset)
+            if detector is None:
+                detector = LagDetector(file.size, monotonic(), arrived=arrived, sent=position.sent)
+            elif detector.observe(monotonic(), arrived=arrived, sent=position.sent):
+                log.debug("%s: node %s falls behind", file.digest, child.node_id)
+                with suppress(Unavailable):  # the client logs it, and a later report follows
+                    await reporter.tracker.report_lag(report)
+
+
+def _backlog(file: BlobFile, child: Child, offset: int) -> int:
+    """The bytes of a child's stripe from ``offset`` on, up to the first incomplete segment."""
+    have = file.have()
+    count = 0
+    for segment in file.layout.covering(min(offset, file.size), file.size):
+        if segment.index % child.stripes == child.stripe:
+            unsent = ByteRange(max(offset, segment.start), segment.stop)
+            if not have.covers(unsent):
+                break
+            count += unsent.length
+    return count

@@ -1,0 +1,42 @@
+"""When a parent takes its child for one that falls behind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from eagle_node.peer.lag import LagDetector
+
+SIZE = 4 << 30
+RATE = 1_250_000_000
+Progress = Callable[[float], float]
+"""Seconds of the link's rate that have passed a point, at a time."""
+
+
+def reports(arrived: Progress, sent: Progress) -> list[float]:
+    """The times of the reports within three seconds."""
+    detector = LagDetector(SIZE, 0.0, arrived=0, sent=0)
+    times = (step / 100 for step in range(300))
+    return [t for t in times if detector.observe(t, arrived=arrived(t) * RATE, sent=sent(t) * RATE)]
+
+
+@pytest.mark.parametrize("share", [0, 0.2, 0.35])
+def test_a_slow_child_is_reported_soon_and_then_ever_more_rarely(share: float) -> None:
+    first, second, third = reports(lambda t: t, lambda t: share * t)
+    assert first < 0.3
+    assert third - second > 1.5 * (second - first)
+
+
+@pytest.mark.parametrize(
+    ("arrived", "sent"),
+    [
+        pytest.param(lambda t: t / 50, lambda t: t / 50, id="a slow origin"),
+        pytest.param(lambda t: t, lambda t: t / 2, id="half of an uplink"),
+        pytest.param(lambda t: t + 1, lambda t: t, id="a late start"),
+        pytest.param(lambda t: t, lambda t: min(t, 1) + max(0, t - 1.2), id="a retransmission"),
+        pytest.param(lambda t: t // 0.5 / 2, lambda t: max(0, t - 0.5), id="bursts"),
+    ],
+)
+def test_a_healthy_child_is_not_reported(arrived: Progress, sent: Progress) -> None:
+    assert not reports(arrived, sent)
