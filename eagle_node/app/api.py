@@ -30,6 +30,7 @@ from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, is_loopback, new_session
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
+from eagle_node.common.tls_server import TlsServer
 from eagle_node.preheat.jobs import PreheatService, parse_selection
 from eagle_node.security.trust import GET_A_KEY
 
@@ -102,7 +103,8 @@ async def serve_peer_port(
     listener = parts.peer_listener
     server = await _start_server(parts, app, listener.connections)
     tasks = await parts.open(TaskSet())
-    tasks.spawn(listener.serve(partial(server.serve, tls=tls)), name="peer listener")
+    serve = server.serve if tls is None else partial(TlsServer(tls).accept, protocol=server)
+    tasks.spawn(listener.serve(serve), name="peer listener")
     return server
 
 

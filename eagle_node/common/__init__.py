@@ -14,6 +14,7 @@
 ``net``            addresses, listening sockets, interfaces
 ``dial``           DNS lookups and outgoing connections
 ``http_server``    limits of HTTP listeners
+``tls_server``     TLS handshakes off the event loop
 ``listener``       the one port between nodes
 ``sqlite``         SQLite files, each behind one thread
 ``metrics``        every metric

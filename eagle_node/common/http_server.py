@@ -16,7 +16,6 @@ import logging
 import re
 import resource
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from concurrent.futures import CancelledError, Future
@@ -174,9 +173,9 @@ class HttpServer(web.Server):
         if timer := self._abort_timers.pop(handler, None):
             timer.cancel()
 
-    async def serve(self, connection: socket.socket, tls: ssl.SSLContext | None = None) -> None:
-        """Take over an accepted connection. Raises `OSError` if the TLS handshake fails."""
-        await asyncio.get_running_loop().connect_accepted_socket(self, connection, ssl=tls)
+    async def serve(self, connection: socket.socket) -> None:
+        """Take over an accepted connection without TLS. With TLS, `TlsServer` passes it here."""
+        await asyncio.get_running_loop().connect_accepted_socket(self, connection)
 
     def end_keep_alive(self) -> None:
         """Close the idle connections now, and the others after their responses."""

@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import logging
 import random
-import ssl
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -98,7 +97,7 @@ class Caller(Struct, frozen=True, gc=False):
     def of(cls, request: web.Request) -> Self:
         """The sender of ``request`` by its connection, whatever the request says of itself."""
         tls = request.get_extra_info("ssl_object")
-        shown = tls.getpeercert(binary_form=True) if isinstance(tls, ssl.SSLObject) else None
+        shown = tls.getpeercert(binary_form=True) if tls is not None else None
         return cls(request.remote or "", hashlib.sha256(shown).hexdigest() if shown else "")
 
     def is_same(self, other: Caller) -> bool:

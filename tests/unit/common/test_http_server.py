@@ -26,6 +26,7 @@ from eagle_node.common.http_server import (
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.threads import start_thread
+from eagle_node.common.tls_server import TlsServer
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.support import http
@@ -72,7 +73,12 @@ async def serving(
     made = Server(bound_address(listener).port, Connections(maximum, wait_s=wait_s))
     async with TaskSet() as tasks:
         tasks.spawn(
-            accept(listener, made.connections, partial(made.http.serve, tls=tls)), name="listener"
+            accept(
+                listener,
+                made.connections,
+                partial(TlsServer(tls).accept, protocol=made.http) if tls else made.http.serve,
+            ),
+            name="listener",
         )
         try:
             yield made

@@ -1,0 +1,114 @@
+"""Accepts TLS connections for asyncio, with the handshake's computation in a thread.
+
+A handshake with a client certificate takes 2 to 5 ms with OpenSSL 3.0, also a resumed one. A large
+site's tracker makes 75 in a second. On the event loop, other requests would wait for each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Self, TypeVar, cast
+
+from eagle_node.common.threads import start_thread
+
+T = TypeVar("T")
+_MAX_THREADS = 2
+"""Handshakes that are computed at a time. No thread waits for the network."""
+_READ_SIZE = 16 << 10
+
+
+class TlsServer:
+    """Makes the server's side of handshakes with ``context``."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._context = context
+        self._threads = asyncio.Semaphore(_MAX_THREADS)
+
+    async def accept(
+        self, connection: socket.socket, protocol: Callable[[], asyncio.BaseProtocol]
+    ) -> None:
+        """Give a non-blocking connection to a new ``protocol`` after the handshake.
+
+        Raises `OSError` if that fails. The caller limits its duration.
+        """
+        loop = asyncio.get_running_loop()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
+        tls = self._context.wrap_bio(incoming, outgoing, server_side=True)
+        is_done = False
+        while not is_done:
+            data = await loop.sock_recv(connection, _READ_SIZE)
+            if not data:
+                raise ConnectionResetError("it closed the connection")
+            incoming.write(data)
+            try:
+                async with self._threads:
+                    is_done = await start_thread(_continue_handshake, tls)
+            except ssl.SSLError:
+                with suppress(OSError):
+                    connection.send(outgoing.read())  # the alert
+                raise
+            if outgoing.pending:
+                await loop.sock_sendall(connection, outgoing.read())
+        context = cast("ssl.SSLContext", _Established(tls, incoming, outgoing))
+        await loop.connect_accepted_socket(protocol, connection, ssl=context)
+
+
+def _continue_handshake(tls: ssl.SSLObject) -> bool:
+    """Whether it is complete."""
+    try:
+        tls.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    return True
+
+
+class _Established:
+    """A TLS object after its handshake, which asyncio takes for a new one.
+
+    asyncio passes its own buffers to `wrap_bio`, and an `ssl.SSLObject` cannot change buffers. So
+    each call moves the encrypted bytes between both pairs.
+    """
+
+    def __init__(
+        self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+    ) -> None:
+        self._tls = tls
+        self._incoming = incoming
+        self._outgoing = outgoing
+        self._from_socket = ssl.MemoryBIO()
+        self._to_socket = ssl.MemoryBIO()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._tls, name)
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **_: object) -> Self:
+        """Serve as the connection's `ssl.SSLContext`, which makes this one object."""
+        self._from_socket = incoming
+        self._to_socket = outgoing
+        return self
+
+    def read(self, *arguments: Any) -> Any:
+        """As `ssl.SSLObject.read`."""
+        return self._call(self._tls.read, *arguments)
+
+    def write(self, data: bytes) -> int:
+        """As `ssl.SSLObject.write`."""
+        return self._call(self._tls.write, data)
+
+    def unwrap(self) -> None:
+        """As `ssl.SSLObject.unwrap`."""
+        self._call(self._tls.unwrap)
+
+    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+        if self._from_socket.pending:
+            self._incoming.write(self._from_socket.read())
+        try:
+            return method(*arguments)
+        finally:
+            if self._outgoing.pending:
+                self._to_socket.write(self._outgoing.read())

@@ -1,0 +1,51 @@
+"""Connections whose handshake was computed in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+
+import pytest
+
+from eagle_node.common.tls_server import TlsServer
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing
+
+KEY = KeyRing(primary=bytes(32))
+CONTENT = bytes(range(256)) * 8192
+
+
+async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.write(await reader.readexactly(len(CONTENT)))
+    writer.close()
+
+
+async def exchange(client: ssl.SSLContext) -> bytes:
+    """What the server sends back. Raises the server's error."""
+    near, far = socket.socketpair()
+    far.setblocking(False)
+    server = TlsServer(NodeIdentity(KEY).ssl_context(server=True))
+    accepting = asyncio.create_task(
+        server.accept(far, lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), echo))
+    )
+    reader, writer = await asyncio.open_connection(sock=near, ssl=client, server_hostname="")
+    with far:
+        try:
+            writer.write(CONTENT)
+            await accepting
+            return await reader.read()
+        finally:
+            writer.transport.abort()
+
+
+async def test_bytes_that_follow_the_handshake_at_once_arrive() -> None:
+    assert await exchange(NodeIdentity(KEY).ssl_context(server=False)) == CONTENT
+
+
+async def test_a_client_without_a_certificate_is_refused() -> None:
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    with pytest.raises(ssl.SSLError, match="certificate"):
+        await exchange(client)
