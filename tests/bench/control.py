@@ -20,7 +20,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from statistics import quantiles
+from statistics import median, quantiles
 
 from msgspec import Raw
 
@@ -251,12 +251,23 @@ async def load(
         (site.churn(), 2 * site.nodes * CHURN_PER_S),
     ]
     before, seconds = cpu_seconds(pid), 3 * seconds
-    times, *_ = await asyncio.gather(
+
+    async def announce() -> None:
+        await asyncio.gather(
+            *(agents.pace(during(seconds, calls), per_s, reuse=False) for calls, per_s in others)
+        )
+
+    # The announcing agents have their own event loop, or look-ups would wait for their handshakes.
+    times, _ = await asyncio.gather(
         agents.pace(during(seconds, look_ups), live_per_s, reuse=True),
-        *(agents.pace(during(seconds, calls), per_s, reuse=False) for calls, per_s in others),
+        asyncio.to_thread(asyncio.run, announce()),
     )
     cores = (cpu_seconds(pid) - before) / seconds
-    return result | {"live_look_ups_p99_ms": _p99_ms(times), "live_cores": cores}
+    return result | {
+        "live_look_ups_median_ms": median(times) * 1000,
+        "live_look_ups_p99_ms": _p99_ms(times),
+        "live_cores": cores,
+    }
 
 
 async def bare(engine: Engine, site: Site) -> float:
