@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import logging
 import random
-import ssl
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -36,6 +35,7 @@ from eagle_node.tracker.messages import (
     AnnounceReply,
     CountReply,
     CountRequest,
+    LagReport,
     NodeInfo,
     Plan,
     PlanRequest,
@@ -97,7 +97,7 @@ class Caller(Struct, frozen=True, gc=False):
     def of(cls, request: web.Request) -> Self:
         """The sender of ``request`` by its connection, whatever the request says of itself."""
         tls = request.get_extra_info("ssl_object")
-        shown = tls.getpeercert(binary_form=True) if isinstance(tls, ssl.SSLObject) else None
+        shown = tls.getpeercert(binary_form=True) if tls is not None else None
         return cls(request.remote or "", hashlib.sha256(shown).hexdigest() if shown else "")
 
     def is_same(self, other: Caller) -> bool:
@@ -169,6 +169,7 @@ class TrackerServer:
         app.router.add_get("/announce", self._bittorrent_announce, allow_head=False)
         app.router.add_get("/scrape", self._bittorrent_scrape, allow_head=False)
         app.router.add_post("/v1/plan", self._plan)
+        app.router.add_post("/v1/lag", self._report_lag)
         app.router.add_post("/v1/announce", self._announce)
         app.router.add_get("/v1/holders/{digest}", self._holders)
         app.router.add_post("/v1/holders/count", self._count_holders)
@@ -233,6 +234,13 @@ class TrackerServer:
         log.debug("%s: plan for %s:%d: %s", asked.digest, asked.node.host, asked.node.port, peers)
         self._metrics.tracker_plans.inc()
         return _json(plan)
+
+    async def _report_lag(self, request: web.Request) -> web.Response:
+        report = await _decoded(request, LagReport)
+        self._check_caller(request, report.parent)
+        self._state.report_lag(report)
+        self._end_long_polls()
+        return _json(None)
 
     async def _announce(self, request: web.Request) -> web.Response:
         if len(await request.read()) > _LONG_ANNOUNCEMENT:
