@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
 import sys
 from dataclasses import replace
 
-from eagle_node.peer.bandwidth_probe import MAX_RATE
 from tests.bench.fast_figures import MAX_LOOP_TO_C, Figure, Trial, memory_figure
 from tests.bench.fast_hosts import hosts
 from tests.bench.wave import run_once
@@ -16,9 +14,7 @@ from tests.bench.wave_cases import CASES
 from tests.bench.wave_cases import Figure as WaveFigure
 from tests.bench.wave_run import PullFailed
 from tests.bench.wave_scenario import Outcome, Scenario
-from tests.sim.plan_model import Network, fleet
-from tests.sim.plan_sim import Simulation
-from tests.support import GIB
+from tests.sim.fast_wave import wave_with_slow_hosts
 from tests.support.process import run
 
 CONTROL_TIMEOUT_S = 3600
@@ -72,18 +68,6 @@ async def simulated(trial: Trial) -> list[Figure]:
         last = await asyncio.to_thread(wave_with_slow_hosts, count, trial.number)
         figures.append(Figure(f"last healthy of {count} to direct", last, at_most=1.4))
     return figures
-
-
-def wave_with_slow_hosts(count: int, seed: int) -> float:
-    """When the last healthy one of ``count`` simulated hosts has 4 GiB, in direct downloads."""
-    network = Network(size=4 * GIB, rate=1_250_000_000, hop_s=0.04, level_s=0.04)
-    members = fleet(count, rate=MAX_RATE, within_s=0.1, seed=seed)
-    for host in random.Random(seed).sample(members[1:], count // 40):
-        host.rate = network.rate / 5
-    limit_s = 20 * network.direct_s
-    finished = Simulation(members, network).run(limit_s).finished
-    healthy = [at for at, host in enumerate(members) if at and not host.rate]
-    return max(finished.get(at, limit_s) for at in healthy) / network.direct_s
 
 
 async def control(trial: Trial) -> list[Figure]:
