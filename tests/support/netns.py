@@ -41,8 +41,11 @@ _HEADERS = 66
 
 CLEANUP = 'trap "" INT TERM HUP; read -r _; for n in "$@"; do ip netns del "$n"; done'
 
-NEIGHBOURS = 1 << 15
-"""Entries of the kernel's neighbour table, which all namespaces share (default: 1024)."""
+MAX_HOSTS_WITH_ARP = 12
+"""Larger networks get permanent neighbour entries, which the kernel's limit does not count.
+
+n hosts know n * n neighbours, and all namespaces share one table of 1024 entries (arp(7)).
+"""
 
 _sequence = itertools.count()
 
@@ -62,6 +65,11 @@ class Host:
     def ipv6(self) -> str:
         """IPv6 address, which it has after `Network.add_ipv6`."""
         return f"fd77::{self.address.removeprefix('10.77.').replace('.', ':')}"
+
+    @property
+    def mac(self) -> str:
+        """Ethernet address."""
+        return "02:00:" + ":".join(f"{int(each):02x}" for each in self.address.split("."))
 
     async def ip(self, *commands: str) -> str:
         """Run ``ip`` with the words of each command; their output."""
@@ -147,7 +155,6 @@ async def network(
     ]
     switch = f"{prefix}-switch"
     await _remove_orphans()
-    _allow_neighbours()
     async with AsyncExitStack() as stack:
         namespaces = [switch, *(host.namespace for host in hosts)]
         await stack.enter_async_context(_cleanup_process(namespaces))
@@ -185,7 +192,8 @@ async def _wire(
         ports[f"zone:{zone}"] = f"z{number}"
     for number, host in enumerate(hosts):
         lines += [
-            f"link add p{number} type veth peer name eth0 netns {host.namespace}",
+            f"link add p{number} type veth peer name eth0 netns {host.namespace}"
+            f" address {host.mac}",
             f"link set p{number} master bridge{zones.index(host.zone)} up",
         ]
         ports[host.name] = f"p{number}"
@@ -193,7 +201,10 @@ async def _wire(
     for host in hosts:
         route = f"{_NETWORK} dev eth0 scope link src {host.address} congctl {congestion_control}"
         lines = [f"addr add {host.address}/16 dev eth0 noprefixroute", "link set eth0 up"]
-        await _ip_batch(host.namespace, [*lines, "link set lo up", f"route add {route}"])
+        lines += ["link set lo up", f"route add {route}"]
+        if len(hosts) > MAX_HOSTS_WITH_ARP:
+            lines += [f"neigh add {each.address} lladdr {each.mac} dev eth0" for each in hosts]
+        await _ip_batch(host.namespace, lines)
     return ports
 
 
@@ -300,16 +311,3 @@ async def _remove_orphans() -> None:
 def _is_orphan(namespace: str) -> bool:
     owner = namespace.split("-")[1] if namespace.startswith("eagle-") else ""
     return owner.isdecimal() and not Path(f"/proc/{owner}").exists()
-
-
-def _allow_neighbours() -> None:
-    """Raise the neighbour table's limits if it is too small: n hosts know n * n neighbours.
-
-    The limits exist only in the initial network namespace. Small tests fit the defaults.
-    """
-    limits = [Path(f"/proc/sys/net/ipv4/neigh/default/gc_thresh{number}") for number in (3, 2, 1)]
-    if not limits[0].exists() or int(limits[0].read_text()) >= NEIGHBOURS:
-        return
-    for limit in limits:
-        if int(limit.read_text()) < NEIGHBOURS:
-            limit.write_text(str(NEIGHBOURS))
