@@ -103,9 +103,10 @@ class OriginFetch:
         return not is_reached and bool(file.needed(ByteRange(offset, offset + 1)))
 
     def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
-        """One stream for adjoining ranges of all readers, up to where another stream is."""
+        """One stream for adjoining ranges of all readers, up to where another is or will start."""
         run = file.next_wanted(ByteRange(offset, file.size))
         stops = [each.offset for each in self._connections.values() if each.offset > offset]
+        stops += [each.start for each in file.wanted() if each.start >= offset + _SOON]
         return self._stream(RequestedRange(offset, min([run.stop if run else file.size, *stops])))
 
     def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
