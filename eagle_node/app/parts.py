@@ -35,6 +35,7 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.download.seeders import Peers
 from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
+from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
@@ -147,7 +148,12 @@ class Parts:
         """The clients of seeders and trackers."""
         config = self.config
         self.seeder_client = await self.open(
-            SeederClient(self.own.node_id, identity=self.identity, trust=self.trust)
+            SeederClient(
+                self.own.node_id,
+                identity=self.identity,
+                trust=self.trust,
+                liveness=Liveness(self.own.is_member),
+            )
         )
         self.forwarding = CredentialForwarding(
             own_login=self.registry.own_login,

@@ -207,6 +207,8 @@ class Cluster:
         listener: PeerListener,
     ) -> None:
         self.holders = role_holders({}, (), config.cluster)
+        self.addresses: Set[Address] = frozenset()
+        """Those of the live members. It is replaced, never changed."""
         self.on_change: list[Callable[[RoleHolders], None]] = []
         self.on_member: list[Callable[[Change], None]] = []
         self.on_state: list[Callable[[LeaseStatus], None]] = []
@@ -503,6 +505,7 @@ class Cluster:
             if node not in self._seen or self._seen[node][0] is not member:
                 self._remember(member)
         self._candidates = tuple(each for _, each in self._seen.values() if each is not None)
+        self.addresses = {each.address for each in members.values()}
         self._check_vips(members)
 
     def _check_vips(self, members: Mapping[NodeId, Member]) -> None:

@@ -9,6 +9,7 @@
 ``text``           size formats, masking of secrets
 ``bencode``        the encoding of BitTorrent
 ``tasks``          background tasks, shared work, rate limits
+``patience``       timeouts that do not count the time in which this process is late
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses
 ``net``            addresses, listening sockets, interfaces

@@ -353,3 +353,17 @@ def interface_addresses() -> Iterator[str]:
         for digits, _, _, scope, *_ in map(str.split, lines):
             if scope == "00":  # global
                 yield str(ipaddress.IPv6Address(bytes.fromhex(digits)))
+
+
+_RECEIVE_BUFFER_S = 0.05
+_MIN_RECEIVE_BUFFER = 64 << 10
+
+
+def limit_receive_buffer(connection: socket.socket, rate: int) -> None:
+    """Fit the kernel's buffer to a download limit in bytes/s; 0 is no limit.
+
+    By default it takes megabytes for each connection, which arrive beyond the limit.
+    """
+    if rate > 0:
+        size = max(_MIN_RECEIVE_BUFFER, int(rate * _RECEIVE_BUFFER_S))
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)

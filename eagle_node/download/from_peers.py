@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import filterfalse
 
 from msgspec import Struct
@@ -261,10 +262,12 @@ class _Stripes:
         child = None
         if self._plan is not None:
             child = Child(self._peers.own_node.node_id, stripe.index, stripe.count)
+        is_alive = partial(self._roots.is_living_seeder, stripe.parent)
+        transfer = self._peers.receiver.transfer(
+            stripe.parent.address, file, child, is_alive=is_alive
+        )
         try:
-            async with self._peers.receiver.transfer(
-                stripe.parent.address, file, child
-            ) as transfer:
+            async with transfer:
                 async for _ in file.changed.changes(_WINDOW_TICK_S):
                     await self._request_more(transfer, stripe)
                     if not transfer.pending() and self._swarm.next_wanted(self._run) is None:

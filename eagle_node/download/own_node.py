@@ -22,6 +22,8 @@ from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 if TYPE_CHECKING:
     from eagle_node.cluster.cluster import Cluster
 
+_FALLBACK_SEEDERS = 2
+
 
 class OwnNode:
     """This node as other nodes see it, and the current seeders and trackers."""
@@ -124,6 +126,18 @@ class OwnNode:
     def owners(self, key: str) -> list[Address]:
         """All seeders, in the order to ask them for ``key``, a digest or a file's name."""
         return rendezvous(key, self.seeders())
+
+    def fallback_seeders(self, key: str) -> list[Address]:
+        """The members that fetch ``key`` for all if no seeder does, in the order to ask them."""
+        if self.cluster is None:
+            return []
+        members = self.cluster.members().values()
+        able = {each.address for each in members if Role.SEEDER not in each.meta.excluded_roles}
+        return rendezvous(key, able.difference(self.seeders()))[:_FALLBACK_SEEDERS]
+
+    def is_member(self, node: Address) -> bool:
+        """Whether the gossip has a node at this address as alive. Threads may call it."""
+        return self.cluster is not None and node in self.cluster.addresses
 
     def trackers(self) -> Sequence[str]:
         """Base URLs of the cluster's trackers; this node's own among them if it is a tracker."""

@@ -27,7 +27,15 @@ from eagle_node.common.tasks import Subtasks, background, monotonic
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.seeders import NotShared, RootSource
 from eagle_node.download.swarm import Swarm
-from eagle_node.peer.protocol import BlobName, FetchCall, Header, Heartbeat, Referral, Roots
+from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
+    BlobName,
+    FetchCall,
+    Header,
+    Heartbeat,
+    Referral,
+    Roots,
+)
 from eagle_node.peer.receiver import MIN_PROGRESS, Missing
 from eagle_node.tracker.messages import PeerAddress
 
@@ -97,6 +105,13 @@ class RootFetch:
         if self._last_error is not None:
             raise self._last_error
         self._ask()
+
+    def is_living_seeder(self, parent: PeerAddress) -> bool:
+        """Whether ``parent`` is the last one, and worth waiting for. Threads may call it."""
+        answer = self.answer
+        if answer is None or parent.address != answer.header.node.address:
+            return False
+        return self._swarm.peers.client.liveness.is_alive(answer.source.address)
 
     def parent_failed(self, parent: PeerAddress, error: EagleError) -> None:
         """If that is the node that has answered, ask it again, or else the next one."""
@@ -183,6 +198,7 @@ class RootFetch:
         has_header = False
         async with aclosing(replies):
             async for reply in replies:
+                patience.note_reply()
                 match reply:
                     case Referral() if call.accepts_referral and not has_header:
                         swarm.seeders.refer(reply.holders)
@@ -232,6 +248,8 @@ class _Patience:
         self._source = source
         self._timeout_s = swarm.peers.receiver.timeout_s
         self._quiet_s = 0.0
+        self._silent_s = 0.0
+        """Seconds since the last reply of any kind."""
         self._its_bytes = 0
         self._own_bytes = self._download.received
         self.renew()
@@ -241,12 +259,17 @@ class _Patience:
         self._renewed_at = monotonic()
         self._note_progress()
 
+    def note_reply(self) -> None:
+        """The node has sent something."""
+        self._silent_s = 0.0
+
     def note_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """The node's progress at its origin counts, and so does its place in a queue."""
+        """The node's progress at its origin counts, and so does a wait for its queue or CPU."""
         is_recent = monotonic() - self._renewed_at < _UNTRUSTED_TIMEOUTS * self._timeout_s
         if not (self._swarm.trusts(self._source) or is_recent):
             return
-        if heartbeat.is_queued or heartbeat.received not in (0, self._its_bytes):
+        is_busy = heartbeat.is_queued or heartbeat.is_late
+        if is_busy or heartbeat.received not in (0, self._its_bytes):
             self._its_bytes = heartbeat.received
             self._note_progress()
 
@@ -254,10 +277,12 @@ class _Patience:
         """Raise `Unavailable` if neither the node nor this download has made progress for long."""
         download = self._download
         self._quiet_s += _TICK_S
+        self._silent_s += _TICK_S
         if download.received > self._own_bytes or not download.is_waited_for:
             self._own_bytes = download.received
             self._quiet_s = 0.0
-        if self._quiet_s >= _STRIKES * self._timeout_s:
+        is_answering = self._silent_s < 2 * HEARTBEAT_S  # the client judges a silent node
+        if self._quiet_s >= _STRIKES * self._timeout_s and is_answering:
             raise Unavailable(f"it has made no progress for {self._quiet_s:.0f} s")
         if self._quiet_s >= _FORMER_SEEDER_S and not self._swarm.seeders.has_role(self._source):
             raise Unreachable("it has lost its role, and sends nothing")

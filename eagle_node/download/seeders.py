@@ -1,7 +1,8 @@
 """Chooses the node that is asked for a blob's roots, and its replacement when it fails.
 
 The order is: the seeders that rank before this node; nodes that have the whole blob; a seeder that
-is being elected. A seeder that lacks the blob refers to its holders at once.
+is being elected; two other members, the same for all nodes, so that one goes to the origin for all.
+A seeder that lacks the blob refers to its holders at once.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import EagleError, Unavailable, Unreachable
 from eagle_node.common.metrics import Metrics
@@ -86,6 +88,11 @@ class Peers(Struct, frozen=True, kw_only=True):
         owners = self.own_node.owners(blob.owner_key or blob.digest)
         return [each for each in owners if self.forwarding.may_see_name(each, blob)]
 
+    def fallback_seeders(self, blob: BlobRef) -> list[Address]:
+        """The members that may fetch ``blob`` for this node if no seeder does, in order."""
+        members = self.own_node.fallback_seeders(blob.owner_key or blob.digest)
+        return [each for each in members if self.forwarding.may_see_name(each, blob)]
+
     def dialable(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
         """Those of ``peers`` that are other nodes, at addresses where a node can be."""
         own = self.own_node
@@ -95,7 +102,7 @@ class Peers(Struct, frozen=True, kw_only=True):
 async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
     """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
     try:
-        async with asyncio.timeout(_LOOKUP_S):
+        async with patience.timeout(_LOOKUP_S):
             holders = await tracker.holders(digest, near)
     except (Unavailable, TimeoutError) as error:
         log.debug("%s: its holders are unknown: %s", digest, error)
@@ -134,6 +141,8 @@ class Seeders:
         self._holders: list[RootSource] | None = None
         """None until a seeder has referred to them, or a tracker was asked."""
         self._election: _Election | None = None
+        self._fallbacks: list[Address] | None = None
+        """None until all seeders have failed."""
 
     @property
     def accepts_referral(self) -> bool:
@@ -143,11 +152,11 @@ class Seeders:
     @property
     def has_own_turn(self) -> bool:
         """Whether this node is a seeder, to which others turn after those that it has asked."""
-        return any(map(self._peers.own_node.is_self, self._peers.owners(self._blob)))
+        return any(map(self._peers.own_node.is_self, self._owners()))
 
     def has_role(self, source: RootSource) -> bool:
         """Whether a node that is asked as a seeder still is one."""
-        return source.is_holder or source.address in self._peers.owners(self._blob)
+        return source.is_holder or source.address in self._owners()
 
     def refer(self, holders: Sequence[PeerAddress]) -> None:
         """Ask these nodes next."""
@@ -166,7 +175,7 @@ class Seeders:
         """The node to ask. Raises `Unavailable` if none is left, `NotShared` if there was none."""
         retry_at = monotonic() + _RETRY_S
         while True:
-            owners = self._peers.owners(self._blob)
+            owners = self._owners()
             before = list(takewhile(lambda each: not self._peers.own_node.is_self(each), owners))
             seeders = [RootSource(each) for each in self._peers.client.live_first(before)]
             holders = (self._holders or []) if may_use_holders else []
@@ -176,7 +185,9 @@ class Seeders:
             if may_use_holders and self._holders is None:
                 await self._look_up_holders()
                 continue
-            self._check_election()
+            if not self._awaits_election():
+                self._turn_to_fallbacks()
+                continue
             if monotonic() >= retry_at and (retried := self._to_retry(seeders)):
                 return retried
             await asyncio.sleep(_POLL_S)
@@ -188,21 +199,36 @@ class Seeders:
         whole = [each.peer for each in found if each.segments is None]
         self.refer([each for each in whole if each.address not in asked])
 
-    def _check_election(self) -> None:
-        """Raise unless a new seeder is worth waiting for."""
-        errors = [error for source, error in self._failed.items() if not source.is_holder]
-        if not errors:
-            raise NotShared(
-                "this node is its seeder" if self.has_own_turn else "no seeder is known"
-            )
-        is_dead = isinstance(errors[-1], Unreachable)
-        if self.has_own_turn or not (is_dead and self._peers.own_node.has_elections):
-            raise Unavailable(str(errors[-1]))
+    def _owners(self) -> list[Address]:
+        return [*self._peers.owners(self._blob), *(self._fallbacks or ())]
+
+    def _last_error(self) -> EagleError | None:
+        failures = reversed(self._failed.items())
+        return next((error for source, error in failures if not source.is_holder), None)
+
+    def _awaits_election(self) -> bool:
+        """Whether a new seeder is worth waiting for."""
+        if self.has_own_turn or self._fallbacks is not None:
+            return False
+        if not (isinstance(self._last_error(), Unreachable) and self._peers.own_node.has_elections):
+            return False
         received = self._download.received
         if self._election is None or self._election.received != received:
             self._election = _Election(monotonic() + self._peers.election_s, received)
-        if monotonic() >= self._election.until:
-            raise Unavailable(f"{errors[-1]}; no new seeder was elected")
+        return monotonic() < self._election.until
+
+    def _turn_to_fallbacks(self) -> None:
+        """Raises if they were asked already, or if it is this node's turn."""
+        error = self._last_error()
+        if error is None:
+            raise NotShared(
+                "this node is its seeder" if self.has_own_turn else "no seeder is known"
+            )
+        if self.has_own_turn or self._fallbacks is not None:
+            raise Unavailable(
+                f"{error}; no new seeder was elected" if self._election else str(error)
+            )
+        self._fallbacks = self._peers.fallback_seeders(self._blob)
 
     def _to_retry(self, seeders: Sequence[RootSource]) -> RootSource | None:
         """The seeder that has been unreachable longest. It may have restarted."""

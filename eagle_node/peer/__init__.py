@@ -2,6 +2,7 @@
 
 ``protocol``         the messages and frames; its docstring describes the wire
 ``client``           makes calls
+``liveness``         tells a slow node from a dead one
 ``server``           answers calls
 ``receiver``         fetches pieces from a peer, in a thread
 ``sender``           sends pieces to peers, in threads

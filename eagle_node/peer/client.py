@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from typing import Self, TypeVar
 
@@ -24,6 +25,7 @@ from eagle_node.common.tracing import (
     trace_headers,
 )
 from eagle_node.common.values import Digest
+from eagle_node.peer.liveness import SILENCE_S, Liveness, require_acknowledgements
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
     MAX_REPLY,
@@ -54,11 +56,10 @@ from eagle_node.security.trust import Trust
 R = TypeVar("R", bound=Reply)
 AVOID_S = 5.0
 """An unreachable seeder is tried last for this long."""
-SILENCE_S = 4.0
-"""Seconds without a reply after which a seeder counts as dead. It sends one each second."""
 CALL_TIMEOUT_S = 40.0
 """The deadline of a call with one reply. It is longer than the registry timeout."""
 _CONNECT_S = 2.0
+"""Time for the other host's kernel to accept a connection."""
 
 
 class _Response(aiohttp.ClientResponse):
@@ -69,15 +70,24 @@ class _Response(aiohttp.ClientResponse):
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
         if connection.transport is not None:
             self.server = peer_address(connection.transport.get_extra_info("peername"))
+            with suppress(OSError, AttributeError):  # it has just been closed
+                require_acknowledgements(connection.transport.get_extra_info("socket"), SILENCE_S)
         return await super().start(connection)
+
+
+def _new_socket(info: aiohttp.AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, _ = info
+    connection = socket.socket(family, kind, protocol)
+    require_acknowledgements(connection, _CONNECT_S)
+    return connection
 
 
 class SeederClient:
     """Calls other nodes; an async context manager.
 
     The caller passes only credentials that the node may see. A call raises the node's error,
-    `Unreachable` if the connection fails or is silent, or `Unavailable`. Replies and errors count
-    as far as ``trust`` says.
+    `Unreachable` if the connection fails or the node is dead, or `Unavailable`. Replies and errors
+    count as far as ``trust`` says.
     """
 
     def __init__(
@@ -86,20 +96,20 @@ class SeederClient:
         *,
         identity: NodeIdentity | None = None,
         trust: Trust = Trust.CONFIGURED,
-        silence_s: float = SILENCE_S,
+        liveness: Liveness | None = None,
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
         self.trust = trust
         self._tls = identity.ssl_context(server=False) if identity else None
-        self._silence_s = silence_s
+        self.liveness = liveness or Liveness()
         self._clock = clock
         self._failed_at: dict[Address, float] = {}
 
     async def __aenter__(self) -> Self:
         self._session = new_session(
-            aiohttp.TCPConnector(limit=0, ssl=self._tls or True),
-            timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_S),
+            aiohttp.TCPConnector(limit=0, ssl=self._tls or True, socket_factory=_new_socket),
+            timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=False,
             response_class=_Response,
         )
@@ -165,7 +175,7 @@ class SeederClient:
             call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization
         )
         with self._translated(node):
-            async with asyncio.timeout(self._silence_s):
+            async with self.liveness.timeout(node):
                 response = await self._post(node, call)
         async with response:
             if response.status != 200:
@@ -233,8 +243,10 @@ class SeederClient:
             if self._clock() > deadline:
                 raise Unavailable(f"seeder {node} needs over {CALL_TIMEOUT_S:g} s for one reply")
             with self._translated(node):
-                async with asyncio.timeout(self._silence_s):
+                async with self.liveness.timeout(node):
                     more = await response.content.readany()
+            if more:
+                self.liveness.heard(node)
             if not more and unread:
                 raise Unavailable(f"seeder {node} sent a broken reply: it is cut")
             if not more:

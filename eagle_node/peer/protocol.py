@@ -195,7 +195,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A line of a response. Its field ``type`` has the name of its class."""
 
 
-@from_anybody("received", "is_queued")
+@from_anybody("received", "is_queued", "is_late")
 class Heartbeat(Reply, frozen=True, kw_only=True):
     """The seeder is alive."""
 
@@ -203,6 +203,8 @@ class Heartbeat(Reply, frozen=True, kw_only=True):
     """It grows while bytes arrive at the seeder."""
     is_queued: bool = False
     """The blob waits behind other downloads, which make progress."""
+    is_late: bool = False
+    """The seeder is short of CPU, so all that it does takes longer."""
 
 
 @from_anybody("size", "node", "grpc_port", "peers")

@@ -11,18 +11,21 @@ import asyncio
 import socket
 import ssl
 from collections import deque
+from collections.abc import Callable
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import root_of, slots_of
+from eagle_node.common import patience
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
-from eagle_node.common.net import Address, error_text
+from eagle_node.common.net import Address, error_text, limit_receive_buffer
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import IdleConnections, ThreadSocket
 from eagle_node.common.threads import start_thread
+from eagle_node.peer.liveness import MAX_SILENCE_S
 from eagle_node.peer.protocol import FRAME_HEAD, Child, Frame, Root, TransferRequest
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
@@ -53,6 +56,10 @@ class Disconnected(Unavailable):
     """The peer is alive, but has ended the connection."""
 
 
+def _never() -> bool:
+    return False
+
+
 class Receiver:
     """Makes transfers, and keeps their idle connections; an async context manager.
 
@@ -77,13 +84,23 @@ class Receiver:
     async def __aexit__(self, *_: object) -> None:
         self._idle.close()
 
-    def transfer(self, peer: Address, file: BlobFile, child: Child | None = None) -> Transfer:
-        """A transfer of pieces of ``file`` from the IP address ``peer`` to its ``child``."""
-        return Transfer(self, peer, file, child)
+    def transfer(
+        self,
+        peer: Address,
+        file: BlobFile,
+        child: Child | None = None,
+        *,
+        is_alive: Callable[[], bool] = _never,
+    ) -> Transfer:
+        """A transfer of pieces of ``file`` from the IP address ``peer`` to its ``child``.
 
-    async def connect(self, peer: Address) -> ThreadSocket:
+        A peer that is slow to answer pings is waited for while ``is_alive()``; threads call that.
+        """
+        return Transfer(self, peer, file, child, is_alive)
+
+    async def connect(self, peer: Address, is_alive: Callable[[], bool] = _never) -> ThreadSocket:
         """An idle connection, or a new one, until `release`. Raises `Unreachable`."""
-        connection = self._idle.take(peer) or await self._dial(peer)
+        connection = self._idle.take(peer) or await self._dial(peer, is_alive)
         self.active += 1
         return connection
 
@@ -102,14 +119,17 @@ class Receiver:
         assert isinstance(connection.socket, ssl.SSLSocket)
         return self._identity.accepts_peer(connection.socket)
 
-    async def _dial(self, peer: Address) -> ThreadSocket:
+    async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> ThreadSocket:
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with patience.timeout(_CONNECT_S):
                 connection = ThreadSocket(await connect(peer, Preface.TRANSFER))
             try:
+                limit_receive_buffer(connection.socket, self.traffic.download.rate)
                 if self._identity is not None:
                     context = self._identity.current_context(server=False)
-                    async with asyncio.timeout(self.timeout_s):
+                    async with patience.timeout(
+                        self.timeout_s, unless=is_alive, max_s=MAX_SILENCE_S
+                    ):
                         await connection.start_tls(context, server=False)
             except BaseException:
                 connection.close()
@@ -126,8 +146,14 @@ class Transfer:
     """
 
     def __init__(
-        self, receiver: Receiver, peer: Address, file: BlobFile, child: Child | None
+        self,
+        receiver: Receiver,
+        peer: Address,
+        file: BlobFile,
+        child: Child | None,
+        is_alive: Callable[[], bool],
     ) -> None:
+        self._is_alive = is_alive
         self._receiver = receiver
         self._child = child
         self._peer = peer
@@ -170,9 +196,15 @@ class Transfer:
 
     async def _run(self) -> None:
         while self._queue:
-            connection = await self._receiver.connect(self._peer)
+            connection = await self._receiver.connect(self._peer, self._is_alive)
             download = _Download(
-                self._receiver, connection, self._peer, self._file, self._batches, self._child
+                self._receiver,
+                connection,
+                self._peer,
+                self._file,
+                self._batches,
+                self._child,
+                self._is_alive,
             )
             is_reusable = False
             try:
@@ -194,8 +226,10 @@ class _Download:
         file: BlobFile,
         batches: deque[tuple[int, float]],
         child: Child | None,
+        is_alive: Callable[[], bool],
     ) -> None:
         self._child = child
+        self._is_alive = is_alive
         self._receiver = receiver
         self._traffic = receiver.traffic
         self._connection = connection
@@ -211,6 +245,8 @@ class _Download:
         self._slow_bytes = 0
         self._waited_s = 0.0
         """Seconds for which the peer has said that it waits."""
+        self._late_s = 0.0
+        """Seconds for which a living peer has not answered pings."""
 
     def run(self, queue: deque[tuple[Writer, Root]]) -> None:
         """Fill the writers in ``queue`` until it is empty."""
@@ -334,6 +370,7 @@ class _Download:
             self._slow_s = 0.0
             self._slow_bytes = 0
             self._waited_s = 0.0
+            self._late_s = 0.0
 
     def _note_waiting(self) -> None:
         self._waited_s += max(self._slow_s, _POLL_S)
@@ -345,11 +382,24 @@ class _Download:
     def _ping(self) -> None:
         """Raise `Unreachable` unless the peer's process ends a connection that says nothing.
 
-        To connect proves nothing: the kernel also accepts for a stopped process.
+        To connect proves nothing: the kernel also accepts for a stopped process. A peer that is
+        known to be alive is only short of CPU, so its time starts anew.
         """
         try:
             with socket.create_connection((self._peer.host, self._peer.port), _CONNECT_S) as probe:
                 probe.shutdown(socket.SHUT_WR)
-                probe.recv(1)
+                self._wait_for_end(probe)
         except OSError as error:
             raise Unreachable(f"node {self._peer} does not answer: {error_text(error)}") from error
+
+    def _wait_for_end(self, probe: socket.socket) -> None:
+        began = monotonic()
+        try:
+            probe.recv(1)
+        except TimeoutError:
+            if self._late_s >= MAX_SILENCE_S or not self._is_alive():
+                raise
+        waited_s = min(monotonic() - began, _CONNECT_S)
+        if waited_s > _POLL_S and self._late_s < MAX_SILENCE_S and self._is_alive():
+            self._late_s += waited_s + _PING_AFTER_S
+            self._slow_s = 0.0

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
-from eagle_node.common import json
+from eagle_node.common import json, patience
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import is_host_local, is_of_this_host, parse_url, peer_address
 from eagle_node.common.tasks import background, monotonic
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Call)
 Replies = AsyncGenerator[Reply, None]
 """The replies to one call. An `EagleError` is raised again at the caller."""
+_LATE = 0.2
+"""The `patience.lateness` above which heartbeats say so."""
 
 
 class Caller(Struct, frozen=True):
@@ -171,6 +174,8 @@ class _Response:
 
     async def write(self, reply: Reply) -> None:
         self._written_at = monotonic()
+        if isinstance(reply, Heartbeat) and patience.lateness() > _LATE:
+            reply = replace(reply, is_late=True)
         await self.stream.prepare(self._request)
         await self.stream.write(encode_reply(reply))
 

@@ -41,7 +41,14 @@ from eagle_node.common.dial import (
 from eagle_node.common.errors import EagleError, NoResponse, Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text, first_line, new_session, parse_url
+from eagle_node.common.net import (
+    Address,
+    error_text,
+    first_line,
+    limit_receive_buffer,
+    new_session,
+    parse_url,
+)
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
@@ -64,10 +71,6 @@ _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
 _PROXY_HEADERS = {"proxy-authenticate", "proxy-authorization", "proxy-connection"}
-_RECEIVE_WINDOW_S = 0.05
-"""The socket's receive buffer holds this many seconds of the download limit."""
-_MIN_RECEIVE_WINDOW = 64 << 10
-"""The smallest receive buffer. By default the kernel buffers megabytes per connection."""
 _SEGMENT_PAYLOAD = 1448
 _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
@@ -286,9 +289,7 @@ class Transport:
         self._targets.check(where, named_by)
         sock = socket.socket(family, kind, protocol)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if self.download.rate > 0:
-            window = max(_MIN_RECEIVE_WINDOW, int(self.download.rate * _RECEIVE_WINDOW_S))
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, window)
+        limit_receive_buffer(sock, self.download.rate)
         return sock
 
     async def _dial(self, target: Address, named_by: NamedBy, timeout_s: float) -> socket.socket:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.support.cgroups import cpu_limit
 from tests.support.fleet import BLOB, SEEDERS, Fleet, cut, fleet, heal
 from tests.support.node import Node
 from tests.support.pulls import traffic
@@ -84,3 +86,16 @@ async def test_a_rolling_restart_fails_no_pull(tmp_path: Path) -> None:
                     await nodes.pull(others, waiting.pop())
         await nodes.agreed()
         await nodes.pull(list(nodes.nodes.values()), last)
+
+
+@pytest.mark.slow
+async def test_starved_seeders_are_waited_for(tmp_path: Path) -> None:
+    """Each has a fiftieth of a core. The registry sends each blob once."""
+    async with fleet(tmp_path, 4, blobs=3) as nodes, AsyncExitStack() as stack:
+        statuses = dict(zip(nodes.nodes.values(), await nodes.agreed(), strict=True))
+        seeders = [node for node in statuses if "seeder" in statuses[node]["node"]["roles"]]
+        others = [node for node in statuses if node not in seeders]
+        for each in seeders:
+            await stack.enter_async_context(cpu_limit(0.02, each.process.pid))
+        await asyncio.gather(*(nodes.pull(others, digest) for digest in nodes.blobs))
+        assert sum((await nodes.registry.blob_bytes()).values()) <= 1.1 * len(nodes.blobs) * BLOB

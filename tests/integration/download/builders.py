@@ -36,6 +36,7 @@ from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.reader import BlobReader
 from eagle_node.download.seeders import Peers, Torrents
 from eagle_node.peer.client import SeederClient
+from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.protocol import FetchCall
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.sender import Sender
@@ -264,10 +265,14 @@ class ScriptedRoles(OwnNode):
         ports = {"peer": port, "seeder": port, "tracker": 0, "torrent": 0, "grpc": 0}
         super().__init__(Config(), node_id=node_id, host=LOOPBACK, ports=ports, cluster=None)
         self.order: list[Address] = []
+        self.fallbacks: list[Address] = []
         self._has_elections = has_elections
 
     def owners(self, key: str) -> list[Address]:
         return self.order
+
+    def fallback_seeders(self, key: str) -> list[Address]:
+        return self.fallbacks
 
     @property
     def has_elections(self) -> bool:
@@ -477,7 +482,9 @@ class LocalNode:
         )
         return Peers(
             own_node=self.own,
-            client=await enter(SeederClient(self.own.node_id, trust=options.trust, silence_s=30)),
+            client=await enter(
+                SeederClient(self.own.node_id, trust=options.trust, liveness=Liveness(silence_s=30))
+            ),
             receiver=await enter(Receiver(self.traffic, timeout_s=options.timeout_s)),
             tracker=tracker,
             forwarding=forwarding,

@@ -124,6 +124,37 @@ async def test_a_failing_seeder_is_replaced_by_the_next_and_the_last_by_the_orig
     assert f"{seeders[1].address}: its origin is down; falling back" in caplog.text
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+async def test_one_node_goes_to_the_origin_for_all_if_no_seeder_does(
+    nodes: Nodes, is_dead: bool
+) -> None:
+    seeder = await nodes.start()
+    seeder.answer = failing(BROKEN)
+    if is_dead:
+        await seeder.close_port()
+    others = [await cold(nodes, seeder, has_elections=True, election_s=0.2) for _ in range(4)]
+    for each in others:
+        each.own.fallbacks = [others[2].address, others[0].address]
+    assert await asyncio.gather(*(each.read(BLOB) for each in others)) == [DATA] * 4
+    assert list(map(from_origin, others)) == [0, 0, SIZE, 0]
+
+
+async def test_a_seeder_that_says_that_it_is_late_is_waited_for(nodes: Nodes) -> None:
+    seeder = await cold(nodes)
+
+    async def answer_late(call: FetchCall, caller: Caller) -> Replies:
+        for _ in range(20):
+            yield Heartbeat(is_late=True)
+            await asyncio.sleep(HASTY_S / 4)
+        async for reply in seeder.roots.fetch(call, caller):
+            yield reply
+
+    seeder.answer = answer_late
+    child = await cold(nodes, seeder, timeout_s=HASTY_S)
+    assert await child.read(BLOB) == DATA
+    assert from_origin(child) == 0
+
+
 @pytest.mark.parametrize("has_header", [False, True])
 @pytest.mark.parametrize(
     "reply",

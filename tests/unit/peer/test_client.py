@@ -17,6 +17,7 @@ from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, U
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
 from eagle_node.peer.client import AVOID_S, SeederClient
+from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.protocol import (
     EXPIRED_S,
     MAX_PREFETCHED,
@@ -65,7 +66,7 @@ HEADER = Header(
 
 @pytest.fixture
 async def client() -> AsyncIterator[SeederClient]:
-    async with SeederClient("caller", silence_s=3600) as client:
+    async with SeederClient("caller", liveness=Liveness(silence_s=3600)) as client:
         yield client
 
 
@@ -226,9 +227,24 @@ async def test_a_caller_that_leaves_is_no_error_in_the_log(
 async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
     async with (
         sending([encode_reply(FIRST)], hangs=True) as at,
-        SeederClient(silence_s=0.5) as client,
+        SeederClient(liveness=Liveness(silence_s=0.5)) as client,
     ):
         with pytest.raises(Unreachable, match=f"{at} does not answer"):
+            await fetch_all(client, at)
+
+
+async def test_a_silent_seeder_is_waited_for_while_the_gossip_has_it_as_alive() -> None:
+    """Its first heartbeat comes after a second."""
+    liveness = Liveness(lambda _: True, silence_s=0.5)
+    async with serving(Seeder(hangs=True)) as at, SeederClient(liveness=liveness) as client:
+        async with aclosing(client.stream(at, FETCH, RIGHT)) as replies:
+            assert isinstance(await anext(replies), Heartbeat)
+
+
+async def test_a_connection_to_a_living_seeder_is_not_silent_for_ever() -> None:
+    liveness = Liveness(lambda _: True, silence_s=0.1)
+    async with sending([], hangs=True) as at, SeederClient(liveness=liveness) as client:
+        with pytest.raises(Unreachable):
             await fetch_all(client, at)
 
 
@@ -276,7 +292,7 @@ async def test_a_redirect_is_not_followed(client: SeederClient) -> None:
 async def test_a_frozen_seeder_is_unreachable_and_comes_last() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         frozen = Address(*listener.getsockname())
-        async with SeederClient(silence_s=0.2) as client:
+        async with SeederClient(liveness=Liveness(silence_s=0.2)) as client:
             with pytest.raises(Unreachable):
                 await client.manifest(frozen, QUERY)
             assert client.live_first([frozen, OTHER]) == [OTHER, frozen]
