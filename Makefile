@@ -48,6 +48,10 @@ test-slow: $(STAMP) test-tools ## the tests that take minutes each
 	@# Builds need the package index, which tests cannot reach.
 	$(MAKE) package package-twice
 
+.PHONY: nemesis
+nemesis: $(STAMP) test-tools ## pulls under ten seeded schedules of faults (root; 40 minutes)
+	$(AS_ROOT) $(BIN)/python -m tests.nemesis
+
 .PHONY: test-fresh
 test-fresh: ## the README's first commands on a bare Debian 12 and 13 (root; slow)
 	@.ci/apt-install debootstrap
