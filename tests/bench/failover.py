@@ -22,7 +22,7 @@ from eagle_node.cluster.raft.timing import RaftTiming
 from tests.bench.report import Limit, Report, bench
 from tests.support import http
 from tests.support.fleet import Fleet, fleet
-from tests.support.node import Node
+from tests.support.node import Node, cluster_key
 from tests.support.pulls import blob_url
 
 KINDS = ("leader", "seeder", "tracker", "vip")
@@ -34,7 +34,8 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Measure the start of the cluster, each kind of failover, and the stalls of pulls."""
     taken: dict[str, list[float]] = {kind: [] for kind in (*KINDS, "stall of a pull")}
     begun, blobs = time.monotonic(), options.rounds * len(KINDS)
-    async with fleet(directory, options.nodes, "--vip", VIP, blobs=blobs) as nodes:
+    key = cluster_key(directory / "key")  # without one, a client gets no byte before the last
+    async with fleet(directory, options.nodes, *key, "--vip", VIP, blobs=blobs) as nodes:
         await nodes.agreed()
         started_s = time.monotonic() - begun - nodes.prepared_s
         await nodes.until_voters(min(5, options.nodes - (options.nodes + 1) % 2))

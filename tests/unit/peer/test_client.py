@@ -236,9 +236,12 @@ async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
 async def test_a_silent_seeder_is_waited_for_while_the_gossip_has_it_as_alive() -> None:
     """Its first heartbeat comes after a second."""
     liveness = Liveness(lambda _: True, silence_s=0.5)
-    async with serving(Seeder(hangs=True)) as at, SeederClient(liveness=liveness) as client:
-        async with aclosing(client.stream(at, FETCH, RIGHT)) as replies:
-            assert isinstance(await anext(replies), Heartbeat)
+    async with (
+        serving(Seeder(hangs=True)) as at,
+        SeederClient(liveness=liveness) as client,
+        aclosing(client.stream(at, FETCH, RIGHT)) as replies,
+    ):
+        assert isinstance(await anext(replies), Heartbeat)
 
 
 async def test_a_connection_to_a_living_seeder_is_not_silent_for_ever() -> None:
