@@ -367,3 +367,14 @@ def limit_receive_buffer(connection: socket.socket, rate: int) -> None:
     if rate > 0:
         size = max(_MIN_RECEIVE_BUFFER, int(rate * _RECEIVE_BUFFER_S))
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+
+
+def detached(connection: socket.socket) -> socket.socket:
+    """A new owner of ``connection``, for an asyncio transport. To close the old one does nothing.
+
+    A cancelled TLS transport still uses its descriptor. If another owner closes that, asyncio
+    refuses each later socket that gets the same number.
+    """
+    owner = socket.socket(fileno=connection.detach())
+    owner.setblocking(False)
+    return owner

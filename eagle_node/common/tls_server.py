@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast
 
+from eagle_node.common.net import detached
 from eagle_node.common.threads import start_thread
 
 T = TypeVar("T")
@@ -55,7 +56,7 @@ class TlsServer:
             if outgoing.pending:
                 await loop.sock_sendall(connection, outgoing.read())
         context = cast("ssl.SSLContext", _Established(tls, incoming, outgoing))
-        await loop.connect_accepted_socket(protocol, connection, ssl=context)
+        await loop.connect_accepted_socket(protocol, detached(connection), ssl=context)
 
 
 def _continue_handshake(tls: ssl.SSLObject) -> bool:

@@ -38,7 +38,7 @@ from msgspec import Struct
 from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.listener import Preface
-from eagle_node.common.net import Address, error_text, peer_address
+from eagle_node.common.net import Address, detached, error_text, peer_address
 from eagle_node.security.certificates import NodeIdentity, authority_of
 from eagle_node.security.cluster_key import KeyRing
 
@@ -205,7 +205,7 @@ async def answer_join(
         async with asyncio.timeout(_TIMEOUT_S):
             transport, _ = await loop.connect_accepted_socket(
                 lambda: asyncio.StreamReaderProtocol(reader),
-                connection,
+                detached(connection),
                 ssl=identity.join_context(),
             )
             with closing(transport):

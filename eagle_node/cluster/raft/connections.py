@@ -26,7 +26,7 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.listener import PeerListener, Preface, connect
-from eagle_node.common.net import Address, peer_address
+from eagle_node.common.net import Address, detached, peer_address
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.security.certificates import NodeIdentity
@@ -294,7 +294,7 @@ class RaftConnections:
         """Return after the TLS handshake. From then on the listener's limits do not apply."""
         await asyncio.get_running_loop().connect_accepted_socket(
             lambda: _Connection(self, None),
-            connection,
+            detached(connection),
             ssl=self._server_tls,
             ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
         )

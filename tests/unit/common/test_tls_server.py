@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from contextlib import suppress
 
 import pytest
 
@@ -49,3 +50,24 @@ async def test_a_client_without_a_certificate_is_refused() -> None:
     client.verify_mode = ssl.CERT_NONE
     with pytest.raises(ssl.SSLError, match="certificate"):
         await exchange(client)
+
+
+async def test_an_accept_that_is_cancelled_at_its_end_leaves_the_descriptor_to_asyncio() -> None:
+    """A change of the key cancels handshakes. The listener then closes their sockets."""
+
+    def cancel() -> asyncio.Protocol:
+        accepting.cancel()
+        return asyncio.Protocol()
+
+    near, far = socket.socketpair()
+    far.setblocking(False)
+    server = TlsServer(NodeIdentity(KEY).ssl_context(server=True))
+    accepting = asyncio.create_task(server.accept(far, cancel))
+    client = NodeIdentity(KEY).ssl_context(server=False)
+    reader, writer = await asyncio.open_connection(sock=near, ssl=client, server_hostname="")
+    await asyncio.wait([accepting])
+    assert far.fileno() == -1
+    with suppress(ConnectionError):
+        assert await reader.read() == b""
+    writer.transport.abort()
+    await asyncio.sleep(0.05)
