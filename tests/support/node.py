@@ -140,10 +140,10 @@ class Node:
         ports.unlink(missing_ok=True)
 
         async def is_ready() -> bool:
-            self._ports = _read_ports(ports)
-            return bool(self._ports) and await http.answers(
-                f"{self.api_url}/readyz", namespace=self.namespace
-            )
+            if not (found := _read_ports(ports)):
+                return False
+            self._ports = found
+            return await http.answers(f"{self.api_url}/readyz", namespace=self.namespace)
 
         log = self.directory / "node.log"
         process = running(
