@@ -140,7 +140,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest: CheckedDigest
     size: Size
     stalled: tuple[CheckedNodeId, ...] = ()
-    """Peers that gave it no progress."""
+    """Peers that gave it no progress, or wrong pieces."""
     unreachable: tuple[UnreachablePeer, ...] = ()
     segments_done: Size = 0
     """Segments that it has."""

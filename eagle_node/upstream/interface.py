@@ -45,13 +45,16 @@ ByteSource = Callable[[RequestedRange], AbstractAsyncContextManager[ByteStream]]
 
 
 class Upstream(Protocol):
-    """A kind of origin. It raises `Denied` if the origin refuses, else `Unavailable`."""
+    """A kind of origin.
+
+    It raises `Denied` if the origin refuses, with 404 if it lacks the name; else `Unavailable`.
+    """
 
     def serves(self, name: Name) -> bool:
         """Whether ``name`` is of this kind."""
 
     async def resolve(self, file: FileRef, credentials: Credentials) -> FileState:
-        """What a URL means now. If that has no digest, a seeder downloads and hashes the file."""
+        """What a URL means now. Without a digest and a size, a seeder downloads and hashes it."""
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Whether the origin would send ``blob`` to this client. It transfers no content."""

@@ -57,6 +57,14 @@ def requests(
     ]
 
 
+async def test_a_name_is_served_by_its_own_kind(
+    upstreams: Upstreams, server: Server, request: pytest.FixtureRequest
+) -> None:
+    """Its key in `KINDS` is the name of its module."""
+    kind = request.node.callspec.params["server"]
+    assert type(upstreams.of(server.blob)).__module__ == f"eagle_node.upstream.{kind}"
+
+
 async def test_a_url_resolves_to_its_size_and_to_something_that_tells_a_change(
     upstreams: Upstreams, server: Server
 ) -> None:
