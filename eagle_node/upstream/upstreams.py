@@ -21,7 +21,7 @@ class Upstreams(RegistryApi):
     def __init__(self, client: RegistryClient) -> None:
         self._client = client
         self._kinds: list[Upstream] = [OciUpstream(client), WebUpstream(client)]
-        """The first that serves a name is used. Put a new kind first: these two serve every name."""
+        """The first that serves a name is used. Put a new kind first: these serve all names."""
 
     def of(self, name: Name) -> Upstream:
         """The kind of ``name``."""
