@@ -41,6 +41,8 @@ FORGET_S = 600.0
 """A failure is reported for this long, so that a mistyped name disappears from the status."""
 SUSPECT_S = 30.0
 """A registry is suspect for this long after another node has reported a timeout."""
+RECENT_S = 60.0
+"""A timeout, or another node's report, says something about a registry for this long."""
 _MAX_TIMEOUTS = 10
 _MAX_REGISTRIES = 256
 _MAX_LIMITS = 4096
@@ -117,6 +119,12 @@ class RegistryFailure(Struct, frozen=True):
     """Seconds until the next attempt. 0: requests are not blocked."""
 
 
+class _Failure(Struct, frozen=True):
+    reason: str
+    first_at: float
+    last_at: float
+
+
 class RegistryHealth:
     """Records the result of each registry request, and decides whether the next one is sent.
 
@@ -134,6 +142,8 @@ class RegistryHealth:
         """Ordered by the time of the last failure."""
         self._suspect_until = BoundedDict[str, float](_MAX_REGISTRIES)
         self._answered_at = BoundedDict[str, float](_MAX_REGISTRIES)
+        self._served_elsewhere_at = BoundedDict[str, float](_MAX_REGISTRIES)
+        self._unusable = BoundedDict[str, _Failure](_MAX_REGISTRIES)
 
     def admit(self, registry: str, credentials: Credentials) -> Permit:
         """A permit for one request. The caller reports the result with `answered` or `failed`.
@@ -165,6 +175,11 @@ class RegistryHealth:
     ) -> None:
         """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit."""
         self._record_response(registry)
+        if status < 400:
+            self._served_elsewhere_at.pop(registry, None)
+            self._unusable.pop(registry, None)
+        elif status in (403, 451):
+            self._record_unusable(registry, f"registry {registry} answers {status}")
         if status < 500 and status != 429:
             self._failing.pop(registry, None)
             return
@@ -209,6 +224,23 @@ class RegistryHealth:
         if breaker is not None and self._clock() - age_s > breaker.failed_at:
             del self._failing[registry]
 
+    def reported_served_elsewhere(self, registry: str) -> None:
+        """The registry has served another node a request that has failed here."""
+        self._served_elsewhere_at[registry] = self._clock()
+
+    def unusable(self) -> list[RegistryFailure]:
+        """The registries that serve other nodes, but not this one.
+
+        An entry begins with a failure after `reported_served_elsewhere`. It ends with a successful
+        request, or `FORGET_S` after the last such failure.
+        """
+        now = self._clock()
+        return [
+            RegistryFailure(registry, failure.reason, now - failure.first_at, 0.0)
+            for registry, failure in self._unusable.items()
+            if now - failure.last_at < FORGET_S
+        ]
+
     def failures(self) -> list[RegistryFailure]:
         """The current failures, for the status."""
         now = self._clock()
@@ -232,7 +264,18 @@ class RegistryHealth:
         self._failing[registry] = breaker
         breaker.reason = reason
         breaker.failed_at = now
+        self._record_unusable(registry, reason)
         return breaker
+
+    def _record_unusable(self, registry: str, reason: str) -> None:
+        if self._clock() - self._served_elsewhere_at.get(registry, -math.inf) < RECENT_S:
+            self._unusable[registry] = self._continued(self._unusable.get(registry), reason)
+
+    def _continued(self, last: _Failure | None, reason: str) -> _Failure:
+        now = self._clock()
+        if last is None or now - last.last_at >= FORGET_S:
+            return _Failure(reason, now, now)
+        return _Failure(reason, last.first_at, now)
 
     def _forget_old(self, now: float) -> None:
         while self._failing and next(iter(self._failing.values())).failed_at + FORGET_S <= now:
