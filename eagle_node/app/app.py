@@ -153,7 +153,8 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
         address = parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
-    _add_calls(parts, CallServer(app, parts.trust, config.registry, parts.tracer), prefetcher)
+    calls = CallServer(app, parts.trust, config.registry, parts.tracer, parts.registry)
+    _add_calls(parts, calls, prefetcher)
     serve_probes(app, parts.traffic.upload)
     reporter = LagReporter(parts.tracker, parts.own.node_id)
     sender = Sender(parts.cache, parts.traffic, identity, reporter)

@@ -424,7 +424,17 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)
+        unusable = {each.registry: each for each in self.upstream.health.unusable()}
+        for registry, failure in unusable.items():
+            remedy = (
+                "check this host's route, firewall and proxy (curl -v), or ask the registry's "
+                "owner whether its address is banned or limited"
+            )
+            text = f"it serves other nodes, but not this one: {failure.reason}"
+            yield warning(f"registry {registry}", text, remedy)
         for failure in self.upstream.health.failures():
+            if failure.registry in unusable:
+                continue
             remedy = (
                 "correct the configuration, or check that this host reaches it (curl -v); cached "
                 "images are served meanwhile"

@@ -33,7 +33,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import Role
 from eagle_node.registry.endpoints import RegistryEndpoint
-from eagle_node.registry.transport import RegistryRequest, Transport
+from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
 from eagle_node.runtimes.system_files import HostFiles, Mirror
@@ -87,9 +87,10 @@ async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Fi
     proxy = transport.endpoints.proxy_to(url, endpoint)
     where = str(url.origin()) if proxy is None else f"{url.origin()} through proxy {proxy}"
     try:
-        async with transport.send(request) as reply:
-            status = reply.status
-            date = reply.headers.get("Date", "")
+        with translated(request.name, _TIMEOUT_S):
+            async with asyncio.timeout(_TIMEOUT_S + 1), transport.send(request) as reply:
+                status = reply.status
+                date = reply.headers.get("Date", "")
     except Unavailable as failure:
         return _unreachable(endpoint, where, failure)
     if status >= 500 or status == 404:

@@ -51,6 +51,16 @@ class Denied(EagleError):
         self.challenge = challenge
         self.retry_after = retry_after
 
+    @property
+    def may_concern_sender(self) -> bool:
+        """Whether another host may be served: the cause may be an address, a quota or a firewall.
+
+        A 401 with the code ``DENIED`` stands for the 403 of a token service.
+        """
+        if self.status == 401:
+            return self.code == "DENIED"
+        return self.status not in (400, 404, 405, 406, 410, 416)
+
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""
         headers = {"challenge": self.challenge, "retry_after": self.retry_after}

@@ -13,6 +13,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.values import Origin
+from eagle_node.peer.refusals import Question
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
 
@@ -31,6 +32,11 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
     is_whole: bool = True
     """False: only the ranges that are read are fetched."""
     may_use_peers: bool = True
+
+    @property
+    def question(self) -> Question:
+        """What the origin is asked."""
+        return Question(self.blob.registry, str(self.blob), self.credentials)
 
     def is_same_client(self, other: BlobRequest) -> bool:
         """Whether one permission of the origin covers both."""

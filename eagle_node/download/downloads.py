@@ -33,6 +33,7 @@ from eagle_node.download.download import BlobRequest, Download
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.from_peers import PeerSource
 from eagle_node.download.seeders import NotShared, Peers
+from eagle_node.peer.refusals import Refusals
 
 log = logging.getLogger(__name__)
 DEADLINE_S = 60.0
@@ -232,7 +233,7 @@ class _Sources:
             try:
                 if not await self._fetch_from_peers():
                     download.note_progress()
-                    await self._origin.fetch(download)
+                    await self._fetch_from_origin()
                 return
             except Denied as error:
                 if not (download.has_begun and download.use_latest_credentials()):
@@ -241,6 +242,17 @@ class _Sources:
                     "%s continues with another client's credentials: %s", download.digest, error
                 )
                 self._from_peers = None
+
+    async def _fetch_from_origin(self) -> None:
+        """The outcome tells whether the seeders' refusals were about them."""
+        refusals = self._peers.client.refusals if self._peers is not None else Refusals()
+        question = self._download.request.question
+        try:
+            await self._origin.fetch(self._download)
+        except Denied as error:
+            refusals.origin_refused(question, error)
+            raise
+        refusals.served(question)
 
     async def _fetch_from_peers(self) -> bool:
         """False if the origin has to send the rest."""

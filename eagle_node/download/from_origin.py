@@ -13,7 +13,7 @@ from functools import partial
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.common.errors import Denied, DiskFailure, Unavailable
 from eagle_node.common.ranges import ByteRange, IntervalSet
-from eagle_node.common.tasks import Subtasks, monotonic
+from eagle_node.common.tasks import Subtasks, background, monotonic
 from eagle_node.common.tracing import note, span
 from eagle_node.common.values import BoundedDict
 from eagle_node.download.blob_store import BlobStore
@@ -230,6 +230,7 @@ class OriginFetch:
 
 
 _MAX_ORIGINS = 256
+_SLOW_TICK_S = 1.0
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often, so that its clients do not time out."""
 
@@ -256,6 +257,17 @@ class OriginSource:
 
     async def fetch(self, download: Download) -> None:
         """Fetch until nothing that is wanted is missing. Raises the errors of origin and file."""
+        async with background(self._note_waiting(download), name="slow origin"):
+            await self._fetch(download)
+
+    async def _note_waiting(self, download: Download) -> None:
+        """Waiting for a slow origin counts as progress. `registry.waiting` ends that wait."""
+        while True:
+            await asyncio.sleep(_SLOW_TICK_S)
+            if self._upstreams.is_slow(download.request.blob.registry):
+                download.note_progress()
+
+    async def _fetch(self, download: Download) -> None:
         request = download.request
         if download.has_begun:
             download.file.source = "registry"

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
 from eagle_node.cache.files import BUFFER_SIZE
-from eagle_node.common.errors import Denied, EagleError, SizeMismatch, Unavailable
+from eagle_node.common.errors import Denied, EagleError, NoResponse, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.registry.health import retry_after_s
@@ -184,6 +184,8 @@ class ResumingStream:
         if isinstance(error, Denied) and error.status == 429 and is_known:
             limited_s = retry_after_s({"Retry-After": error.retry_after or ""})
         may_pass = isinstance(error, Unavailable) or 0 < limited_s <= MAX_LIMITED_S
+        if isinstance(error, NoResponse) and not is_known:  # it has been waited for in full
+            raise error
         if not may_pass or self._failures > (self.retries if is_known else _RETRIES_AT_START):
             raise error
         log.info("resuming %s at %d: %s", self._subject, self.offset + self._filled, error)

@@ -165,12 +165,16 @@ class RootFetch:
             raise error
         if source.is_holder:
             return
+        refusals = self._swarm.peers.client.refusals
+        question = self._swarm.request.question
         if isinstance(error, Denied):
             if self._swarm.hides_credentials(source.address):
                 raise NotShared(f"it is private: {error}")
-            raise error
+            if refusals.is_final(question, error):
+                raise error
         if isinstance(error, DigestMismatch) and self._download.received:
             raise error  # the pieces so far are wrong, too
+        refusals.seeder_failed(question, source.address, error)
 
     def _give_up(self, source: RootSource, error: EagleError) -> None:
         reason = str(error) if str(source.address) in str(error) else f"{source}: {error}"
@@ -205,6 +209,7 @@ class RootFetch:
                         return False
                     case Header() if not has_header:
                         has_header = True
+                        swarm.peers.client.refusals.served(swarm.request.question, reply.age_s)
                         await swarm.begin(source, reply)
                         self.answer = Answer(source, reply)
                         self._download.notify()

@@ -9,5 +9,6 @@
 ``lag``              reports a child that falls behind this node
 ``traffic``          counts the bytes of transfers
 ``remote_registry``  asks registries and web servers through seeders
+``refusals``         whether a seeder's refusal is final
 ``bandwidth_probe``  measures this node's link
 """

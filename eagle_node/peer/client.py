@@ -45,6 +45,7 @@ from eagle_node.peer.protocol import (
     SeedCall,
     decode_reply,
 )
+from eagle_node.peer.refusals import Refusals
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
 from eagle_node.registry.images import BlobDescriptor
@@ -57,7 +58,7 @@ R = TypeVar("R", bound=Reply)
 AVOID_S = 5.0
 """An unreachable seeder is tried last for this long."""
 CALL_TIMEOUT_S = 40.0
-"""The deadline of a call with one reply. It is longer than the registry timeout."""
+"""The deadline of a call with one reply. It starts anew while the seeder waits for its origin."""
 _CONNECT_S = 2.0
 """Time for the other host's kernel to accept a connection."""
 
@@ -105,6 +106,7 @@ class SeederClient:
         self.liveness = liveness or Liveness()
         self._clock = clock
         self._failed_at: dict[Address, float] = {}
+        self.refusals = Refusals(clock)
 
     async def __aenter__(self) -> Self:
         self._session = new_session(
@@ -174,6 +176,7 @@ class SeederClient:
         call = replace(
             call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization
         )
+        call = replace(call, served_elsewhere=self.refusals.take_reports(node))
         with self._translated(node):
             async with self.liveness.timeout(node):
                 response = await self._post(node, call)
@@ -203,11 +206,14 @@ class SeederClient:
         try:
             with span(name, "client", peer_attributes(node)):
                 async with (
-                    asyncio.timeout(CALL_TIMEOUT_S),
+                    asyncio.timeout(CALL_TIMEOUT_S) as limit,
                     aclosing(self.stream(node, call, credentials)) as replies,
                 ):
                     async for reply in replies:
-                        last = last if isinstance(reply, Heartbeat) else reply
+                        if not isinstance(reply, Heartbeat):
+                            last = reply
+                        elif reply.is_queued and self.trust.believes_nodes:
+                            limit.reschedule(asyncio.get_running_loop().time() + CALL_TIMEOUT_S)
         except TimeoutError:
             raise Unavailable(f"seeder {node} has no answer after {CALL_TIMEOUT_S:g} s") from None
         return last

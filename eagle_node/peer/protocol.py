@@ -51,6 +51,7 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, NodeId, digest_hex
+from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -76,10 +77,11 @@ MAX_ROOTS = 256
 """Roots in one reply."""
 MAX_PREFETCHED = 256
 """Blobs in one `PrefetchCall`."""
+MAX_REPORTED = 8
+"""Registries in `Call.served_elsewhere`."""
 EXPIRED_S = 1e9
 """The age of a permission that grants nothing."""
 _MAX_ERROR_TEXT = 1000
-_MAX_CHALLENGE = 4000
 
 Age = Annotated[float, Meta(ge=0, le=EXPIRED_S)]
 Peers = Annotated[tuple[PeerAddress, ...], Meta(max_length=MAX_PEERS)]
@@ -111,8 +113,15 @@ class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
     version: int = 0
     node_id: Text = ""
     """The caller, for the logs."""
-    authorization: Annotated[bytes, Meta(max_length=16 << 10)] = b""
+    authorization: Annotated[bytes, Meta(max_length=MAX_FIELD)] = b""
     """The client's ``Authorization`` header. Without it the client is anonymous."""
+    served_elsewhere: Annotated[tuple[RegistryName, ...], Meta(max_length=MAX_REPORTED)] = ()
+    """Registries that have served the caller after this seeder had failed (`peer.refusals`)."""
+
+    @property
+    def origin(self) -> str:
+        """The registry that the answer may have to wait for; empty if there is none."""
+        return str(getattr(getattr(self, "blob", self), "registry", ""))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"  # the fields may hold secrets
@@ -202,7 +211,7 @@ class Heartbeat(Reply, frozen=True, kw_only=True):
     received: Annotated[int, Meta(ge=0)] = 0
     """It grows while bytes arrive at the seeder."""
     is_queued: bool = False
-    """The blob waits behind other downloads, which make progress."""
+    """It waits for a slow origin, or behind other downloads that make progress."""
     is_late: bool = False
     """The seeder is short of CPU, so all that it does takes longer."""
 
@@ -293,7 +302,7 @@ class Error(Reply, frozen=True, kw_only=True):
     status: Annotated[int, Meta(ge=400, le=599)] | None = None
     """With the next three: the origin's refusal, as in `Denied`."""
     code: Text = ""
-    challenge: Annotated[str, Meta(max_length=_MAX_CHALLENGE)] | None = None
+    challenge: Annotated[str, Meta(max_length=MAX_FIELD)] | None = None
     retry_after: Text | None = None
 
     @classmethod
@@ -312,7 +321,7 @@ class Error(Reply, frozen=True, kw_only=True):
             text=text,
             status=status,
             code=field("code", 255) or "",
-            challenge=field("challenge", _MAX_CHALLENGE),
+            challenge=field("challenge", MAX_FIELD),
             retry_after=field("retry_after", 255),
         )
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import takewhile
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, digest_of
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
+from eagle_node.peer.refusals import Question
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
@@ -35,6 +36,8 @@ from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     CredentialForwarding,
     Credentials,
+    authorization_of,
+    forwarded_credentials,
 )
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import verify_manifest
@@ -44,6 +47,7 @@ from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
 T = TypeVar("T", BlobPermission, Manifest)
+R = TypeVar("R")
 MAX_SEEDERS = 2
 """Seeders that are tried before the registry: the owner and one fallback."""
 CHANGED_S = 30.0
@@ -53,6 +57,9 @@ It is longer than they cache tags and denials (``--tag-ttl``, ``--denial-ttl``).
 """
 _BODY_S = 3.0
 """Time for an untrusted seeder to send a manifest that the registry has just confirmed."""
+_FRESHER_S = 3.0
+"""Time for the others to give a current response, after a seeder has sent a stale one."""
+_RATE_LIMIT = Denied("rate limit", status=429, code="TOOMANYREQUESTS")
 _bounded_dict: Callable[[], Any] = partial(BoundedDict, 1024)
 
 
@@ -65,13 +72,31 @@ class FileResolverApi(Protocol):
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
 
 
+class _Request(Struct, Generic[T]):
+    """One question on its way from seeder to seeder, and what they have answered."""
+
+    repository: Repository
+    question: Question
+    ask: Callable[[Address, Credentials], Awaitable[T]]
+    direct: Callable[[], Awaitable[T]]
+    stale: T | None = None
+    refusal: Denied | None = None
+    own_timeout: NoResponse | None = None
+    """That of this node's own gateway."""
+
+    async def stale_response(self) -> T | None:
+        """A seeder's stale response, unless another seeder was denied."""
+        is_denied = self.refusal is not None and self.refusal.status != 429
+        return None if is_denied else self.stale
+
+
 class RegistryViaSeeder(Struct, frozen=True):
     """A `RegistryApi` that asks through the seeder that owns the repository, if possible.
 
-    - A seeder's denial is final.
-    - This node asks the registry directly if no seeder has a current response, with a short timeout
-      if the seeders timed out. If that fails, a seeder's stale response is used.
-    - It does not retry after its own gateway has timed out.
+    - `Refusals` says whether a seeder's denial is final.
+    - This node asks the registry directly if no seeder has a current response. If that fails, a
+      seeder's denial counts, or else its stale response.
+    - It does not ask the registry again after its own gateway has timed out.
     - Credentials are forwarded only with a cluster key. This includes the node's user name and
       password, but never an identity token.
     - Untrusted seeders send only the bodies of manifests. The registry answers a HEAD before, which
@@ -96,6 +121,15 @@ class RegistryViaSeeder(Struct, frozen=True):
         """The credentials that the registry will see."""
         return await self.registry_client.effective_credentials(registry, credentials)
 
+    async def fresh_or_stale(
+        self,
+        repository: Repository,
+        fresh: Coroutine[Any, Any, R],
+        stale: Callable[[], Awaitable[R | None]],
+    ) -> R:
+        """See `RegistryApi.fresh_or_stale`."""
+        return await self.registry_client.fresh_or_stale(repository, fresh, stale)
+
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
         self._changed_until[repository] = self.clock() + CHANGED_S
@@ -111,8 +145,9 @@ class RegistryViaSeeder(Struct, frozen=True):
         direct = partial(self.upstreams.check_blob, blob, credentials)
         if blob.url_path or not self.seeder_client.trust.believes_nodes:
             return await direct()
-        seeders = self._seeders(blob.repository)
-        return await self._request(seeders, blob.registry, credentials, ask, direct)
+        question = Question(blob.registry, str(blob), credentials)
+        request = _Request(blob.repository, question, ask, direct)
+        return await self._request(request, self._seeders(blob.repository))
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """A verified manifest. Raises `Denied`, `Unavailable` or `Unverifiable`."""
@@ -125,8 +160,9 @@ class RegistryViaSeeder(Struct, frozen=True):
         direct = partial(self.registry_client.manifest, query)
         if not self.seeder_client.trust.believes_nodes:
             return await self._with_shared_body(query) or await direct()
-        seeders = self._seeders(query.repository) if self.tags or query.is_digest else ()
-        return await self._request(seeders, query.registry, query.credentials, ask, direct)
+        question = Question(query.registry, f"{query.method} {query}", query.credentials)
+        seeders = self._seeders(query.repository) if self.tags or query.is_digest else iter(())
+        return await self._request(_Request(query.repository, question, ask, direct), seeders)
 
     async def _manifest_from(self, seeder: Address, query: ManifestQuery) -> Manifest:
         if self.forwarding.is_own(seeder):
@@ -164,51 +200,89 @@ class RegistryViaSeeder(Struct, frozen=True):
         if self._changed_until.get(repository, 0.0) <= self.clock():
             yield from self.order(str(repository))[:MAX_SEEDERS]
 
-    async def _request(
-        self,
-        seeders: Iterable[Address],
-        registry: str,
-        credentials: Credentials,
-        ask: Callable[[Address, Credentials], Awaitable[T]],
-        direct: Callable[[], Awaitable[T]],
-    ) -> T:
-        health = self.registry_client.health
-        forwarded = await self.forwarding.forwardable(registry, credentials)
+    async def _request(self, request: _Request[T], seeders: Iterator[Address]) -> T:
+        question = request.question
+        forwarded = await self.forwarding.forwardable(question.registry, question.credentials)
         is_identity_token = forwarded == NODE_CREDENTIALS
         if is_identity_token or (forwarded != ANONYMOUS and not self.forwarding.is_encrypted):
-            return await direct()
-        stale: T | None = None
+            return await request.direct()
+        return await self._ask_in_turn(request, seeders, forwarded)
+
+    async def _ask_in_turn(
+        self, request: _Request[T], seeders: Iterator[Address], forwarded: Credentials
+    ) -> T:
+        """Ask the remaining ``seeders``, then the registry."""
         for seeder in seeders:
-            try:
-                response = await ask(seeder, forwarded)
-            except (Denied, Unverifiable) as error:
-                outcome = "refused" if isinstance(error, Denied) else "answered"
-                self._record(seeder, registry, outcome)
-                raise
-            except NoResponse as error:
-                self._record(seeder, registry, "silent", error)
-                if self.forwarding.is_own(seeder):  # this node has just waited for the registry
-                    if stale is None:
-                        raise
-                    return stale
-                health.reported_silent(registry)
-            except EagleError as error:
-                outcome = "unreachable" if isinstance(error, Unreachable) else "failed"
-                self._record(seeder, registry, outcome, error)
-            else:
-                self._record(seeder, registry, "stale" if response.stale else "answered")
-                if not response.stale:
-                    health.reported_alive(registry, response.age_s)
-                if not response.stale or response.rate_limited:
-                    return response
-                health.reported_silent(registry)
-                stale = stale or response
+            had_stale = request.stale is not None
+            if (response := await self._ask_seeder(request, seeder, forwarded)) is not None:
+                return response
+            if request.stale is not None and not had_stale:
+                others = self._ask_in_turn(request, seeders, forwarded)
+                return await self.registry_client.fresh_or_stale(
+                    request.repository, others, request.stale_response, _FRESHER_S
+                )
+        return await self._ask_registry(request)
+
+    async def _ask_seeder(
+        self, request: _Request[T], seeder: Address, forwarded: Credentials
+    ) -> T | None:
+        """The seeder's response, or None if another node has to be asked."""
+        refusals = self.seeder_client.refusals
+        health = self.registry_client.health
+        question = request.question
+        registry = question.registry
+        if self.forwarding.is_own(seeder):
+            for each in refusals.take_reports(seeder):
+                health.reported_served_elsewhere(each)
         try:
-            return await direct()
+            response = await request.ask(seeder, forwarded)
+        except Unverifiable:
+            self._record(seeder, registry, "answered")
+            raise
+        except Denied as error:
+            self._record(seeder, registry, "refused")
+            if refusals.is_final(question, error):
+                raise
+            request.refusal = error
+            refusals.seeder_failed(question, seeder, error)
+            return None
         except EagleError as error:
-            if stale is not None and (isinstance(error, Unavailable) or _is_rate_limit(error)):
+            self._record(seeder, registry, _outcome_of(error), error)
+            refusals.seeder_failed(question, seeder, error)
+            if isinstance(error, NoResponse) and self.forwarding.is_own(seeder):
+                request.own_timeout = error
+            return None
+        self._record(seeder, registry, "stale" if response.stale else "answered")
+        if not response.stale:
+            health.reported_alive(registry, response.age_s)
+            refusals.served(question, response.age_s)
+            return response
+        if response.rate_limited and refusals.is_final(question, _RATE_LIMIT):
+            return response
+        refusals.seeder_failed(question, seeder, None)
+        request.stale = request.stale or response
+        return None
+
+    async def _ask_registry(self, request: _Request[T]) -> T:
+        refusals = self.seeder_client.refusals
+        try:
+            if request.own_timeout is not None:
+                raise request.own_timeout
+            response = await request.direct()
+        except Denied as error:
+            refusals.origin_refused(request.question, error)
+            if error.status == 429 and (stale := await request.stale_response()) is not None:
                 return stale
             raise
+        except Unavailable as error:
+            if (stale := await request.stale_response()) is not None:
+                return stale
+            if request.refusal is None:
+                raise
+            refusals.origin_refused(request.question, request.refusal)  # nobody knows better
+            raise request.refusal from error
+        refusals.served(request.question)
+        return response
 
     def _record(
         self, seeder: Address, registry: str, outcome: str, error: EagleError | None = None
@@ -226,15 +300,18 @@ class RegistryViaSeeder(Struct, frozen=True):
             )
 
 
-def _is_rate_limit(error: EagleError) -> bool:
-    return isinstance(error, Denied) and error.status == 429
+def _outcome_of(error: EagleError) -> str:
+    if isinstance(error, NoResponse):
+        return "silent"
+    return "unreachable" if isinstance(error, Unreachable) else "failed"
 
 
 class FilesViaSeeder(Struct, frozen=True):
     """Resolves a file on the seeder that owns its name, or else on this node.
 
     A client's credentials are forwarded only with a cluster key. The node's login never is.
-    A seeder's denial is final. Untrusted seeders are not asked, because nothing proves the answer.
+    `Refusals` says whether a seeder's denial is final. Untrusted seeders are not asked, because
+    nothing proves the answer.
     """
 
     own: FileResolverApi
@@ -247,6 +324,9 @@ class FilesViaSeeder(Struct, frozen=True):
     ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
         call = ResolveCall(registry=file.registry, url_path=file.url_path)
+        refusals = self.seeder_client.refusals
+        forwarded = forwarded_credentials(authorization_of(credentials))
+        question = Question(file.registry, file.url_path, forwarded)
         for seeder in await self._others(file, credentials):
             try:
                 async with aclosing(
@@ -259,13 +339,17 @@ class FilesViaSeeder(Struct, frozen=True):
                         if isinstance(reply, Heartbeat):
                             yield reply
                 raise Unavailable(f"file {file}: the stream ended without a digest")
-            except Denied:
-                raise
             except EagleError as error:
+                if isinstance(error, Denied) and refusals.is_final(question, error):
+                    raise
                 log.warning("%s; trying the next source for file %s", error, file)
-        async with aclosing(self.own.resolve(file, credentials)) as own_replies:
-            async for each in own_replies:
-                yield each
+        try:
+            async with aclosing(self.own.resolve(file, credentials)) as own_replies:
+                async for each in own_replies:
+                    yield each
+        except Denied as error:
+            refusals.origin_refused(question, error)
+            raise
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[Address]:
         """The usable seeders that rank before this node."""

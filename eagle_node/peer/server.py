@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
@@ -35,6 +36,7 @@ from eagle_node.peer.protocol import (
     check_version,
     encode_reply,
 )
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, forwarded_credentials
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import (
@@ -111,6 +113,8 @@ class CallServer(Struct, frozen=True):
     trust: Trust = Trust.CONFIGURED
     registries: Sequence[RegistryConfig] = ()
     tracer: Tracer | None = None
+    registry_client: RegistryClient | None = None
+    """Heartbeats tell when it waits for an origin. It learns what callers report of origins."""
 
     def add(self, kind: type[C], answer: Callable[[C, Caller], Replies]) -> None:
         """Answer calls of this kind. ``answer`` is closed when the caller has gone."""
@@ -140,11 +144,20 @@ class CallServer(Struct, frozen=True):
             with serving(self.tracer, name, headers, {"http.route": kind.PATH}):
                 call = await _read_call(request, kind)
                 note({"eagle.request_id": request_id.get(), "eagle.node": call.node_id})
+                self._follow_origin(call, response)
                 async with aclosing(answer(call, self._caller(request, call))) as replies:
                     async for reply in replies:
                         await response.write(reply)
         except EagleError as error:
             await response.write(Error.of(error))
+
+    def _follow_origin(self, call: Call, response: _Response) -> None:
+        if (client := self.registry_client) is None:
+            return
+        response.is_origin_slow = partial(client.is_slow, call.origin)
+        if self.trust.believes_nodes:
+            for registry in call.served_elsewhere:
+                client.health.reported_served_elsewhere(registry)
 
     def _caller(self, request: web.Request, call: Call) -> Caller:
         if (address := peer_address(request.get_extra_info("peername"))) is None:
@@ -171,8 +184,12 @@ class _Response:
         self._request = request
         self.stream = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
         self._written_at = monotonic()
+        self.is_origin_slow: Callable[[], bool] = lambda: False
+        """It is set once the call is read."""
 
     async def write(self, reply: Reply) -> None:
+        if isinstance(reply, Heartbeat) and self.is_origin_slow():
+            reply = replace(reply, is_queued=True)
         self._written_at = monotonic()
         if isinstance(reply, Heartbeat) and patience.lateness() > _LATE:
             reply = replace(reply, is_late=True)

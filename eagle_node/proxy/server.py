@@ -50,6 +50,7 @@ from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptedHost
 from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.names import (
     READ_METHODS,
     BadName,
@@ -113,6 +114,8 @@ class Proxy:
             self._connections,
             streamed=True,
             handler_cancellation=True,
+            max_line_size=MAX_FIELD,
+            max_field_size=MAX_FIELD,
             auto_decompress=False,  # request bodies are forwarded with their Content-Encoding
         )
         proxy_to = registry_client.endpoints.proxy_to

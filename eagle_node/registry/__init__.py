@@ -8,7 +8,8 @@
 ``connections``    the requests for blobs, whose bodies threads read
 ``responses``      parses and validates responses
 ``authenticator``  answers a 401; bearer tokens
-``health``         circuit breaker and rate limits
+``health``         failures, silence and rate limits of each registry
+``waiting``        how long a request waits; pings; when a stale answer is used
 ``client``         puts these together: check, fetch, forward
 ``authorization``  who may read what, in memory and over restarts
 ``manifests``      the cache of manifests and tags

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from contextlib import ExitStack
 from urllib.parse import urlencode
 
 from msgspec import Struct
@@ -18,11 +19,12 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import parse_url
 from eagle_node.common.tasks import Clock, SingleFlight
 from eagle_node.common.values import BoundedDict
+from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.credentials import (
+    NODE_CREDENTIALS,
     ClientCredentials,
     Credentials,
     DockerCredentials,
-    NodeCredentials,
     RegistryLogin,
 )
 from eagle_node.registry.endpoints import RegistryEndpoint
@@ -47,10 +49,10 @@ _MAX_LIFETIME_S = 10 * 86400.0
 """A longer lifetime is treated as invalid."""
 _MARGIN_S = 10.0
 """A token is renewed this long before it expires, but not before 80 % of its lifetime."""
-_MAX_TOKEN_LENGTH = 32 << 10
-"""Characters; servers take headers of 8 to 16 KiB."""
+_MAX_TOKEN_LENGTH = MAX_FIELD - len("Authorization: Bearer ")
 _MAX_TOKEN_RESPONSE = 1 << 20
-_MAX_CACHED = 4096
+_MAX_CACHED = 1024
+_REPOSITORY = re.compile(r".*?/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
 
 class BasicChallenge(Struct, frozen=True):
@@ -150,19 +152,45 @@ class Authenticator:
         The challenge of a read is cached by ``protection_space``, a repository name or a path. That
         saves the 401 next time.
         """
+        if isinstance(credentials, ClientCredentials):
+            header = credentials.authorization
+            if request.body is not None or header[:6].lower() != "basic ":
+                return await self._transport.open(request.authorized(header))
+            login = RegistryLogin(authorization=header)
+            return await self._open(request, protection_space, login, header)
+        if credentials != NODE_CREDENTIALS:
+            return await self._open(request, protection_space, None)
+        if request.method not in READ_METHODS:
+            return await self._transport.open(request.authorized(None))
+        return await self._open_as_node(request, protection_space)
+
+    async def _open_as_node(self, request: RegistryRequest, protection_space: str) -> Reply:
+        """If the node's login is refused and has changed meanwhile, the new one is tried."""
+        registry = request.endpoint.name
+        login = await self._logins.get(registry)
+        try:
+            reply = await self._open(request, protection_space, login)
+        except Denied as error:
+            if error.status != 401 or await self._logins.renew(registry) == login:
+                raise
+        else:
+            with ExitStack() as unless_returned:
+                unless_returned.callback(reply.close)
+                if reply.status not in (401, 403) or await self._logins.renew(registry) == login:
+                    unless_returned.pop_all()
+                    return reply
+        return await self._open(request, protection_space, await self._logins.get(registry))
+
+    async def _open(
+        self,
+        request: RegistryRequest,
+        protection_space: str,
+        login: RegistryLogin | None,
+        header: str | None = None,
+    ) -> Reply:
+        """Send ``header``, or the answer to the known challenge. Then answer a new challenge."""
         endpoint = request.endpoint
         is_read = request.method in READ_METHODS
-        header: str | None = None
-        login: RegistryLogin | None = None
-        match credentials:
-            case ClientCredentials(header):
-                if request.body is not None or header[:6].lower() != "basic ":
-                    return await self._transport.open(request.authorized(header))
-                login = RegistryLogin(authorization=header)
-            case NodeCredentials():
-                if not is_read:
-                    return await self._transport.open(request.authorized(None))
-                login = await self._logins.get(endpoint.name)
         key = (endpoint.name, protection_space)
         if is_read and (known := self._challenges.get(key)) is not None:
             try:
@@ -174,7 +202,7 @@ class Authenticator:
         if reply.status != 401 or reply.was_redirected:
             return reply
         try:
-            challenge = parse_challenge(reply.challenge or "", reply.sender)
+            challenge = _with_scope(parse_challenge(reply.challenge or "", reply.sender), request)
             answer = await self._answer(challenge, endpoint, login, header) if challenge else None
         except BaseException:
             reply.close()
@@ -222,14 +250,23 @@ class Authenticator:
         """Raises `Denied` if the service refuses, and `Unavailable` if it fails."""
         source = f"token service of registry {endpoint.name}"
         async with self._transport.send(_token_request(challenge, endpoint, login)) as reply:
-            if reply.status == 200:
+            if 200 <= reply.status < 300:
                 return parse_token(await reply.read(_MAX_TOKEN_RESPONSE), source)
             body = await reply.read(MAX_ERROR_BODY)
         subject = f"scope {challenge.scope or '(none)'}"
         error = error_for_status(reply.status, reply.headers, body, source=source, subject=subject)
         if reply.status in (401, 403):
-            raise Denied(str(error), status=401, code="UNAUTHORIZED", challenge=challenge.render())
+            code = "DENIED" if reply.status == 403 else "UNAUTHORIZED"
+            raise Denied(str(error), status=401, code=code, challenge=challenge.render())
         raise error if reply.status == 429 else Unavailable(str(error))
+
+
+def _with_scope(challenge: Challenge | None, request: RegistryRequest) -> Challenge | None:
+    """``challenge``; if it names no scope, with that of a pull, as containerd asks for it."""
+    found = _REPOSITORY.fullmatch(request.url.raw_path)
+    if not isinstance(challenge, BearerChallenge) or challenge.scope or found is None:
+        return challenge
+    return replace(challenge, scope=f"repository:{found[1]}:pull")
 
 
 def _token_request(

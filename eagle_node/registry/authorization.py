@@ -17,9 +17,11 @@ import math
 import secrets
 import sqlite3
 import time
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import NewType, Protocol, Self
+from typing import Any, NewType, Protocol, Self, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,6 +44,7 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
+T = TypeVar("T")
 DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
 _REPOSITORY_DENIALS = frozenset({401, 403})
@@ -80,6 +83,18 @@ class RegistryApi(Protocol):
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
         return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
+
+    async def fresh_or_stale(
+        self,
+        repository: Repository,
+        fresh: Coroutine[Any, Any, T],
+        stale: Callable[[], Awaitable[T | None]],
+    ) -> T:
+        """The outcome of ``fresh``; or of ``stale``, if it has one and the registry is too late.
+
+        ``fresh`` then goes on, so that its answer counts for the next client.
+        """
+        return await fresh
 
     def repository_changed(self, repository: Repository) -> None:
         """A client of this node has changed something in ``repository``."""
@@ -138,7 +153,7 @@ class AuthorizationCache:
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
 
-        While the registry is down or rate-limits, a stale permission is returned. Without one,
+        While the registry is down, late or rate-limits, a stale permission is returned. Else
         `Unavailable` or `Denied` with 429 is raised.
         """
         with span("authorization check", "internal", blob.attributes):
@@ -146,7 +161,12 @@ class AuthorizationCache:
             if (known := self.get(blob, credentials)) is not None:
                 return known
             subject = (blob, credentials)
-            return await self._in_flight.run(subject, lambda: self._ask(*subject))
+            fresh = self._in_flight.run(subject, lambda: self._ask(*subject))
+            stale = partial(self.get_stale, blob, credentials)
+            found = await self.source.fresh_or_stale(blob.repository, fresh, stale)
+        if found.stale and self._metrics is not None:
+            self._metrics.stale_responses.labels("blob").inc()
+        return found
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the decision after this client has pushed or deleted ``blob``.
@@ -175,8 +195,6 @@ class AuthorizationCache:
             if stale is None:
                 raise
             found = replace(stale, rate_limited=isinstance(error, Denied))
-        if found.stale and self._metrics is not None:
-            self._metrics.stale_responses.labels("blob").inc()
         return found
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:

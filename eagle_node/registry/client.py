@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
+import math
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
-from typing import NoReturn, Self
+from functools import partial
+from typing import Any, NoReturn, Self, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 from yarl import URL
 
+from eagle_node.common import patience
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import EagleError, NoResponse, Unavailable, Unverifiable
+from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest
@@ -46,22 +48,20 @@ from eagle_node.registry.responses import (
     content_coding,
     content_length,
     error_for_status,
+    is_from_registry,
     manifest_response,
     registry_warnings,
     validator_of,
     whole_size,
 )
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end
+from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
 
 log = logging.getLogger(__name__)
-PING_AFTER_S = 2.0
-"""The registry is pinged if a response takes longer than this.
-
-The ping's timeout is twice as long, so the sum leaves time to try a second name server (after 5 s,
-resolv.conf(5)).
-"""
+T = TypeVar("T")
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
+_NOT_FOUND = frozenset({404, 410})
 _MAX_SIZES = 65536
 _MAX_REDIRECTS_KEPT = 256
 _REDIRECT_TTL_S = 30.0
@@ -84,6 +84,19 @@ class Resource(Struct, frozen=True):
     def of(cls, blob: BlobRef, credentials: Credentials) -> Resource:
         """A blob at its path in its repository."""
         return cls(blob.repository, blob.path, f"blob {blob}", credentials, blob.digest)
+
+
+class _Read:
+    """A GET or HEAD, from its start until its reply is closed."""
+
+    def __init__(self, registry: str, sent_at: float) -> None:
+        self.registry = registry
+        self.sent_at = sent_at
+        self.reply: Reply | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.reply is None or not self.reply.has_body_begun
 
 
 class RegistryClient(RegistryApi):
@@ -110,7 +123,9 @@ class RegistryClient(RegistryApi):
         self._logins = DockerCredentials(config.docker_config, clock=clock)
         self._authenticator = Authenticator(self._transport, self._logins, clock)
         self._ping_after_s = ping_after_s
-        self._pings = SingleFlight[str, None]("registry ping")
+        self._waiter = Waiter(self._transport, self.health, ping_after_s=ping_after_s, clock=clock)
+        self._reads: set[_Read] = set()
+        self._pings = SingleFlight[str, int]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
         self._clock = clock
         self._redirects = BoundedDict[Resource, tuple[RegistryRequest, float]](_MAX_REDIRECTS_KEPT)
@@ -125,7 +140,31 @@ class RegistryClient(RegistryApi):
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        await self._waiter.aclose()
         await self._transport.__aexit__(*error)
+
+    def is_slow(self, registry: str) -> bool:
+        """Whether a read is late, and still waits for the first byte of its response's body."""
+        oldest = self._clock() - self._ping_after_s
+        return any(
+            each.registry == registry and each.sent_at < oldest and each.is_waiting
+            for each in self._reads
+        )
+
+    async def fresh_or_stale(
+        self,
+        repository: Repository,
+        fresh: Coroutine[Any, Any, T],
+        stale: Callable[[], Awaitable[T | None]],
+        limit_s: float = math.inf,
+    ) -> T:
+        """See `RegistryApi.fresh_or_stale`."""
+        try:
+            endpoint = self.endpoints.of(repository.registry)
+        except Denied:  # a seeder may allow this registry
+            return await fresh
+        request = RegistryRequest(endpoint, "GET", endpoint.base, named_by=repository.named_by)
+        return await self._waiter.fresh_or_stale(request, fresh, stale, limit_s)
 
     def remember_size(self, digest: Digest, size: int) -> None:
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
@@ -147,8 +186,10 @@ class RegistryClient(RegistryApi):
         async with self._read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)
             if reply.status != 200:
-                await _raise_for_status(reply, subject, "MANIFEST_UNKNOWN")
+                await self._raise_for_status(reply, resource, "MANIFEST_UNKNOWN")
             check_content_type(reply, subject)
+            if coding := content_coding(reply.headers):
+                raise Unverifiable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
             if (size := content_length(reply.headers) or 0) > MAX_MANIFEST:
                 raise Unverifiable(
                     f"{reply.name} sent {size} bytes for {subject}; manifests have at most "
@@ -218,7 +259,7 @@ class RegistryClient(RegistryApi):
     ) -> AsyncIterator[Reply]:
         """Forward a proxy request to any server, with its credentials unchanged.
 
-        Requests to configured registries go through the circuit breaker.
+        Requests to configured registries count for their `RegistryHealth`.
         """
         endpoint = self.endpoints.at(url)
         credentials = forwarded_credentials(headers.get("Authorization", ""))
@@ -241,7 +282,7 @@ class RegistryClient(RegistryApi):
                 return FileState(size=size, validator=validator_of(reply.headers))
             may_be_signed = reply.was_redirected or resource.is_client_url
             if not may_be_signed or reply.status not in _HEAD_NOT_SIGNED:
-                await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
+                await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
         first_byte = RequestedRange(0, 1)
         async with self._read("GET", resource, first_byte.headers()) as reply:
             size = await self._checked_size(resource, first_byte, reply)
@@ -298,9 +339,10 @@ class RegistryClient(RegistryApi):
         request, until = self._redirects.get(resource, (None, 0.0))
         if request is None or self._clock() > until:
             return None
-        with suppress(Unavailable):
+        with suppress(Unavailable, TimeoutError):
             headers = {**request.headers, **wanted.headers()}
-            reply = await self._transport.open(replace(request, headers=headers))
+            async with patience.timeout(self._transport.timeout_s):
+                reply = await self._transport.open(replace(request, headers=headers))
             if reply.status == 206:
                 return reply
             reply.close()
@@ -316,7 +358,7 @@ class RegistryClient(RegistryApi):
         elif reply.status == 206:
             size = whole_size(wanted, reply.headers, source=reply.name, subject=resource.subject)
         else:
-            await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
+            await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
         self._refuse_web_page(resource, reply, size)
         return size
 
@@ -356,80 +398,64 @@ class RegistryClient(RegistryApi):
     ) -> AsyncIterator[Reply]:
         """Send the request if `RegistryHealth` admits it, and record the result there.
 
-        Without ``protection_space`` the request's headers already contain ``credentials``.
+        Without ``protection_space`` the request's headers already contain ``credentials``. A write
+        is waited for as long as its client waits.
         """
         registry = request.endpoint.name
-        is_read = request.method in READ_METHODS
         effective = await self._logins.effective(registry, credentials)
-        permit = self.health.admit(registry, effective) if is_read else self.health.begin()
-        request = replace(request, timeout_s=permit.timeout_s)
-        if protection_space is None:
-            opening = self._transport.open(request)
-        else:
-            opening = self._authenticator.open(request, credentials, protection_space)
+        send = partial(self._transport.open, request)
+        if protection_space is not None:
+            send = partial(self._authenticator.open, request, credentials, protection_space)
+        read = _Read(registry, self._clock())
+        if request.method in READ_METHODS and request.body is None:
+            self.health.admit(registry, effective)
+            send = partial(self._waiter.response, request, send)
+            self._reads.add(read)
         try:
-            may_ping = is_read and permit.timeout_s is None
-            reply = await (self._with_ping(request, opening) if may_ping else opening)
-        except BaseException as error:
-            self.health.failed(registry, effective, error, permit)
-            raise
-        try:
-            status = 307 if reply.was_redirected else reply.status
-            self.health.answered(registry, effective, status, reply.headers)
-            yield reply
-        except NoResponse as error:
-            self.health.failed(registry, effective, error, permit)
-            raise
-        finally:
-            reply.close()
-
-    async def _with_ping(self, request: RegistryRequest, opening: Awaitable[Reply]) -> Reply:
-        """Await a response, and ping the registry if it is late.
-
-        If the ping times out, its `NoResponse` is raised before the request's own timeout.
-        """
-        limit = asyncio.timeout(None)
-        pinging: asyncio.Task[NoResponse | None] | None = None
-
-        async def expire_if_silent() -> NoResponse | None:
             try:
-                await self._pings.run(request.endpoint.name, lambda: self._ping(request))
-            except NoResponse as error:
-                limit.reschedule(0)
-                return error
-            except EagleError:
-                pass  # not a timeout: the request reports its own error
-            return None
-
-        def start_ping() -> None:
-            nonlocal pinging
-            pinging = asyncio.create_task(expire_if_silent())
-
-        # A timer is cheaper than a task, and most responses come in time.
-        timer = asyncio.get_running_loop().call_later(self._ping_after_s, start_ping)
-        try:
-            async with limit:
-                return await opening
-        except TimeoutError as error:
-            raise (pinging and await pinging) or error from None
+                reply = await send()
+            except EagleError as error:
+                self.health.failed(registry, effective, error, read.sent_at)
+                raise
+            read.reply = reply
+            with closing(reply):
+                status = 307 if reply.was_redirected else reply.status
+                self.health.answered(registry, effective, status, reply.headers)
+                yield reply
         finally:
-            timer.cancel()
-            if pinging is not None:
-                pinging.cancel()
+            self._reads.discard(read)
 
-    async def _ping(self, request: RegistryRequest) -> None:
-        """Send ``GET /v2/`` to the request's registry. Any response is a success."""
-        ping = replace(request, method="GET", url=request.endpoint.url("/v2/"), headers={})
-        ping = replace(ping, follow=False, timeout_s=2 * self._ping_after_s)
-        (await self._transport.open(ping)).close()
+    async def _raise_for_status(self, reply: Reply, resource: Resource, not_found: str) -> NoReturn:
+        body = b""
+        with suppress(Unavailable):
+            body = await reply.read(MAX_ERROR_BODY)
+        subject = resource.subject
+        error = error_for_status(
+            reply.status, reply.headers, body, reply.name, subject, not_found, reply.challenge
+        )
+        if reply.was_redirected:  # the registry has allowed the request, so this is no denial
+            raise Unavailable(str(error))
+        if not resource.is_client_url and await self._is_front_end(reply, body):
+            error = Unavailable(f"{error}, and for /v2/: no registry is behind that address")
+            self.health.failed(reply.request.endpoint.name, resource.credentials, error, math.inf)
+        raise error
 
+    async def _is_front_end(self, reply: Reply, body: bytes) -> bool:
+        """Whether a "not found" comes from a front end that has lost its registry.
 
-async def _raise_for_status(reply: Reply, subject: str, not_found: str) -> NoReturn:
-    body = b""
-    with suppress(Unavailable):
-        body = await reply.read(MAX_ERROR_BODY)
-    error = error_for_status(
-        reply.status, reply.headers, body, reply.name, subject, not_found, reply.challenge
-    )
-    # A redirect means that the registry allowed the request. So this is not a denial.
-    raise Unavailable(str(error)) if reply.was_redirected else error
+        A registry must answer ``/v2/`` (OCI distribution-spec, end-1).
+        """
+        if reply.status not in _NOT_FOUND or is_from_registry(reply.headers, body):
+            return False
+        ping = ping_of(reply.request)
+
+        async def status() -> int:
+            with closing(
+                await self._waiter.response(ping, partial(self._transport.open, ping))
+            ) as pong:
+                return pong.status
+
+        try:
+            return await self._pings.run(ping.endpoint.name, status) == reply.status
+        except Unavailable:
+            return False

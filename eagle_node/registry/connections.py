@@ -11,12 +11,14 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 
 import h11
 from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
+from eagle_node.common import patience
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.net import Address, first_line
 from eagle_node.common.tasks import monotonic
@@ -24,8 +26,12 @@ from eagle_node.common.thread_socket import EndOfStream, IdleConnections, Thread
 from eagle_node.common.threads import start_thread
 from eagle_node.registry.endpoints import OutboundProxy
 
-MAX_HEAD = 64 << 10
+MAX_HEAD = 1 << 20
 """Bytes of a response's headers."""
+MAX_FIELD = 128 << 10
+"""Bytes of one header, or of a URL. Signed URLs and tokens of some tens of KiB are in use."""
+_ACK_MS = 3000
+"""TCP has sent a request four times by then, or twice on a slow path (RFC 6298)."""
 _STEP = 64 << 10
 """Bytes that are parsed at a time: of a head, or of a body without a length."""
 _COLLECT_S = 0.05
@@ -57,14 +63,21 @@ class Route(Struct, frozen=True):
     proxy: Address | None
 
 
-Dial = Callable[[Address, NamedBy, float], Awaitable[socket.socket]]
-"""Connects to an address that the `NamedBy` may reach, within so many seconds."""
+Dial = Callable[[Address, NamedBy], Awaitable[socket.socket]]
+"""Connects to an address that the `NamedBy` may reach."""
+
+
+def expect_acks(sock: socket.socket) -> None:
+    """Make ``sock`` fail soon if a request is not acknowledged: a NAT may have forgotten it."""
+    with suppress(OSError):  # it is closed already
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _ACK_MS)
 
 
 class Connections:
     """Sends requests, and keeps idle connections until `close`."""
 
-    def __init__(self, dial: Dial) -> None:
+    def __init__(self, dial: Dial, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         self._dial = dial
         self._idle = IdleConnections[Route]()
 
@@ -80,48 +93,46 @@ class Connections:
         named_by: NamedBy,
         tls: ssl.SSLContext | None,
         proxy: OutboundProxy | None,
-        timeout_s: float,
     ) -> ThreadResponse:
-        """The response, whatever its status. Each phase has ``timeout_s``.
+        """The response, whatever its status. The caller limits the wait for it.
 
-        A server may close an idle connection at any time. The request is then sent once more.
+        An idle connection may be closed or lost at any time. The request is then sent once more.
         """
         route = Route(url.origin(), named_by, tls, proxy.address if proxy else None)
         target = str(url) if proxy and tls is None else url.raw_path_qs
         headers = {"Host": url.host_port_subcomponent or "", **headers}
         connection = self._idle.take(route)
+        if connection is not None:
+            expect_acks(connection.socket)
         is_last_attempt = False
         while True:
-            connection = connection or await self._connect(route, proxy, timeout_s)
+            connection = connection or await self._connect(route, proxy)
             try:
-                parser, head = await _exchange(connection, "GET", target, headers, timeout_s)
-            except ConnectionError as error:
+                parser, head = await _exchange(connection, "GET", target, headers)
+            except (ConnectionError, TimeoutError) as error:
                 if is_last_attempt:
                     raise HttpError(CLOSED_EARLY) from error
                 connection = None
                 is_last_attempt = True
                 continue
-            return ThreadResponse(connection, parser, head, timeout_s, self._keeper(route))
+            return ThreadResponse(connection, parser, head, self._timeout_s, self._keeper(route))
 
     def _keeper(self, route: Route) -> Callable[[ThreadSocket], None]:
         return lambda connection: self._idle.keep(route, connection)
 
-    async def _connect(
-        self, route: Route, proxy: OutboundProxy | None, timeout_s: float
-    ) -> ThreadSocket:
+    async def _connect(self, route: Route, proxy: OutboundProxy | None) -> ThreadSocket:
         server = Address(route.origin.raw_host or "", route.origin.port or 0)
-        connection = ThreadSocket(
-            await self._dial(route.proxy or server, route.named_by, timeout_s)
-        )
+        connection = ThreadSocket(await self._dial(route.proxy or server, route.named_by))
         if route.tls is None:
             return connection
         try:
             if proxy is not None:
                 headers = {"Host": str(server), **proxy.headers}
-                _, head = await _exchange(connection, "CONNECT", str(server), headers, timeout_s)
+                async with patience.timeout(self._timeout_s):
+                    _, head = await _exchange(connection, "CONNECT", str(server), headers)
                 if not 200 <= head.status_code < 300:
                     raise ProxyRefusal(head.status_code, head.reason.decode(errors="replace"))
-            async with asyncio.timeout(timeout_s):
+            async with patience.timeout(self._timeout_s):
                 await connection.start_tls(route.tls, server=False, name=server.host.rstrip("."))
         except BaseException:
             connection.close()
@@ -130,11 +141,7 @@ class Connections:
 
 
 async def _exchange(
-    connection: ThreadSocket,
-    method: str,
-    target: str,
-    headers: Mapping[str, str],
-    timeout_s: float,
+    connection: ThreadSocket, method: str, target: str, headers: Mapping[str, str]
 ) -> tuple[h11.Connection, h11.Response]:
     """Send a request, and read the head of its response. A failure closes the connection."""
     parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_HEAD)
@@ -144,13 +151,12 @@ async def _exchange(
     try:
         request = parser.send(h11.Request(method=method, target=target, headers=fields))
         parser.send(h11.EndOfMessage())
-        async with asyncio.timeout(timeout_s):
-            await connection.send(request)
-            while not isinstance(event := parser.next_event(), h11.Response):
-                if event is h11.NEED_DATA:
-                    parser.receive_data(await connection.read_some(_STEP))
-                else:
-                    await asyncio.sleep(0)  # a 1xx
+        await connection.send(request)
+        while not isinstance(event := parser.next_event(), h11.Response):
+            if event is h11.NEED_DATA:
+                parser.receive_data(await connection.read_some(_STEP))
+            else:
+                await asyncio.sleep(0)  # a 1xx
         return parser, event
     except BaseException as error:
         connection.close()
@@ -211,12 +217,12 @@ class ThreadResponse:
             self._unread = self._unread[len(data) :]
             return data
         buffer = memoryview(bytearray(_STEP))
-        return bytes(buffer[: await start_thread(self.read_into, buffer)])
+        return bytes(buffer[: await start_thread(self.read_into, buffer, self._timeout_s)])
 
-    def read_into(self, buffer: memoryview) -> int:
+    def read_into(self, buffer: memoryview, timeout_s: float) -> int:
         """Fill ``buffer`` with what arrives soon: at least one byte, or none at the end; blocks.
 
-        Raises `TimeoutError` if the server stalls.
+        Raises `TimeoutError` if the server stalls for ``timeout_s``.
         """
         filled = self._take_unread(buffer)
         if filled == len(buffer) or self._has_arrived:
@@ -239,9 +245,9 @@ class ThreadResponse:
                     self._connection.wait_readable(wanted, collect_s)
                 elif filled:
                     break
-                elif not self._connection.wait_readable(1, min(_POLL_S, self._timeout_s)):
+                elif not self._connection.wait_readable(1, min(_POLL_S, timeout_s)):
                     silent_s += _POLL_S  # this process may have been paused
-                    if silent_s >= self._timeout_s:
+                    if silent_s >= timeout_s:
                         raise TimeoutError
         return filled
 

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from eagle_node.common import patience
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, is_loopback
@@ -72,6 +73,8 @@ def identity_of(credentials: Credentials) -> str:
 
 HELPER_TTL_S = 60.0
 """A helper's result is cached this long, because a process per blob is too expensive."""
+_MIN_HELPER_AGE_S = 1.0
+"""Denials run a helper at most once in this time."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
@@ -246,6 +249,13 @@ class DockerCredentials:
                 self._helper_results[registry] = login, self._clock() + HELPER_TTL_S
         return login or config.login(registry)
 
+    async def renew(self, registry: str) -> RegistryLogin | None:
+        """As `get`, after the registry has refused the login. A helper may have a new password."""
+        _, until = self._helper_results.get(registry, (None, math.inf))
+        if until - HELPER_TTL_S + _MIN_HELPER_AGE_S <= self._clock():
+            del self._helper_results[registry]
+        return await self.get(registry)
+
     async def effective(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
         try:
@@ -293,7 +303,7 @@ class DockerCredentials:
         except OSError as error:
             raise Unavailable(f"cannot run {program}: {error.strerror}") from error
         try:
-            async with asyncio.timeout(self._helper_timeout_s):
+            async with patience.timeout(self._helper_timeout_s):
                 output, _ = await process.communicate(server.encode())
         except TimeoutError:
             raise Unavailable(

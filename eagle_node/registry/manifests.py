@@ -160,8 +160,8 @@ class ManifestCache:
 
     A digest is served from the store while the client's permission is cached. A tag goes to the
     source; the response or denial is reused for ``tag_ttl_s``. A stored manifest is revalidated
-    with HEAD, because pull limits count only GETs. While the source is unavailable or rate-limits,
-    the client's last response is served stale.
+    with HEAD, because pull limits count only GETs. While the source is unavailable, late or
+    rate-limits, the client's last response is served stale.
     """
 
     def __init__(
@@ -206,7 +206,8 @@ class ManifestCache:
         if recent is not None and (found := await self._with_body(query, recent)):
             return found
         flight = (key, query.method, query.no_cache)
-        return await self._in_flight.run(flight, lambda: self._fetch(key, query))
+        fresh = self._in_flight.run(flight, lambda: self._fetch(key, query))
+        return await self._source.fresh_or_stale(repository, fresh, lambda: self._stale(query))
 
     async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
         try:
@@ -218,11 +219,8 @@ class ManifestCache:
                 self._put_recent(key, error.copy())
                 await self._revoke(query, error)
                 raise
-            for digest in await self._last_digests(query):
-                blob = _blob(query, digest)
-                permission = await self._authorizations.get_stale(blob, query.credentials)
-                if found := await self._stored(blob, permission):
-                    return replace(found, stale=True, rate_limited=isinstance(error, Denied))
+            if found := await self._stale(query):
+                return replace(found, rate_limited=isinstance(error, Denied))
             raise
         verify_manifest(query, result)
         if result.digest is not None:
@@ -230,6 +228,15 @@ class ManifestCache:
         if not result.stale:
             self._put_recent(key, result)
         return result
+
+    async def _stale(self, query: ManifestQuery) -> Manifest | None:
+        """The last manifest that this client was allowed to read."""
+        for digest in await self._last_digests(query):
+            blob = _blob(query, digest)
+            permission = await self._authorizations.get_stale(blob, query.credentials)
+            if found := await self._stored(blob, permission):
+                return replace(found, stale=True)
+        return None
 
     async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.

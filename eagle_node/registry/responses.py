@@ -186,6 +186,12 @@ def error_for_status(
     )
 
 
+def is_from_registry(headers: Mapping[str, str], body: bytes) -> bool:
+    """Whether an error response shows that a registry has written it. That to a HEAD may not."""
+    code, _ = _first_error(body)
+    return bool(code) or "Docker-Distribution-Api-Version" in headers
+
+
 def _first_error(body: bytes) -> tuple[str, str]:
     """Code and message of the first OCI error in ``body``; empty where it has none."""
     try:
@@ -245,8 +251,8 @@ def manifest_response(
 ) -> Manifest:
     """Build a `Manifest` from a response. ``body`` is None for a HEAD.
 
-    Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The
-    header alone is trusted only if there is no body.
+    Raises `DigestMismatch` if the body differs from the requested digest, or for a tag from
+    ``Docker-Content-Digest``. The header alone is trusted only if there is no body.
     """
     media_type = _media_type(headers)
     named = headers.get("Docker-Content-Digest", "").strip()
@@ -257,13 +263,12 @@ def manifest_response(
     is_pinned = looks_like_digest(reference)
     if media_type.lower() in SCHEMA_1 or (looks_like_digest(named) and not (reported or is_pinned)):
         raise Unverifiable(f"{source} sent manifest {named[:200]} as {media_type[:100]}")
-    digest = reported if body is None else digest_of(body)
-    expected = parse_digest(reference) if is_pinned else None
-    for other in (expected, reported):
-        if other is not None and digest is not None and other != digest:
-            raise DigestMismatch(f"{source} sent manifest {digest} when {other} was expected")
+    expected = parse_digest(reference) if is_pinned else reported
+    digest = expected if body is None else digest_of(body)
+    if expected not in (None, digest):
+        raise DigestMismatch(f"{source} sent manifest {digest} when {expected} was expected")
     size = content_length(headers) if body is None else len(body)
-    return Manifest(digest=digest or expected, media_type=media_type, size=size, body=body or b"")
+    return Manifest(digest=digest, media_type=media_type, size=size, body=body or b"")
 
 
 _DETECT_HEADER = zlib.MAX_WBITS | 32

@@ -10,12 +10,14 @@ import logging
 import os
 import socket
 import ssl
+import string
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
+from urllib.parse import quote
 
 import aiohappyeyeballs
 import aiohttp
@@ -27,7 +29,7 @@ from multidict import CIMultiDict, MultiMapping
 from yarl import URL
 
 from eagle_node import __version__
-from eagle_node.common import tracing
+from eagle_node.common import patience, tracing
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
@@ -56,17 +58,20 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.connections import (
     CLOSED_EARLY,
     CLOSED_IN_BODY,
+    MAX_FIELD,
     MAX_HEAD,
     Connections,
     ProxyRefusal,
     ThreadResponse,
+    expect_acks,
 )
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
 
 log = logging.getLogger(__name__)
 USER_AGENT = f"eagle-node/{__version__}"
-MAX_REDIRECTS = 5
+MAX_REDIRECTS = 10
+"""As in containerd."""
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
@@ -74,8 +79,13 @@ _PROXY_HEADERS = {"proxy-authenticate", "proxy-authorization", "proxy-connection
 _SEGMENT_PAYLOAD = 1448
 _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
-_CONNECT_S = 5.0
-"""The longest connect timeout. TCP retransmits a SYN after 1 and 3 s (RFC 6298)."""
+_CONNECT_S = 10.0
+"""The longest connect timeout, and containerd's for TLS. A SYN is repeated after 1, 3 and 7 s."""
+_KEEPALIVE_S = 30
+"""TCP probes a quiet connection after this time, as in containerd. So a NAT keeps it."""
+_BODY_TIMEOUTS = 20
+"""A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
+_MAX_HEADERS = 512
 _MAX_WARNED = 1024
 _NEXT_ADDRESS_S = 0.25
 """A host's next address is tried after this time (RFC 8305 section 5)."""
@@ -93,8 +103,8 @@ class RegistryRequest(Struct, frozen=True):
     """Where `url` came from. It limits the addresses of unconfigured servers."""
     follow: bool = True
     """Whether redirects of a GET or HEAD are followed. Other methods never follow them."""
-    timeout_s: float | None = None
-    """A timeout that is shorter than the default."""
+    may_reuse: bool = True
+    """Whether a GET or HEAD may use an idle connection. Others never do: they are sent once."""
     is_for_thread: bool = False
     """Whether it is a GET whose body a thread will read, by `Reply.read_into`."""
 
@@ -137,6 +147,24 @@ class _RegistryResponse(aiohttp.ClientResponse):
         return await self.content.readany()
 
 
+class _Connector(aiohttp.TCPConnector):
+    """Its connect timeout counts only time in which this process runs."""
+
+    def __init__(self, connect_s: float, **options: Any) -> None:
+        super().__init__(limit=0, **options)
+        self._connect_s = connect_s
+
+    async def connect(self, *arguments: Any, **options: Any) -> Connection:
+        try:
+            async with patience.timeout(self._connect_s):
+                connection = await super().connect(*arguments, **options)
+        except TimeoutError as error:
+            raise aiohttp.ConnectionTimeoutError from error
+        if connection.transport is not None and not self.force_close:
+            expect_acks(connection.transport.get_extra_info("socket"))
+        return connection
+
+
 _Response = _RegistryResponse | ThreadResponse
 
 
@@ -152,7 +180,7 @@ class Reply:
     ) -> None:
         self._transport = transport
         self._response = response
-        self._timeout_s = transport.timeout_of(request)
+        self.has_body_begun = False
         self.request = request
         """The last one, after all redirects."""
         self.name = request.name
@@ -165,9 +193,14 @@ class Reply:
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Stream the body within the download limit. Raises `Unavailable` if it stalls or fails."""
+        timeout_s = self._transport.timeout_s
+        if not self.request.is_for_thread:
+            timeout_s *= _BODY_TIMEOUTS
         while True:
-            with translated(self.name, self._timeout_s):
-                chunk = await self._response.read_some()
+            with translated(self.name, timeout_s):
+                async with patience.timeout(timeout_s):
+                    chunk = await self._response.read_some()
+            self.has_body_begun = True
             if not chunk:
                 return
             await self._transport.download.take(self._transport.count(len(chunk)))
@@ -177,8 +210,12 @@ class Reply:
         """As `chunks`, into ``buffer``; blocks. Returns the number of bytes, and 0 at the end."""
         assert isinstance(self._response, ThreadResponse)
         limit = self._transport.download
-        with translated(self.name, self._timeout_s):
-            count = self._response.read_into(buffer[: limit.step(len(buffer))])
+        timeout_s = self._transport.timeout_s
+        if not self.has_body_begun:  # a cache may send the head, and only then fetch the blob
+            timeout_s *= 2
+        with translated(self.name, timeout_s):
+            count = self._response.read_into(buffer[: limit.step(len(buffer))], timeout_s)
+        self.has_body_begun = True
         limit.take_blocking(self._transport.count(count))
         return count
 
@@ -199,35 +236,43 @@ class Reply:
 class Transport:
     """Sends requests, follows redirects, and applies timeouts and the download limit.
 
-    Credentials and client certificates go only to the origin of the first URL. A request fails
-    after ``--registry-timeout`` without data, in any phase. aiohttp retries a GET or HEAD once on a
-    dropped keep-alive connection. ``targets`` checks each address before connecting. Behind a proxy
-    only IP addresses in URLs are checked, because the proxy resolves the names.
+    Credentials and client certificates go only to the origin of the first URL. Connecting and
+    reading a body have timeouts; the caller limits the wait for the response's head. A GET or HEAD
+    whose connection is lost is repeated on a new one. ``targets`` checks each address before
+    connecting. Behind a proxy only IP addresses in URLs are checked, because the proxy resolves the
+    names.
     """
 
     def __init__(
         self, config: Config, metrics: Metrics, download: RateLimit, targets: DialPolicy
     ) -> None:
         self.endpoints = Endpoints(config)
-        self._timeout_s = config.registry_timeout
+        self.timeout_s = config.registry_timeout
+        self._connect_s = min(_CONNECT_S, self.timeout_s)
         self._metrics = metrics
         self.download = download
         self._targets = targets
         self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
         """The versions of its files and the TLS context, by these files."""
-        self._sessions: dict[NamedBy, aiohttp.ClientSession] = {}
-        """One connection pool per `NamedBy`, because a reused connection is not checked again."""
+        self._sessions: dict[tuple[NamedBy, bool], aiohttp.ClientSession] = {}
+        """By `NamedBy`, because a reused connection is not checked again; and by ``may_reuse``."""
         # DNS times out before the connection attempt, so that the error names the cause.
-        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self._timeout_s))
-        self._connections = Connections(self._dial)
+        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self.timeout_s))
+        self._connections = Connections(self._dial, self.timeout_s)
         self._unreachable = BoundedDict[str, bool](_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
-        for named_by in NamedBy:
-            resolver = _AiohttpResolver(self._resolver)
-            factory = partial(self._socket, named_by)
-            self._sessions[named_by] = new_session(
-                aiohttp.TCPConnector(limit=0, resolver=resolver, socket_factory=factory),
+        for named_by, may_reuse in product(NamedBy, (True, False)):
+            connector = _Connector(
+                self._connect_s,
+                resolver=_AiohttpResolver(self._resolver),
+                socket_factory=partial(self._socket, named_by),
+                force_close=not may_reuse,
+            )
+            self._sessions[named_by, may_reuse] = new_session(
+                connector,
+                max_field_size=MAX_FIELD,
+                max_headers=_MAX_HEADERS,
                 auto_decompress=False,
                 read_bufsize=1 << 18,
                 response_class=_RegistryResponse,
@@ -262,7 +307,7 @@ class Transport:
             except NoResponse as error:
                 if same_origin(seen[0], request.url):
                     raise
-                # Only the redirect target timed out. This must not open the registry's breaker.
+                # Only the redirect target timed out. The registry is not down.
                 raise Unavailable(str(error)) from error
             location = response.headers.get("Location")
             if not may_follow or response.status not in _REDIRECTS or location is None:
@@ -279,9 +324,11 @@ class Transport:
         self._metrics.registry_bytes.inc(size)
         return size + size * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD
 
-    def timeout_of(self, request: RegistryRequest) -> float:
-        """The timeout in seconds. A request can shorten the transport's, but not extend it."""
-        return min(self._timeout_s, request.timeout_s or self._timeout_s)
+    def note_failure(self, request: RegistryRequest, error: Unavailable) -> None:
+        """Log that a server does not answer, once until it answers again."""
+        if request.url.authority not in self._unreachable:
+            self._unreachable[request.url.authority] = True
+            log.warning("%s", error)
 
     def _socket(self, named_by: NamedBy, info: aiohttp.AddrInfoType) -> socket.socket:
         """A socket to an address that ``named_by`` may reach; `RefusedAddress` for others."""
@@ -289,10 +336,13 @@ class Transport:
         self._targets.check(where, named_by)
         sock = socket.socket(family, kind, protocol)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
         limit_receive_buffer(sock, self.download.rate)
         return sock
 
-    async def _dial(self, target: Address, named_by: NamedBy, timeout_s: float) -> socket.socket:
+    async def _dial(self, target: Address, named_by: NamedBy) -> socket.socket:
         """Connect as aiohttp does."""
         found = await self._resolver.addresses(target.host)
         infos: list[aiohttp.AddrInfoType] = [
@@ -300,7 +350,7 @@ class Transport:
             for family, (host, _, *scope) in found
         ]
         try:
-            async with asyncio.timeout(min(_CONNECT_S, timeout_s)):
+            async with patience.timeout(self._connect_s):
                 return await aiohappyeyeballs.start_connection(
                     infos,
                     happy_eyeballs_delay=_NEXT_ADDRESS_S,
@@ -317,7 +367,6 @@ class Transport:
         """Send one request, directly or through the HTTP proxy."""
         url = request.url
         endpoint = request.endpoint
-        timeout_s = self.timeout_of(request)
         target = Address(url.host or "", url.port or 0)
         name = request.name
         named_by = request.named_by
@@ -337,7 +386,7 @@ class Transport:
         try:
             with (
                 tracing.span("registry request", "client", attributes),
-                translated(name, timeout_s, registry=endpoint.name, server=target),
+                translated(name, self.timeout_s, registry=endpoint.name, server=target),
             ):
                 response = await self._request(request, named_by, context, proxy)
                 tracing.note({"http.response.status_code": response.status})
@@ -347,9 +396,7 @@ class Transport:
             host = (proxy.address if proxy else target).host
             if isinstance(error, NoResponse) and self._resolver.is_resolving(host):
                 error = NoResponse(f"{name}: {dns_timeout_text(host)}")
-            if url.authority not in self._unreachable:
-                self._unreachable[url.authority] = True
-                log.warning("%s", error)
+            self.note_failure(request, error)
             raise error from error.__cause__
         if self._unreachable.pop(url.authority, False):
             log.info("%s answers again", url.authority)
@@ -368,24 +415,27 @@ class Transport:
         proxy: OutboundProxy | None,
     ) -> _Response:
         headers = self._headers(request, proxy)
-        timeout_s = self.timeout_of(request)
         if request.is_for_thread:
             return await self._connections.get(
-                request.url, headers, named_by=named_by, tls=tls, proxy=proxy, timeout_s=timeout_s
+                request.url, headers, named_by=named_by, tls=tls, proxy=proxy
             )
-        response = await self._sessions[named_by].request(
-            request.method,
-            request.url,
-            headers=headers,
-            data=request.body,
-            allow_redirects=False,
-            ssl=tls or True,
-            proxy=proxy.url if proxy else None,
-            proxy_headers=proxy.headers if proxy else None,
-            timeout=aiohttp.ClientTimeout(
-                connect=timeout_s, sock_connect=min(_CONNECT_S, timeout_s), sock_read=timeout_s
-            ),
-        )
+        may_reuse = request.may_reuse and request.method in READ_METHODS and request.body is None
+        try:
+            response = await self._sessions[named_by, may_reuse].request(
+                request.method,
+                request.url,
+                headers=headers,
+                data=request.body,
+                allow_redirects=False,
+                ssl=tls or True,
+                proxy=proxy.url if proxy else None,
+                proxy_headers=proxy.headers if proxy else None,
+            )
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            if not may_reuse or isinstance(error, aiohttp.ClientConnectorError):
+                raise
+            # aiohttp has repeated it, but a NAT forgets all idle connections at once.
+            return await self._request(replace(request, may_reuse=False), named_by, tls, proxy)
         assert isinstance(response, _RegistryResponse)
         return response
 
@@ -487,8 +537,9 @@ def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) ->
     """
     current = seen[-1]
     try:
-        if not location.isascii() or not location.isprintable() or " " in location:
+        if not location.isprintable():
             raise ValueError
+        location = quote(location, safe=string.punctuation)  # spaces and non-ASCII, as Go does
         target = current.join(parse_url(location, encoded=True)).with_fragment(None)
         target = target.with_user(None) if target.raw_user is not None else target
         check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)

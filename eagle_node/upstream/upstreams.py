@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
+from typing import Any, TypeVar
 
 from eagle_node.common.values import Origin
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.names import BlobRef
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.upstream.interface import ByteSource, Name, Upstream
 from eagle_node.upstream.oci import OciUpstream
 from eagle_node.upstream.web import WebUpstream
+
+T = TypeVar("T")
 
 
 class Upstreams(RegistryApi):
@@ -44,6 +48,19 @@ class Upstreams(RegistryApi):
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """Only registries have manifests."""
         return await self._client.manifest(query)
+
+    async def fresh_or_stale(
+        self,
+        repository: Repository,
+        fresh: Coroutine[Any, Any, T],
+        stale: Callable[[], Awaitable[T | None]],
+    ) -> T:
+        """See `RegistryApi.fresh_or_stale`."""
+        return await self._client.fresh_or_stale(repository, fresh, stale)
+
+    def is_slow(self, registry: str) -> bool:
+        """See `RegistryClient.is_slow`."""
+        return self._client.is_slow(registry)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the origin will see."""

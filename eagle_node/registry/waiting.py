@@ -1,0 +1,206 @@
+"""How long a read waits for its registry. Slow is not dead.
+
+A late request makes the node ping the registry. What follows depends on how long the registry has
+answered nothing at all, and on whether there is a stale answer. With the default options:
+
+                      a stale answer is used after    without one, the request fails after
+    pings answered    15 s                            10 min, if the client waits so long
+    nothing answered  8 s: it is silent               30 s, as in containerd: it is down
+    silent already    0.5 s                           30 s
+    down already      0.5 s                           2 s, unless a ping is answered
+
+Only time in which this process runs counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from eagle_node.common import patience
+from eagle_node.common.errors import EagleError, NoResponse
+from eagle_node.common.tasks import Clock, TaskSet, monotonic
+from eagle_node.common.values import BoundedDict
+from eagle_node.registry.health import RegistryHealth
+from eagle_node.registry.transport import RegistryRequest, Reply, Transport
+
+T = TypeVar("T")
+PING_AFTER_S = 2.0
+"""A registry that owes a response is pinged whenever it has answered nothing for so long."""
+_SILENT_PINGS = 4
+"""It is silent after so many of these intervals. A second name server is asked after 5 s."""
+_DOWN_TIMEOUTS = 2
+"""It is down after so many of ``--registry-timeout``: containerd's ``ResponseHeaderTimeout``."""
+_MAX_TIMEOUTS = 40
+_MIN_WAIT_S = 0.5
+"""Even a silent registry gets this time. It may be back, or answer a seeder."""
+_TICK_S = 0.25
+_MAX_BACKGROUND = 256
+_MAX_REGISTRIES = 256
+
+
+class Waiter:
+    """Waits for responses. It owns the pings, and the requests that no client waits for."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        health: RegistryHealth,
+        *,
+        ping_after_s: float = PING_AFTER_S,
+        clock: Clock = monotonic,
+    ) -> None:
+        self._transport = transport
+        self._health = health
+        self._clock = clock
+        self._ping_after_s = ping_after_s
+        self._silent_s = min(_SILENT_PINGS * ping_after_s, transport.timeout_s)
+        self._down_s = _DOWN_TIMEOUTS * transport.timeout_s
+        self._pinged_at = BoundedDict[str, float](_MAX_REGISTRIES)
+        self._pings = TaskSet()
+        self._background = TaskSet()
+
+    async def aclose(self) -> None:
+        """Cancel what still runs."""
+        await self._background.cancel()
+        await self._pings.cancel()
+
+    async def response(
+        self, request: RegistryRequest, send: Callable[[], Coroutine[Any, Any, Reply]]
+    ) -> Reply:
+        """The reply that ``send`` gets for ``request``. Raises its error, or `NoResponse`.
+
+        A single request may get stuck in a registry that works. So it is sent a second time when
+        containerd would repeat it, and the first reply counts.
+        """
+        await self._require_up(request)
+        wait = _Wait(self._health, request.endpoint.name)
+        attempts = [asyncio.create_task(send(), name="registry request")]
+        try:
+            while not await self._tick(wait, request, attempts):
+                if wait.quiet_s >= self._down_s:
+                    self._transport.note_failure(request, _no_data(request, wait.quiet_s))
+                    raise _no_data(request, wait.quiet_s)
+                if wait.total_s >= _MAX_TIMEOUTS * self._transport.timeout_s:
+                    raise _no_data(request, wait.total_s)
+                if wait.total_s >= self._down_s and len(attempts) == 1:
+                    attempts.append(asyncio.create_task(send(), name="registry request"))
+            first = next(each for each in attempts if each.done())
+            attempts.remove(first)
+            return first.result()
+        finally:
+            for each in attempts:
+                each.cancel()
+                each.add_done_callback(_close_reply)
+
+    async def fresh_or_stale(
+        self,
+        request: RegistryRequest,
+        fresh: Coroutine[Any, Any, T],
+        stale: Callable[[], Awaitable[T | None]],
+        limit_s: float = math.inf,
+    ) -> T:
+        """See `RegistryApi.fresh_or_stale`. ``request`` is any request to the registry."""
+        registry = request.endpoint.name
+        limit_s = min(limit_s, self._transport.timeout_s)
+        task = asyncio.create_task(fresh, name="fresh answer")
+        try:
+            await asyncio.wait([task], timeout=_MIN_WAIT_S)
+            if task.done() or await stale() is None:
+                return await task
+            wait = _Wait(self._health, registry, _MIN_WAIT_S)
+            while wait.total_s < limit_s and not self._health.is_silent(registry):
+                if await self._tick(wait, request, [task]):
+                    break
+            found = await stale()  # a denial may have revoked it meanwhile
+            if found is None or task.done():
+                return await task
+        except BaseException:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            raise
+        if len(self._background) >= _MAX_BACKGROUND:
+            task.cancel()
+        self._background.spawn(_finish(task), name="late answer")
+        return found
+
+    async def _require_up(self, request: RegistryRequest) -> None:
+        """Raise `NoResponse` if the registry is down, and does not answer a ping now."""
+        registry = request.endpoint.name
+        waited_s = 0.0
+        while (reason := self._health.why_down(registry)) is not None:
+            if waited_s >= self._ping_after_s:
+                raise NoResponse(reason)
+            self._ping(request, self._ping_after_s / 2)
+            await asyncio.sleep(_TICK_S)
+            waited_s += _TICK_S
+
+    async def _tick(
+        self, wait: _Wait, request: RegistryRequest, tasks: Collection[asyncio.Task[Any]]
+    ) -> bool:
+        """Wait a moment. Returns whether one of ``tasks`` is done."""
+        done, _ = await asyncio.wait(tasks, timeout=_TICK_S, return_when=asyncio.FIRST_COMPLETED)
+        if done:
+            return True
+        wait.add(_TICK_S)
+        if wait.quiet_s >= self._ping_after_s:
+            self._ping(request, self._ping_after_s)
+        if wait.quiet_s >= self._silent_s:
+            self._health.fell_silent(request.endpoint.name, str(_no_data(request, wait.quiet_s)))
+        return False
+
+    def _ping(self, request: RegistryRequest, interval_s: float) -> None:
+        """Start a ping, unless the last one is younger than ``interval_s``. It may be lost."""
+        registry = request.endpoint.name
+        if self._clock() - self._pinged_at.get(registry, -math.inf) >= interval_s:
+            self._pinged_at[registry] = self._clock()
+            self._pings.spawn(self._send_ping(request), name="registry ping")
+
+    async def _send_ping(self, request: RegistryRequest) -> None:
+        with suppress(EagleError, TimeoutError):
+            async with patience.timeout(self._down_s):
+                (await self._transport.open(ping_of(request))).close()
+            self._health.heard(request.endpoint.name)
+
+
+class _Wait:
+    """How long one caller has waited: in all, and since the registry last answered anything."""
+
+    def __init__(self, health: RegistryHealth, registry: str, waited_s: float = 0.0) -> None:
+        self._health = health
+        self._registry = registry
+        self._heard_at = health.heard_at(registry)
+        self.total_s = waited_s
+        self.quiet_s = waited_s
+
+    def add(self, seconds: float) -> None:
+        self.total_s += seconds
+        self.quiet_s += seconds
+        if (heard_at := self._health.heard_at(self._registry)) != self._heard_at:
+            self._heard_at = heard_at
+            self.quiet_s = 0.0
+
+
+def ping_of(request: RegistryRequest) -> RegistryRequest:
+    """``GET /v2/`` to the registry of ``request``, without credentials, on a new connection."""
+    ping = RegistryRequest(request.endpoint, "GET", request.endpoint.url("/v2/"))
+    return replace(ping, named_by=request.named_by, follow=False, may_reuse=False)
+
+
+def _no_data(request: RegistryRequest, seconds: float) -> NoResponse:
+    return NoResponse(f"{request.name}: no data for {seconds:.0f} s")
+
+
+def _close_reply(attempt: asyncio.Task[Reply]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().close()
+
+
+async def _finish(task: asyncio.Task[Any]) -> None:
+    with suppress(EagleError):
+        await task
