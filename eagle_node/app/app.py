@@ -47,6 +47,7 @@ from eagle_node.preheat.jobs import JobStore, PreheatService
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
+from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.server import Proxy
@@ -277,13 +278,14 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
             prefetch.manifest_served(query, digest, named.blobs)
 
     manifests = ManifestCache(parts.authorizations, parts.manifests)
+    logins = Logins(parts.registry, parts.authorizations)
     pulls = Pulls(parts.metrics, reports.publish)
     await parts.open(
         Proxy(
             parts.config,
             parts.listeners["proxy"],
             blobs=BlobHandler(parts.manager, parts.authorizations, parts.metrics, pulls),
-            manifests=ManifestHandler(manifests, parts.metrics, pulls, on_manifest),
+            manifests=ManifestHandler(manifests, logins, parts.metrics, pulls, on_manifest),
             resolver=ResolveHandler(files_via_seeder, parts.files),
             registry_client=parts.registry,
             targets=parts.targets,

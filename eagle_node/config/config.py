@@ -380,7 +380,8 @@ class Config:
     )
     registry_timeout: float = option(
         values.SECONDS,
-        "Time without data after which a download from a registry reconnects",
+        "Time without data after which a download from a registry reconnects, and a cached answer "
+        "replaces a late one; a registry that answers nothing for twice as long is down",
         default="15",
     )
     registry_retries: int = option(

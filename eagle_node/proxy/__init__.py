@@ -3,6 +3,7 @@
 ``server``         the listener: routes each request to a handler
 ``blobs``          blobs, ranges; a request's credentials and conditions
 ``manifests``      manifests
+``logins``         challenges and tokens, so that clients can log in during an outage
 ``reverse_proxy``  forwards all other requests
 ``forward_proxy``  requests that name their server: which of them the node serves
 ``tls_intercept``  HTTPS: intercepted with the local CA, or tunnelled

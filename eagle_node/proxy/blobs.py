@@ -38,6 +38,8 @@ from eagle_node.registry.names import BlobRef, oci_error
 
 log = logging.getLogger(__name__)
 API_VERSION = {"Docker-Distribution-Api-Version": "registry/2.0"}
+LOGIN = web.RequestKey[Credentials]("login")
+"""What the request's token stands for, if this node has issued it (`proxy.logins`)."""
 Forward = Callable[[], Awaitable[web.StreamResponse]]
 """Forwards the current request to its server."""
 Body = Sequence[bytes | ByteRange]
@@ -146,6 +148,8 @@ def client_location(request: web.BaseRequest) -> NamedBy:
 
 def credentials_of(request: web.BaseRequest) -> Credentials:
     """The credentials of the request's client; without any, those of this node."""
+    if LOGIN in request:
+        return request[LOGIN]
     return client_credentials(request.headers.get(hdrs.AUTHORIZATION))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from aiohttp import hdrs, web
 from msgspec import Struct, field
@@ -23,6 +24,7 @@ from eagle_node.proxy.blobs import (
     may_push,
     none_match_fails,
 )
+from eagle_node.proxy.logins import Client, Logins
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey, ManifestQuery
 from eagle_node.registry.credentials import Credentials
@@ -98,6 +100,7 @@ class ManifestHandler(Struct, frozen=True):
     """
 
     manifests: ManifestCache
+    logins: Logins
     metrics: Metrics
     pulls: Pulls
     on_manifest: Callable[[ManifestQuery, Digest | None, ManifestContent], None]
@@ -106,24 +109,16 @@ class ManifestHandler(Struct, frozen=True):
     """The registries whose last response was stale."""
 
     async def handle(
-        self, request: web.BaseRequest, route: ImageReference, forward: Forward
+        self, request: web.BaseRequest, route: ImageReference, forward: Forward, client: Client
     ) -> web.StreamResponse:
         """Serve the manifest. If it cannot be verified, forward the request."""
         repository = route.repository
         is_get = request.method == hdrs.METH_GET
-        query = ManifestQuery(
-            repository=repository,
-            reference=route.reference,
-            method=request.method,
-            accept=tuple(request.headers.getall(hdrs.ACCEPT, ())),
-            credentials=credentials_of(request),
-            no_cache="no-cache" in request.headers.get(hdrs.CACHE_CONTROL, "").lower()
-            or (route.is_digest and may_push(request)),
-        )
+        query = query_of(request, route)
         note({**repository.attributes, "oci.manifest.reference": str(route.reference)})
         with self.pulls.manifest(request, route) as progress:
             try:
-                manifest = await self.manifests.get(query)
+                manifest = await self._get(request, query, client)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
@@ -140,6 +135,16 @@ class ManifestHandler(Struct, frozen=True):
             progress.served(manifest.source, len(manifest.body))
             return web.Response(body=manifest.body, headers=headers)
 
+    async def _get(
+        self, request: web.BaseRequest, query: ManifestQuery, client: Client
+    ) -> Manifest:
+        fresh = self.manifests.get(query)
+        if hdrs.AUTHORIZATION in request.headers:
+            return await fresh
+        return await self.logins.or_challenge(
+            client, fresh, partial(self.manifests.needs_login, query)
+        )
+
     def _record_staleness(self, route: ImageReference, manifest: Manifest) -> None:
         """Count stale responses, and log when they begin and end for a registry."""
         registry = route.registry
@@ -152,6 +157,19 @@ class ManifestHandler(Struct, frozen=True):
         elif manifest.source != "cache" and registry in self._stale:
             self._stale.discard(registry)
             log.info("registry %s answers again", registry)
+
+
+def query_of(request: web.BaseRequest, route: ImageReference) -> ManifestQuery:
+    """What a GET or HEAD of a manifest asks for."""
+    no_cache = "no-cache" in request.headers.get(hdrs.CACHE_CONTROL, "").lower()
+    return ManifestQuery(
+        repository=route.repository,
+        reference=route.reference,
+        method=request.method,
+        accept=tuple(request.headers.getall(hdrs.ACCEPT, ())),
+        credentials=credentials_of(request),
+        no_cache=no_cache or (route.is_digest and may_push(request)),
+    )
 
 
 def _headers(manifest: Manifest) -> CIMultiDict[str]:

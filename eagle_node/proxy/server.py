@@ -11,9 +11,10 @@ from functools import partial
 from typing import Self, cast
 
 from aiohttp import hdrs, web
+from yarl import URL
 
 from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
-from eagle_node.common.dial import DialPolicy
+from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.http_server import (
     LISTENER_CONNECTIONS,
@@ -39,6 +40,7 @@ from eagle_node.proxy import files
 from eagle_node.proxy.blobs import (
     API_VERSION,
     BlobHandler,
+    Forward,
     client_location,
     credentials_of,
     head_response,
@@ -46,6 +48,7 @@ from eagle_node.proxy.blobs import (
 )
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import UrlRules, requested_url
+from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptedHost
@@ -106,6 +109,7 @@ class Proxy:
         self._metrics = blobs.metrics
         self._pulls = blobs.pulls
         self._reverse_proxy = ReverseProxy(registry_client, self._metrics)
+        self._logins = manifests.logins
         self._rules = UrlRules(config)
         self._check_image = CheckImageHandler()
         self._connections = Connections(file_limit_share(_FILE_SHARE, maximum=LISTENER_CONNECTIONS))
@@ -166,6 +170,7 @@ class Proxy:
         kind = "other"
         status = 500
         started = monotonic()
+        self._logins.recognize(request)
         try:
             kind, handling = self._dispatch(request)
             response = await handling
@@ -205,6 +210,8 @@ class Proxy:
             path == files.RESOLVE_PATH and method == hdrs.METH_POST
         ):
             return "file", self._file(request)
+        if path.startswith(TOKEN_PATH) and client_location(request) is NamedBy.THIS_HOST:
+            return "other", self._logins.token(request, request.rel_url)
         route = parse_route(
             method,
             path,
@@ -218,6 +225,7 @@ class Proxy:
         if (response := self._check_image.handle(request, route)) is not None:
             return response
         forward = partial(self._reverse_proxy.mirror, request, route)
+        client = Client.of_mirror(request, route.registry)
         try:
             match route:
                 case BlobRef() as blob if request.method == hdrs.METH_HEAD:
@@ -226,10 +234,10 @@ class Proxy:
                 case BlobRef() as blob if request.method == hdrs.METH_GET:
                     return await self._blobs.get(request, blob, forward)
                 case ImageReference() if request.method in READ_METHODS:
-                    return await self._manifests.handle(request, route, forward)
+                    return await self._manifests.handle(request, route, forward, client)
             response = await forward()
         except Denied as error:
-            raise with_login_hint(error, request, route) from error
+            raise with_login_hint(self._logins.for_client(client, error), request, route) from error
         self._invalidate(request, route, request.query, response.status)
         return response
 
@@ -242,8 +250,22 @@ class Proxy:
         registry = self._rules.registry_at(url) if intercepted is None else intercepted.registry
         if registry is None:
             return await forward()
-        named_by = client_location(request)
-        read = self._rules.route_at(registry, request.method, url, named_by)
+        if url.path.startswith(f"{TOKEN_PATH}{registry}/"):
+            return await self._logins.token(request, url)
+        client = Client.of_proxy(request, registry, url)
+        is_anonymous = hdrs.AUTHORIZATION not in request.headers
+        if (request.method, url.path_qs) == (hdrs.METH_GET, "/v2/") and is_anonymous:
+            return await self._logins.ping(request, client)
+        try:
+            return await self._to_registry(request, url, client, forward)
+        except Denied as error:
+            raise self._logins.for_client(client, error) from error
+
+    async def _to_registry(
+        self, request: web.BaseRequest, url: URL, client: Client, forward: Forward
+    ) -> web.StreamResponse:
+        registry = client.registry
+        read = self._rules.route_at(registry, request.method, url, client.named_by)
         if read is not None and (response := self._check_image.handle(request, read)) is not None:
             return response
         match read:
@@ -256,7 +278,7 @@ class Proxy:
             case BlobRef() as blob:
                 return await self._blobs.get(request, blob, forward)
             case ImageReference() as manifest:
-                return await self._manifests.handle(request, manifest, forward)
+                return await self._manifests.handle(request, manifest, forward, client)
         response = await forward()
         for route in self._rules.writes_at(registry, request.method, url):
             self._invalidate(request, route, url.query, response.status)

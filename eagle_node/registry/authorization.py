@@ -50,6 +50,7 @@ DENIAL_STATUSES = frozenset({401, 403, 404})
 _REPOSITORY_DENIALS = frozenset({401, 403})
 """Statuses that deny access to the whole repository."""
 _MAX_PERMISSIONS = 65536
+_MAX_TOKENS = 1024
 _RENEW_S = 60.0
 """A permission is written to disk at most once in this time."""
 AuthorizationKey = NewType("AuthorizationKey", bytes)
@@ -145,6 +146,8 @@ class AuthorizationCache:
         self._evicted_denial = (-math.inf, 0)
         """It stands for the groups that have no entry, so that no revoked permission returns."""
         self._denials = 0
+        self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
+        """The login for which each token was issued, by a hash of registry and token."""
 
     async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see. Decisions are cached under them."""
@@ -167,6 +170,15 @@ class AuthorizationCache:
         if found.stale and self._metrics is not None:
             self._metrics.stale_responses.labels("blob").inc()
         return found
+
+    def token_issued(self, registry: str, token: ClientCredentials, login: Credentials) -> None:
+        """From now on, the permissions and revocations of ``token`` are those of ``login`` too."""
+        self._logins[self.salted(registry, credentials=token).digest()] = login
+
+    def _login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
+        if not self._logins or blob.url_path:
+            return None
+        return self._logins.get(self.salted(blob.registry, credentials=credentials).digest())
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the decision after this client has pushed or deleted ``blob``.
@@ -244,6 +256,8 @@ class AuthorizationCache:
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
+        if (login := self._login_of(blob, credentials)) is not None:
+            self.put_allowed(blob, login, size, age_s)
         key = self.key(blob, credentials)
         decided_at = self._clock() - age_s
         known = self._decisions.get(key)
@@ -262,6 +276,9 @@ class AuthorizationCache:
         """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
         if denial.status not in DENIAL_STATUSES:
             return
+        is_expired = 'error="invalid_token"' in (denial.challenge or "")  # RFC 6750 section 3.1
+        if not is_expired and (login := self._login_of(blob, credentials)) is not None:
+            self.revoke(blob, login, denial)
         if self._store is not None:
             self._store.revoke(blob, credentials, denial.status)
         key = self.key(blob, credentials)

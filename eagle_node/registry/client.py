@@ -23,6 +23,7 @@ from eagle_node.config.config import Config
 from eagle_node.registry.authenticator import Authenticator
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import (
+    ANONYMOUS,
     NODE_CREDENTIALS,
     Credentials,
     DockerCredentials,
@@ -270,6 +271,30 @@ class RegistryClient(RegistryApi):
         else:
             sending = self._transport.send(request)
         async with sending as reply:
+            reply.headers = end_to_end(reply.headers)
+            yield reply
+
+    @asynccontextmanager
+    async def forward_login(
+        self,
+        method: str,
+        registry: str,
+        url: URL,
+        headers: Mapping[str, str],
+        body: bytes | None,
+        *,
+        named_by: NamedBy,
+    ) -> AsyncIterator[Reply]:
+        """Forward a request to ``/v2/`` or a token service, with the settings of ``registry``."""
+        headers = end_to_end(headers, *_NOT_FORWARDED, "accept-encoding")
+        request = RegistryRequest(self.endpoints.of(registry), method, url, headers, body, named_by)
+        sent_at = self._clock()
+        try:
+            reply = await self._waiter.response(request, partial(self._transport.open, request))
+        except Unavailable as error:
+            self.health.failed(registry, ANONYMOUS, error, sent_at)
+            raise
+        with closing(reply):
             reply.headers = end_to_end(reply.headers)
             yield reply
 

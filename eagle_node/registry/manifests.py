@@ -209,6 +209,14 @@ class ManifestCache:
         fresh = self._in_flight.run(flight, lambda: self._fetch(key, query))
         return await self._source.fresh_or_stale(repository, fresh, lambda: self._stale(query))
 
+    async def needs_login(self, query: ManifestQuery) -> bool:
+        """Whether the manifest is stored, but this client was not allowed to read it."""
+        credentials = await self._source.effective_credentials(query.registry, query.credentials)
+        for digest in await self._last_digests(query):
+            if await self._store.get(digest, query.registry) is not None:
+                return await self._stale(replace(query, credentials=credentials)) is None
+        return False
+
     async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
         try:
             result = await self._revalidate(query)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from eagle_node.common.errors import NoResponse, Unavailable
+from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background
 from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.client import RegistryClient
@@ -31,7 +31,7 @@ from tests.integration.registry.builders import (
     well_behaved,
 )
 from tests.support.certificates import issue
-from tests.support.origin import CLOSING, NAME, scripted_origin
+from tests.support.origin import NAME, scripted_origin
 from tests.support.waiting import until_value
 
 BASIC = "Basic dXNlcjpwYXNz"
@@ -61,11 +61,6 @@ async def raw_client(
     servers.push_async_callback(lambda: asyncio.gather(*handlers))
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     return await servers.client(RegistryConfig(name=NAME, url=url), timeout_s=timeout_s)
-
-
-async def silent(request: web.Request) -> web.StreamResponse:
-    await request[CLOSING].wait()
-    return web.Response()
 
 
 async def test_a_truncated_body_yields_its_bytes_and_their_number(servers: Servers) -> None:
@@ -121,32 +116,6 @@ async def test_a_response_that_is_not_http_is_unavailable(servers: Servers) -> N
         await check(await raw_client(servers, b"SSH-2.0-OpenSSH_9.2\r\n\r\n"))
 
 
-@pytest.mark.parametrize(
-    ("timeout_s", "ping_after_s", "waited_s"), [(0.3, 600, 0.3), (600, 0.05, 0.1)]
-)
-async def test_a_silent_server_times_out_with_the_request_or_the_ping(
-    servers: Servers, timeout_s: float, ping_after_s: float, waited_s: float
-) -> None:
-    _, client = await servers.connect(silent, timeout_s=timeout_s, ping_after_s=ping_after_s)
-    with pytest.raises(NoResponse, match=f"test: (no data for {waited_s} s|connection timed out)"):
-        await check(client)
-
-
-async def test_a_slow_server_that_answers_pings_is_waited_for(servers: Servers) -> None:
-    """A pull-through cache fetches the blob before it responds. The ping may take 5 s."""
-    pinged = asyncio.Event()
-
-    async def slow(request: web.Request) -> web.StreamResponse:
-        if request.path == "/v2/":
-            pinged.set()
-            return web.Response(status=401)
-        await pinged.wait()
-        return web.Response(body=CONTENT)
-
-    _, client = await servers.connect(slow, ping_after_s=2.5)
-    assert await check(client) == len(CONTENT)
-
-
 async def test_a_name_that_does_not_resolve_is_reported(servers: Servers) -> None:
     client = await servers.client(RegistryConfig(name=NAME, url="http://nowhere.invalid"))
     with pytest.raises(Unavailable, match=r"origin\.test: host name nowhere\.invalid"):
@@ -194,7 +163,7 @@ async def test_credentials_follow_redirects_until_one_leaves_the_origin(
 
 @pytest.mark.parametrize(
     ("location", "reason", "requests"),
-    [("/round", "redirect loop: .*/round -> .*/round", 2), ("x/y", "more than 5 redirects", 6)],
+    [("/round", "redirect loop: .*/round -> .*/round", 2), ("x/y", "more than 10 redirects", 11)],
 )
 async def test_redirects_are_bounded(
     servers: Servers, location: str, reason: str, requests: int

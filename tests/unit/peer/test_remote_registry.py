@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from typing import Any, cast
 
 import pytest
@@ -20,6 +20,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
+from eagle_node.peer.refusals import Refusals
 from eagle_node.peer.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
@@ -58,8 +59,8 @@ class Gateway(RegistryApi):
     def __init__(self, answer: Answer, login: RegistryLogin | None = None) -> None:
         self.answer, self.login = answer, login
         self.asked: list[Credentials] = []
-        self.reports: list[tuple[str, float | None]] = []
-        """Registries that were reported alive, with the age; or silent."""
+        self.reports: list[tuple[str, float]] = []
+        """Registries that were reported alive, with the age."""
         self.health = self
 
     async def check_blob(self, _: BlobRef, credentials: Credentials) -> Any:
@@ -77,8 +78,8 @@ class Gateway(RegistryApi):
         if await self.check_blob(BLOB, credentials) is not None:
             yield FOUND
 
-    def reported_silent(self, registry: str) -> None:
-        self.reports.append((registry, None))
+    async def fresh_or_stale(self, _: Repository, fresh: Awaitable[Any], *__: Any) -> Any:
+        return await fresh
 
     def reported_alive(self, registry: str, age_s: float) -> None:
         self.reports.append((registry, age_s))
@@ -91,6 +92,7 @@ class Seeders(list[Gateway]):
     """The client of the gateways at `SEEDERS`."""
 
     trust = Trust.CONFIGURED
+    refusals: Refusals
 
     async def check_blob(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> Any:
         return await self[SEEDERS.index(seeder)].check_blob(blob, credentials)
@@ -121,6 +123,7 @@ class Node:
         self.direct = Gateway(direct, login)
         self.gateways = Seeders(map(Gateway, (*answers, *[ALLOWED] * 3)[:3]))
         self.now, self.metrics = 7.0, Metrics()
+        self.gateways.refusals = Refusals(lambda: self.now)
         self.keys: list[str] = []
         trust = {"is_encrypted": False, "named": SEEDERS, **trust}
         self.trust = CredentialForwarding(
@@ -177,8 +180,11 @@ class Node:
         pytest.param([ALLOWED], DIRECT, ALLOWED, "1", id="only the owner is asked"),
         pytest.param([DOWN], DIRECT, ALLOWED, "12", id="a second seeder follows"),
         pytest.param([DOWN, DOWN], DIRECT, DIRECT, "12d", id="the registry follows"),
-        *(pytest.param([no], DIRECT, no, "1", id="a denial is final") for no in DENIED.values()),
-        pytest.param([LIMITED], DIRECT, LIMITED, "1", id="stale for a rate limit is used at once"),
+        pytest.param([DENIED[401]], DIRECT, DENIED[401], "1", id="a 401 is final"),
+        pytest.param([DENIED[404]], DIRECT, DENIED[404], "1", id="a 404 is final"),
+        pytest.param([DENIED[403]], DIRECT, ALLOWED, "12", id="a seeder may be banned"),
+        pytest.param([DENIED[429], LIMITED], DIRECT, DIRECT, "12d", id="both may be limited"),
+        pytest.param([STALE, DENIED[403]], DOWN, DENIED[403], "12d", id="a denial beats stale"),
         pytest.param([STALE], DIRECT, ALLOWED, "12", id="a current seeder beats a stale one"),
         pytest.param([STALE, STALE], DIRECT, DIRECT, "12d", id="so does the registry"),
         pytest.param([STALE, STALE], DOWN, STALE, "12d", id="stale if the registry is down"),
@@ -190,27 +196,49 @@ async def test_seeders_and_registry_are_asked_in_order(
     seeders: list[Answer], direct: Answer, result: Answer, asked: str
 ) -> None:
     node = Node(*seeders, direct=direct)
-    assert (await node.check(), node.asked, node.keys) == (result, asked, ["r.test/team/app"])
+    assert (await node.check(ANONYMOUS), node.asked, node.keys) == (
+        result,
+        asked,
+        ["r.test/team/app"],
+    )
+
+
+async def test_the_registry_client_learns_that_the_registry_answers_a_seeder() -> None:
+    node = Node(DOWN)
+    assert (await node.check(), node.direct.reports) == (ALLOWED, [("r.test", 0.0)])
+
+
+async def test_a_timeout_at_the_nodes_own_gateway_is_not_repeated() -> None:
+    node = Node(SILENT, DOWN, own=0)
+    assert (await node.check(), node.asked) == (SILENT, "12")
+
+
+async def test_a_refusal_that_the_registry_repeats_is_believed_for_ever_longer() -> None:
+    node = Node(DENIED[403], DENIED[403], direct=DENIED[403])
+    for _ in range(1000):
+        assert await node.check() == DENIED[403]
+        node.now += 1
+    assert len(node.direct.asked) == 7
+    node.gateways[0].answer = ALLOWED
+    assert await node.check() == ALLOWED
+
+
+async def test_a_refused_login_of_the_node_is_tried_directly() -> None:
+    """Its credential helper may have a new password."""
+    node = Node(DENIED[401], DENIED[401], login=LOGIN, is_encrypted=True)
+    assert await node.check(NODE_CREDENTIALS) == DIRECT
 
 
 @pytest.mark.parametrize(
-    ("seeders", "ages"), [([STALE] * 2, [None] * 2), ([SILENT] * 2, [None] * 2), ([DOWN], [0.0])]
+    ("second", "reports"),
+    [(ALLOWED, ("r.test",)), (BlobPermission(age_s=100.0), ()), (STALE, ()), (DOWN, ())],
 )
-async def test_the_registry_client_learns_whether_the_registry_answers_seeders(
-    seeders: list[Answer], ages: list[float | None]
+async def test_a_seeder_is_told_only_if_the_registry_has_since_served_another_node(
+    second: Answer, reports: tuple[str, ...]
 ) -> None:
-    """A timeout at the seeders shortens the direct timeout."""
-    node = Node(*seeders)
-    assert await node.check() in (DIRECT, ALLOWED)
-    assert node.direct.reports == [("r.test", age) for age in ages]
-
-
-@pytest.mark.parametrize(("seeders", "asked"), [([SILENT], "1"), ([STALE, SILENT], "12")])
-async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried(
-    seeders: list[Answer], asked: str
-) -> None:
-    node = Node(*seeders, own=len(seeders) - 1)
-    assert (await node.check(), node.asked) == (seeders[0], asked)
+    node = Node(DOWN, second, direct=DOWN)
+    await node.check()
+    assert node.gateways.refusals.take_reports(SEEDERS[0]) == reports
 
 
 @pytest.mark.parametrize(
@@ -279,7 +307,8 @@ async def test_a_file_url_is_checked_directly() -> None:
         pytest.param([], DIRECT, FOUND, "1", id="only the owner is asked"),
         pytest.param([DOWN], DIRECT, FOUND, "12", id="a second seeder follows"),
         pytest.param([NoSpace(), None], DIRECT, FOUND, "12d", id="this node follows"),
-        pytest.param([DENIED[403]], DIRECT, DENIED[403], "1", id="a denial is final"),
+        pytest.param([DENIED[404]], DIRECT, DENIED[404], "1", id="a 404 is final"),
+        pytest.param([DENIED[403]] * 2, DIRECT, FOUND, "12d", id="seeders may be banned"),
         pytest.param([DOWN, DOWN], SILENT, SILENT, "12d", id="this node's error is raised"),
     ],
 )

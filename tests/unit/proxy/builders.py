@@ -24,6 +24,7 @@ from eagle_node.config.config import Config
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
+from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.server import Proxy
@@ -144,7 +145,9 @@ async def proxying(
             config,
             listener,
             blobs=BlobHandler(node.manager, authorizations, metrics, pulls),
-            manifests=ManifestHandler(manifests, metrics, pulls, lambda *_: None),
+            manifests=ManifestHandler(
+                manifests, Logins(client, authorizations), metrics, pulls, lambda *_: None
+            ),
             resolver=ResolveHandler(resolver, await enter(FileStore(None))),
             registry_client=client,
             targets=DialPolicy(),

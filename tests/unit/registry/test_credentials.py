@@ -244,6 +244,9 @@ async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helper: Inst
     assert await credentials.get("a.test") == basic("user", "2")
     write(config, credsStore="test", auths={})
     assert await credentials.get("a.test") == basic("user", "3")
+    assert await credentials.renew("a.test") == basic("user", "3")
+    now += 1
+    assert await credentials.renew("a.test") == basic("user", "4")
 
 
 def test_problems_with_the_file_are_logged_at_the_start_and_a_missing_one_once(

@@ -1,12 +1,8 @@
-"""The circuit breaker, rate limits and pull limits."""
+"""Failures, silence, rate limits and pull limits."""
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from multidict import CIMultiDict
 
 from eagle_node.common.dial import RefusedAddress
@@ -14,14 +10,9 @@ from eagle_node.common.errors import Denied, NoResponse, Unavailable
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.registry.credentials import ANONYMOUS, NODE_CREDENTIALS, Credentials
 from eagle_node.registry.health import (
-    FIRST_PAUSE_S,
-    FIRST_TIMEOUT_S,
     FORGET_S,
-    MAX_PAUSE_S,
     MAX_WAIT_S,
-    SUSPECT_S,
-    CircuitBreaker,
-    Permit,
+    RECENT_S,
     PullLimit,
     PullLimits,
     RegistryFailure,
@@ -31,68 +22,6 @@ from eagle_node.registry.health import (
 from tests.unit.registry.source import ALICE, BOB
 
 NAME = "r.test"
-
-
-def asked(breaker: CircuitBreaker, now: float) -> Permit:
-    permit = breaker.request_permit(now)
-    assert permit is not None
-    return permit
-
-
-def test_the_first_timeouts_count_once_and_only_shorten_timeouts() -> None:
-    """The next one opens the breaker. A late one of the first requests does not extend that."""
-    breaker = CircuitBreaker()
-    concurrent = [asked(breaker, 0.0) for _ in range(20)]
-    assert {permit.timeout_s for permit in concurrent} == {None}
-    for permit in concurrent:
-        breaker.timed_out(permit, 15.0)
-        assert asked(breaker, 15.0).timeout_s == FIRST_TIMEOUT_S
-    breaker.timed_out(asked(breaker, 15.0), 18.0)
-    breaker.timed_out(concurrent[0], 19.0)
-    assert breaker.wait_s(18.0) == FIRST_PAUSE_S
-    assert breaker.request_permit(18.0 + FIRST_PAUSE_S - 0.1) is None
-
-
-def test_pauses_and_timeouts_double_and_the_pause_has_a_limit() -> None:
-    breaker, now, pauses, timeouts = CircuitBreaker(), 0.0, [], []
-    for _ in range(2):
-        breaker.timed_out(asked(breaker, now), now)
-    for _ in range(5):
-        pauses.append(breaker.wait_s(now))
-        now += breaker.wait_s(now)
-        permit = asked(breaker, now)
-        timeouts.append(permit.timeout_s)
-        breaker.timed_out(permit, now)
-    assert pauses == [FIRST_PAUSE_S, FIRST_PAUSE_S * 2, FIRST_PAUSE_S * 4, *[MAX_PAUSE_S] * 2]
-    assert timeouts == [FIRST_TIMEOUT_S * 2**n for n in range(5)]
-
-
-STEP = st.sampled_from(["ask", "silent", "given up", "answered"])
-
-
-@given(st.lists(st.tuples(STEP, st.integers(0, 5), st.floats(0, 40))))
-def test_there_is_never_more_than_one_probe(steps: list[tuple[str, int, float]]) -> None:
-    """This holds for any order of results, and the pause is bounded."""
-    breaker, now = CircuitBreaker(), 0.0
-    permits: list[Permit] = []
-    for what, which, pause in steps:
-        now += pause
-        if what == "ask":
-            permit = breaker.request_permit(now)
-            if permit is not None:
-                assert not (permit.is_probe and any(each.is_probe for each in permits))
-                permits.append(permit)
-        elif permits:
-            permit = permits.pop(which % len(permits))
-            if what == "silent":
-                breaker.timed_out(permit, now)
-            elif what == "given up":
-                breaker.cancelled(permit)
-            else:
-                breaker.answered()
-                permits = [each for each in permits if not each.is_probe]
-        breaker.check()
-        assert 0.0 <= breaker.wait_s(now) <= MAX_PAUSE_S
 
 
 class Health(RegistryHealth):
@@ -110,17 +39,14 @@ class Health(RegistryHealth):
         return True
 
     def is_healthy(self) -> bool:
-        return self.admit(NAME, BOB) == Permit(issued_at=self.now)
+        return not self.is_silent(NAME) and self.why_down(NAME) is None
 
-    def open_breaker(self, pause_s: float = 0.0) -> None:
-        for _ in range(2):
-            permit = self.admit(NAME, ALICE)
-            self.now += 3
-            self.failed(NAME, ALICE, NoResponse("no data"), permit)
-        self.now += pause_s
+    def time_out(self) -> None:
+        self.now += 30
+        self.failed(NAME, ALICE, NoResponse("no data"), self.now - 29)
 
     def refuse(self, registry: str = NAME) -> None:
-        self.failed(registry, ALICE, Unavailable("refused"), self.begin())
+        self.failed(registry, ALICE, Unavailable("refused"), self.now)
 
 
 @pytest.fixture
@@ -149,7 +75,7 @@ def test_a_rate_limit_applies_to_one_credential_at_one_registry(
 
 
 def test_a_rate_limit_of_the_token_service_blocks_the_registry(health: Health) -> None:
-    health.failed(NAME, ALICE, Denied("", status=429, code="X", retry_after="7"), health.begin())
+    health.failed(NAME, ALICE, Denied("", status=429, code="X", retry_after="7"), health.now)
     assert not health.admits()
     health.now += 7
     assert health.admits()
@@ -175,72 +101,55 @@ def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: float
     assert retry_after_s({"Retry-After": value, "Date": date}) == wait_s
 
 
-def test_an_open_breaker_blocks_all_credentials_but_for_one_probe(health: Health) -> None:
-    health.open_breaker()
-    with pytest.raises(NoResponse, match="no data; next attempt in 5 s"):
-        health.admit(NAME, BOB)
-    health.now += FIRST_PAUSE_S
-    permit = health.admit(NAME, BOB)
-    assert (permit.timeout_s, permit.is_probe) == (FIRST_TIMEOUT_S, True)
-    health.now += 1e9
-    with pytest.raises(NoResponse, match="no data; an attempt is in progress"):
-        health.admit(NAME, ALICE)
-
-
 @pytest.mark.parametrize("status", [200, 401, 404, 429, 500, 503])
-def test_any_response_without_retry_after_closes_the_breaker(health: Health, status: int) -> None:
-    health.open_breaker()
+def test_a_registry_is_down_from_a_timeout_to_any_response(health: Health, status: int) -> None:
+    health.time_out()
+    assert (health.is_silent(NAME), health.why_down(NAME)) == (True, "no data")
     health.answered(NAME, BOB, status, {})
     assert health.is_healthy()
     assert bool(health.failures()) == (status >= 429)
 
 
-def test_a_timeout_is_ignored_while_other_requests_succeed(health: Health) -> None:
-    permits = [health.admit(NAME, ALICE) for _ in range(3)]
-    health.now += 15
-    health.answered(NAME, BOB, 200, {})
-    for permit in permits:
-        health.failed(NAME, ALICE, NoResponse("no data"), permit)
+def test_a_timeout_is_ignored_if_anything_else_was_answered(health: Health) -> None:
+    health.heard(NAME)
+    health.failed(NAME, ALICE, NoResponse("no data"), health.now - 1)
     assert health.is_healthy()
-
-
-@pytest.mark.parametrize("error", [asyncio.CancelledError(), RefusedAddress("loopback")])
-def test_a_probe_that_tells_nothing_lets_the_next_request_probe(
-    health: Health, error: BaseException
-) -> None:
-    health.open_breaker(FIRST_PAUSE_S)
-    health.failed(NAME, BOB, error, health.admit(NAME, BOB))
-    assert health.admit(NAME, ALICE).is_probe
-
-
-@pytest.mark.parametrize("error", [Unavailable("refused"), Denied("no", status=401, code="X")])
-def test_refused_connections_and_denials_close_the_breaker(
-    health: Health, error: Exception
-) -> None:
-    health.open_breaker(FIRST_PAUSE_S)
-    for _ in range(3):
-        health.failed(NAME, BOB, error, health.admit(NAME, BOB))
-        assert health.is_healthy()
-
-
-def test_another_nodes_timeout_only_shortens_timeouts_until_a_response(health: Health) -> None:
-    health.reported_silent(NAME)
-    short = Permit(issued_at=health.now, timeout_s=FIRST_TIMEOUT_S)
-    assert health.admit(NAME, ALICE) == health.admit(NAME, ALICE) == short
     assert health.failures() == []
-    health.now += SUSPECT_S
+
+
+def test_an_old_timeout_says_nothing(health: Health) -> None:
+    health.time_out()
+    health.now += RECENT_S
     assert health.is_healthy()
-    health.reported_silent(NAME)
-    health.answered(NAME, BOB, 401, {})
-    assert health.is_healthy()
+
+
+def test_an_address_that_a_client_may_not_reach_is_no_failure(health: Health) -> None:
+    health.failed(NAME, BOB, RefusedAddress("loopback"), health.now)
+    assert health.failures() == []
 
 
 def test_a_newer_response_to_another_node_clears_the_failure(health: Health) -> None:
-    health.open_breaker(3.0)
+    health.time_out()
+    health.now += 3
     health.reported_alive(NAME, 3.0)
-    assert not health.admits()
+    assert health.is_silent(NAME)
     health.reported_alive(NAME, 2.0)
-    assert (health.admits(), health.failures()) == (True, [])
+    assert (health.is_silent(NAME), health.failures()) == (False, [])
+
+
+@pytest.mark.parametrize("status", [403, 429, 503])
+def test_a_registry_is_unusable_if_it_fails_again_after_serving_another_node(
+    health: Health, status: int
+) -> None:
+    health.answered(NAME, ALICE, status, {})
+    health.reported_served_elsewhere(NAME)
+    assert health.unusable() == []
+    health.answered(NAME, ALICE, status, {})
+    health.heard(NAME)
+    assert [each.registry for each in health.unusable()] == [NAME]
+    health.answered(NAME, ALICE, 200, {})
+    health.answered(NAME, ALICE, status, {})
+    assert health.unusable() == []
 
 
 def test_an_old_failure_is_forgotten(health: Health) -> None:

@@ -1,0 +1,116 @@
+"""A registry that is slow for all nodes, or fails for only one node, password or connection."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from eagle_node.registry.credentials import basic
+from tests.support import KIB, MIB, http, write
+from tests.support.clients import Route, containerd
+from tests.support.faults import link
+from tests.support.images import files_image, random_image
+from tests.support.node import EAGLE_NODE
+from tests.support.origin import NAME, Origin, scripted_origin
+from tests.support.process import run
+from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image
+from tests.support.scripted_image import ScriptedImage
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until
+
+
+@pytest.mark.parametrize("status", [403, pytest.param(429, marks=pytest.mark.slow)])
+async def test_a_host_pulls_past_a_banned_seeder_which_learns_of_it(
+    tmp_path: Path, status: int
+) -> None:
+    async def ban(_: web.Request) -> web.Response:
+        return web.Response(status=status, text="<html>", content_type="text/html")
+
+    async def is_known() -> bool:
+        image = ScriptedImage(here.registry, f"v{len(here.registry.requests)}")
+        await image.pull(child)
+        return "serves other nodes" in json.dumps((await seeder.status())["problems"])
+
+    async with scripted_site(tmp_path) as here, scripted_origin(ban) as banning:
+        here.flags = ()
+        seeder = await here.node("seeder", *banning.flags)
+        child = await here.node("child", *here.registry.flags, *seeder.pins)
+        await until(is_known)
+
+
+@pytest.mark.slow
+async def test_containerd_gets_one_copy_through_a_seeder_from_a_slow_registry(
+    tmp_path: Path,
+) -> None:
+    """Each response takes 11 s, a ping too: longer than a stalled seeder is waited for."""
+    image = files_image(tmp_path / "image", [20 * KIB])
+    async with site(tmp_path, image=image) as here:
+        relay = await here.enter(link(int(here.registry.address.rpartition(":")[2])))
+        relay.delay_s = 11
+        here.flags = (f"--registry={NAME}={relay.url}",)
+        _, child = await here.nodes("seeder", "child")
+        route = Route(name=NAME, mirror=child.proxy_address)
+        client = await here.enter(containerd(tmp_path / "containerd", route))
+        await client.fetch(f"{NAME}/{REPOSITORY}:latest")
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+        assert "falling back" not in child.log()
+
+
+@pytest.mark.slow
+async def test_a_connection_that_a_nat_has_forgotten_is_replaced(tmp_path: Path) -> None:
+    """The packets of all idle connections are dropped. The timeouts are an hour."""
+    image = random_image(tmp_path / "image", [MIB, MIB])
+    async with site(
+        tmp_path, "--registry-timeout=3600", "--prefetch=0", image=image, hosts=["host"]
+    ) as here:
+        node = await here.node("host")
+        await asyncio.gather(
+            *(http.get(manifest_url(node, f"v{n}"), namespace=node.namespace) for n in range(4))
+        )
+        await pull_blob(node, image.layers[0].digest)
+        origin = here.net["origin"].namespace
+        listed = await run(["ss", "-Htn", "state", "established"], namespace=origin)
+        ports = [line.split()[-1].rpartition(":")[2] for line in listed.stdout.splitlines()]
+        assert len(ports) > 2
+        for port in ports:
+            rule = ["INPUT", "-p", "tcp", "--sport", port, "-j", "DROP"]
+            await run(["iptables", "-w", "-I", *rule], namespace=origin)
+        await asyncio.gather(pull_image(node, image), pull_blob(node, image.layers[1].digest))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [401, 403])
+async def test_a_rotated_password_of_a_credential_helper_is_used_at_once(
+    tmp_path: Path, status: int
+) -> None:
+    """The node has forwarded the old one to its seeder."""
+    secret = write(tmp_path / "secret", "old")
+    script = f"""#!/bin/sh\necho '{{"Username": "u", "Secret": "'$(cat {secret})'"}}'\n"""
+    write(tmp_path / "bin" / "docker-credential-test", script).chmod(0o755)
+    config = write(tmp_path / "config.json", '{"credsStore": "test"}')
+    content = Origin()
+
+    async def guard(request: web.Request) -> web.StreamResponse:
+        sent = request.headers.get("Authorization")
+        if sent == basic("u", secret.read_text()).authorization:
+            return await content.serve(request)
+        return web.Response(status=status if sent else 401, headers={"WWW-Authenticate": "Basic"})
+
+    key = tmp_path / "cluster.key"
+    await run([*EAGLE_NODE, "keys", "generate", str(key)])
+    async with scripted_site(tmp_path) as here, scripted_origin(guard) as origin:
+        here.flags = (*origin.flags, f"--cluster-key-file={key}")
+        seeder = await here.node("seeder")
+        env = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+        child = await here.node("child", f"--docker-config={config}", *seeder.pins, env=env)
+        await ScriptedImage(content, "first").pull(child)
+        for password, pull in (("new", True), ("newer", False)):
+            await asyncio.sleep(1)  # a helper runs at most once a second
+            secret.write_text(password)
+            image = ScriptedImage(content, password)
+            await (image.pull(child) if pull else pull_blob(child, image.blobs[0]))

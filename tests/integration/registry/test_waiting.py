@@ -1,0 +1,116 @@
+"""Registries that are slow, silent, or replaced by a front end."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+from aiohttp import web
+
+from eagle_node.common.errors import Denied, NoResponse, Unavailable
+from eagle_node.common.tasks import background
+from tests.integration.registry.builders import (
+    BLOB,
+    CONTENT,
+    Servers,
+    check,
+    manifest,
+    read,
+    respond,
+    well_behaved,
+)
+from tests.support.origin import CLOSING, NAME, Handler
+from tests.support.waiting import until
+
+
+async def silent(request: web.Request) -> web.StreamResponse:
+    await request[CLOSING].wait()
+    return web.Response()
+
+
+def held(event: asyncio.Event, others: Handler = well_behaved) -> Handler:
+    """A server that sends the blob only after ``event``."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if request.path != BLOB.path:
+            return await others(request)
+        await event.wait()
+        return await well_behaved(request)
+
+    return handle
+
+
+async def test_a_silent_registry_is_down_until_it_answers_a_ping(servers: Servers) -> None:
+    handler: Handler = silent
+    _, client = await servers.connect(lambda each: handler(each), timeout_s=0.3, ping_after_s=30)
+    with pytest.raises(NoResponse, match=r"test: (no data for|connection timed out)"):
+        await check(client)
+    assert client.health.why_down(NAME)
+    handler = well_behaved
+    assert await check(client) == len(CONTENT)
+
+
+async def test_a_late_request_is_sent_again_and_blocks_no_other(servers: Servers) -> None:
+    """The first one is never answered, but pings are."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        is_first = len(origin.gets(BLOB.digest)) == 1 and request.path == BLOB.path
+        return await (silent if is_first else well_behaved)(request)
+
+    origin, client = await servers.connect(handle, timeout_s=1.5, ping_after_s=0.25)
+    async with background(read(client), name="read") as reading:
+        await until(lambda: client.is_slow(NAME))
+        await manifest(client)
+        assert await reading == CONTENT
+    assert not client.is_slow(NAME)
+
+
+async def test_a_pause_of_this_process_is_not_the_registrys_silence(servers: Servers) -> None:
+    is_ready = asyncio.Event()
+    origin, client = await servers.connect(held(is_ready), timeout_s=0.75)
+    async with background(check(client), name="check") as checking:
+        await until(lambda: origin.requests, interval=0.01)
+        time.sleep(1.6)  # noqa: ASYNC251 - as if it got no CPU
+        await asyncio.sleep(0.01)
+        is_ready.set()
+        assert await checking == len(CONTENT)
+
+
+async def test_a_stale_answer_replaces_a_late_one_which_still_arrives(servers: Servers) -> None:
+    is_ready = asyncio.Event()
+    arrived: asyncio.Future[int | None] = asyncio.Future()
+    _, client = await servers.connect(held(is_ready, silent), ping_after_s=0.1)
+
+    async def fresh() -> str:
+        arrived.set_result(await check(client))
+        return "fresh"
+
+    async def stale() -> str:
+        return "stale"
+
+    assert await client.fresh_or_stale(BLOB.repository, fresh(), stale) == "stale"
+    is_ready.set()
+    assert await arrived == len(CONTENT)
+    assert client.health.failures() == []
+
+
+@pytest.mark.parametrize(
+    ("ping", "headers", "kind"),
+    [
+        (404, {}, Unavailable),
+        (200, {}, Denied),
+        (404, {"Docker-Distribution-Api-Version": "registry/2.0"}, Denied),
+    ],
+)
+async def test_a_plain_404_is_an_outage_if_the_ping_gets_it_too(
+    servers: Servers, ping: int, headers: dict[str, str], kind: type[Exception]
+) -> None:
+    async def handle(request: web.Request) -> web.StreamResponse:
+        status = ping if request.path == "/v2/" else 404
+        return await respond(status, headers, b"404 page not found")(request)
+
+    _, client = await servers.connect(handle)
+    for attempt in (check, read, manifest):
+        with pytest.raises(kind, match="answered 404"):
+            await attempt(client)
