@@ -62,6 +62,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
+_NO_HEAD = frozenset({405, 501})
 _NOT_FOUND = frozenset({404, 410})
 _MAX_SIZES = 65536
 _MAX_REDIRECTS_KEPT = 256
@@ -299,14 +300,14 @@ class RegistryClient(RegistryApi):
             yield reply
 
     async def state(self, resource: Resource) -> FileState:
-        """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""
+        """Size and validator from a HEAD, or from a one-byte GET if only a GET is allowed."""
         async with self._read("HEAD", resource, {}) as reply:
             if 200 <= reply.status < 300:
                 size = None if content_coding(reply.headers) else content_length(reply.headers)
                 self._refuse_web_page(resource, reply, size)
                 return FileState(size=size, validator=validator_of(reply.headers))
             may_be_signed = reply.was_redirected or resource.is_client_url
-            if not may_be_signed or reply.status not in _HEAD_NOT_SIGNED:
+            if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
                 await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
         first_byte = RequestedRange(0, 1)
         async with self._read("GET", resource, first_byte.headers()) as reply:

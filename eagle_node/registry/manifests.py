@@ -13,7 +13,7 @@ from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
+from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
@@ -224,7 +224,8 @@ class ManifestCache:
                 result = await self._source.manifest(query)
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
-                self._put_recent(key, error.copy())
+                if query.method != "HEAD" or error.status in DENIAL_STATUSES:  # a GET may work
+                    self._put_recent(key, error.copy())
                 await self._revoke(query, error)
                 raise
             if found := await self._stale(query):

@@ -541,6 +541,8 @@ def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) ->
             raise ValueError
         location = quote(location, safe=string.punctuation)  # spaces and non-ASCII, as Go does
         target = current.join(parse_url(location, encoded=True)).with_fragment(None)
+        if "%" in (target.raw_host or "") and ":" not in (target.raw_host or ""):
+            raise ValueError
         target = target.with_user(None) if target.raw_user is not None else target
         check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
     except ValueError:

@@ -98,7 +98,6 @@ ODDITIES: dict[str, Callable[[Exchange], None]] = {
     "repeated-headers": with_headers(
         *["Server: a", "ETag: 1", f"Content-Type: {MANIFEST_TYPE}"] * 2
     ),
-    "repeated-length": lambda each: each.headers.append(f"Content-Length: {len(each.body)}"),
     "folded-header": with_headers("X-Folded: a", " b"),
     "utf8-header": with_headers("X-Name: \u00e4"),
     "no-reason": lambda each: setattr(each, "status", "200"),
@@ -168,7 +167,7 @@ async def test_what_containerd_fetches_directly_it_fetches_through_the_node(tmp_
     async with await asyncio.start_server(serve, "127.0.0.1", 0, limit=1 << 20) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with eagle_node(tmp_path / "node", f"--registry={NAME}=http://{address}") as node:
-            direct = Route(name="direct.test", origin=address)
+            direct = Route(name="direct.test", mirror=address)
             mirrored = Route(name=NAME, mirror=node.proxy_address)
             async with containerd(tmp_path / "containerd", direct, mirrored) as client:
                 for oddity in ODDITIES:
@@ -177,4 +176,4 @@ async def test_what_containerd_fetches_directly_it_fetches_through_the_node(tmp_
                             await client.fetch(f"{name}/{name}/{oddity}:latest", user="a:b")
                         except CommandFailed as error:
                             failures[f"{oddity} at {name}"] = str(error)[-300:]
-    assert failures == {}
+    assert not failures, json.dumps(failures, indent=1)

@@ -135,6 +135,7 @@ async def test_an_encoded_body_is_decoded_unless_it_has_the_manifests_size(
 )
 async def test_a_4xx_is_a_denial_with_its_headers(servers: Servers, status: int, code: str) -> None:
     headers = {"Retry-After": "30", "WWW-Authenticate": 'Digest realm="r"'}
+    headers["Docker-Distribution-Api-Version"] = "registry/2.0"
     _, client = await servers.connect(respond(status, headers), clock=lambda: 0.0)
     for attempt in (read, check):
         with pytest.raises(Denied, match=rf"origin\.test answered {status}") as caught:

@@ -110,7 +110,7 @@ def test_an_error_with_an_http_status_arrives_as_a_denial() -> None:
 
 
 def test_a_long_challenge_is_left_out_rather_than_cut() -> None:
-    sent = Denied("x" * 10_000, status=401, code="UNAUTHORIZED", challenge="c" * 10_000)
+    sent = Denied("x" * 10_000, status=401, code="UNAUTHORIZED", challenge="c" * 200_000)
     assert vars(arrived(sent))["challenge"] is None
 
 

@@ -54,7 +54,7 @@ async def test_a_call_without_credentials_is_anonymous_and_may_have_newer_fields
         pytest.param(b" " * (MAX_CALL + 1), "at most", id="long"),
         pytest.param(CHECK | {"blob": NAME | {"digest": "md5"}}, "digest", id="digest"),
         pytest.param(
-            CHECK | {"authorization": base64.b64encode(bytes(17 << 10)).decode()},
+            CHECK | {"authorization": base64.b64encode(bytes(129 << 10)).decode()},
             "authorization",
             id="long credentials",
         ),

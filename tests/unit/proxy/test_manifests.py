@@ -50,6 +50,8 @@ class Registry:
 
     async def __call__(self, request: web.Request) -> web.StreamResponse:
         await self.may_answer.wait()
+        if request.path == "/v2/":
+            return web.Response()
         if request.headers.get("Authorization") == "Basic wrong":
             return web.Response(status=403)
         headers = [("Docker-Content-Digest", self.digest or digest_of(self.body)), *self.headers]

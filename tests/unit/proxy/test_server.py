@@ -63,7 +63,7 @@ async def test_a_malformed_or_unknown_path_is_an_oci_error(
         b"GET /v2/ HTTP/1.1\r\nContent-Length: x\r\n\r\n",
         b"GET /v2/ HTTP/1.1\r\nno colon\r\n\r\n",
         b"GET /v2/\xff\xfe HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\nX: " + b"y" * 100_000 + b"\r\n\r\n",
+        pytest.param(b"GET /v2/ HTTP/1.1\r\nX: " + b"y" * 140_000 + b"\r\n\r\n", id="long"),
     ],
 )
 async def test_malformed_http_is_a_400(proxy: RunningProxy, request_bytes: bytes) -> None:

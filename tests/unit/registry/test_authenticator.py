@@ -71,7 +71,7 @@ def test_no_header_crashes_the_challenge_parser(header: str) -> None:
         (b'{"token": "a\\r\\nSet-Cookie: b"}', "no usable token"),
         (b'{"token": 5}', "no usable token"),
         (b'{"token": "x", "expires_in": "soon"}', "sent no token"),
-        pytest.param(b'{"token": "%s"}' % (b"x" * 32769), "too long", id="long"),
+        pytest.param(b'{"token": "%s"}' % (b"x" * (128 << 10)), "too long", id="long"),
     ],
 )
 def test_a_malformed_token_is_refused(body: bytes, reason: str) -> None:

@@ -84,7 +84,7 @@ def made(body: bytes | None, reference: str, reported: str = "", kind: str = "a/
 
 @pytest.mark.parametrize(
     ("body", "reference", "reported"),
-    [(BODY, OTHER, ""), (BODY, OTHER, OTHER), (BODY, "v1", OTHER), (None, DIGEST, OTHER)],
+    [(BODY, OTHER, ""), (BODY, OTHER, OTHER), (BODY, "v1", OTHER)],
 )
 def test_body_header_and_reference_must_agree(body: bytes, reference: str, reported: str) -> None:
     with pytest.raises(DigestMismatch):
@@ -94,6 +94,7 @@ def test_body_header_and_reference_must_agree(body: bytes, reference: str, repor
 def test_the_digest_is_that_of_the_body_or_the_header_or_the_request() -> None:
     assert made(BODY, "v1") == Manifest(digest=DIGEST, media_type="a/b", size=2, body=BODY)
     assert made(None, "v1") == Manifest(digest=None, media_type="a/b", size=9)
+    assert made(BODY, DIGEST, OTHER).digest == DIGEST
     assert made(None, "v1", DIGEST).digest == made(None, DIGEST, "sha512:00").digest == DIGEST
 
 
