@@ -91,14 +91,14 @@ class Resource(Struct, frozen=True):
 class _Read:
     """A GET or HEAD, from its start until its reply is closed."""
 
-    def __init__(self, registry: str, sent_at: float) -> None:
+    def __init__(self, registry: str) -> None:
         self.registry = registry
-        self.sent_at = sent_at
+        self._began_at = monotonic()
         self.reply: Reply | None = None
 
     @property
-    def is_waiting(self) -> bool:
-        return self.reply is None or not self.reply.has_body_begun
+    def waiting_since(self) -> float:
+        return self._began_at if self.reply is None else self.reply.waiting_since
 
 
 class RegistryClient(RegistryApi):
@@ -146,11 +146,10 @@ class RegistryClient(RegistryApi):
         await self._transport.__aexit__(*error)
 
     def is_slow(self, registry: str) -> bool:
-        """Whether a read is late, and still waits for the first byte of its response's body."""
-        oldest = self._clock() - self._ping_after_s
+        """Whether a read has been waiting for a response, or for more of it, for some seconds."""
+        oldest = monotonic() - self._ping_after_s
         return any(
-            each.registry == registry and each.sent_at < oldest and each.is_waiting
-            for each in self._reads
+            each.registry == registry and each.waiting_since < oldest for each in self._reads
         )
 
     async def fresh_or_stale(
@@ -432,7 +431,8 @@ class RegistryClient(RegistryApi):
         send = partial(self._transport.open, request)
         if protection_space is not None:
             send = partial(self._authenticator.open, request, credentials, protection_space)
-        read = _Read(registry, self._clock())
+        read = _Read(registry)
+        sent_at = self._clock()
         if request.method in READ_METHODS and request.body is None:
             self.health.admit(registry, effective)
             send = partial(self._waiter.response, request, send)
@@ -441,7 +441,7 @@ class RegistryClient(RegistryApi):
             try:
                 reply = await send()
             except EagleError as error:
-                self.health.failed(registry, effective, error, read.sent_at)
+                self.health.failed(registry, effective, error, sent_at)
                 raise
             read.reply = reply
             with closing(reply):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import ssl
@@ -51,7 +52,7 @@ from eagle_node.common.net import (
     new_session,
     parse_url,
 )
-from eagle_node.common.tasks import RateLimit
+from eagle_node.common.tasks import RateLimit, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
@@ -180,7 +181,9 @@ class Reply:
     ) -> None:
         self._transport = transport
         self._response = response
-        self.has_body_begun = False
+        self._has_body_begun = False
+        self.waiting_since = math.inf
+        """When (`monotonic`) the running read of the body began."""
         self.request = request
         """The last one, after all redirects."""
         self.name = request.name
@@ -197,10 +200,9 @@ class Reply:
         if not self.request.is_for_thread:
             timeout_s *= _BODY_TIMEOUTS
         while True:
-            with translated(self.name, timeout_s):
+            with self._waiting(timeout_s):
                 async with patience.timeout(timeout_s):
                     chunk = await self._response.read_some()
-            self.has_body_begun = True
             if not chunk:
                 return
             await self._transport.download.take(self._transport.count(len(chunk)))
@@ -211,11 +213,10 @@ class Reply:
         assert isinstance(self._response, ThreadResponse)
         limit = self._transport.download
         timeout_s = self._transport.timeout_s
-        if not self.has_body_begun:  # a cache may send the head, and only then fetch the blob
+        if not self._has_body_begun:  # a cache may send the head, and only then fetch the blob
             timeout_s *= 2
-        with translated(self.name, timeout_s):
+        with self._waiting(timeout_s):
             count = self._response.read_into(buffer[: limit.step(len(buffer))], timeout_s)
-        self.has_body_begun = True
         limit.take_blocking(self._transport.count(count))
         return count
 
@@ -231,6 +232,16 @@ class Reply:
     def close(self) -> None:
         """Release the connection. It is reused if the body was read completely."""
         self._response.release()
+
+    @contextmanager
+    def _waiting(self, timeout_s: float) -> Iterator[None]:
+        self.waiting_since = monotonic()
+        try:
+            with translated(self.name, timeout_s):
+                yield
+            self._has_body_begun = True
+        finally:
+            self.waiting_since = math.inf
 
 
 class Transport:

@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pytest
 from yarl import URL
 
 from eagle_node.common.values import digest_of
@@ -161,6 +162,7 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
             writer.write(exchange.encode())
 
 
+@pytest.mark.slow
 async def test_what_containerd_fetches_directly_it_fetches_through_the_node(tmp_path: Path) -> None:
     """It has no way around the node."""
     failures: dict[str, str] = {}
