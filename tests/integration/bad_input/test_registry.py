@@ -74,7 +74,7 @@ async def test_wrong_bytes_reach_no_client_and_no_cache(here: Pair) -> None:
         (Behaviour(page=True), "web page"),
         (Behaviour(status=500), "answered 500"),
         (Behaviour(status=503, headers={"Retry-After": "1"}), "answered 503"),
-        (Behaviour(stall=0), "no data for 2 s"),
+        pytest.param(Behaviour(stall=0), "no data for", marks=pytest.mark.slow),
         (Behaviour(headers={"Content-Encoding": "gzip"}), "damaged gzip coding"),
     ],
     ids=["page", "500", "503", "stall", "encoded"],

@@ -173,14 +173,17 @@ async def test_a_chunked_blob_is_read_twice_without_the_right_size_from_its_mani
 
 @pytest.mark.parametrize("status", [400, 403, 405, 501])
 async def test_a_url_signed_for_get_is_checked_with_get(servers: Servers, status: int) -> None:
-    """A registry's own denial of a HEAD is final."""
+    """A registry's own denial of a HEAD is final, unless it does not know the method."""
     origin, client = await servers.connect(get_only(status))
     assert await WebUpstream(client).resolve(SIGNED, ANONYMOUS) == FileState(
         size=SIZE, validator='"1"'
     )
     assert (await WebUpstream(client).check(SIGNED.blob(BLOB.digest), ANONYMOUS)).size == SIZE
     assert {seen.headers.get("Range") for seen in origin.requests} == {None, "bytes=0-0"}
-    with pytest.raises(Denied if status < 500 else Unavailable, match=f"answered {status}"):
+    if status in (405, 501):
+        assert await check(client) == SIZE
+        return
+    with pytest.raises(Denied, match=f"answered {status}"):
         await check(client)
     assert origin.methods == ["HEAD", "GET", "HEAD", "GET", "HEAD"]
 
