@@ -47,7 +47,7 @@ async def test_a_host_pulls_past_a_banned_seeder_which_learns_of_it(
 async def test_containerd_gets_one_copy_through_a_seeder_from_a_slow_registry(
     tmp_path: Path,
 ) -> None:
-    """Each part of a response takes 11 s, a ping too: longer than a stalled seeder is waited for."""
+    """Each part of a response takes 11 s, a ping too. A stalled seeder gets only 9 s."""
     image = files_image(tmp_path / "image", [20 * KIB])
     async with site(tmp_path, image=image) as here:
         relay = await here.enter(link(int(here.registry.address.rpartition(":")[2])))
