@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
@@ -154,7 +153,12 @@ class CallServer(Struct, frozen=True):
     def _follow_origin(self, call: Call, response: _Response) -> None:
         if (client := self.registry_client) is None:
             return
-        response.is_origin_slow = partial(client.is_slow, call.origin)
+
+        def is_origin_slow() -> bool:
+            """A silent one may be silent for this node alone, so callers do not wait for it."""
+            return client.is_slow(call.origin) and not client.health.is_silent(call.origin)
+
+        response.is_origin_slow = is_origin_slow
         if self.trust.believes_nodes:
             for registry in call.served_elsewhere:
                 client.health.reported_served_elsewhere(registry)
