@@ -189,12 +189,12 @@ class SavedState(TableStore):
         first = "INSERT INTO start SELECT ? WHERE NOT EXISTS (SELECT * FROM start)"
         await self._optional.attempt(self._execute((first, [(now,)])))
         (self._since,) = await self._row("SELECT since FROM start") or (now,)
-        self._before: dict[str, int] = dict(await self._rows("SELECT name, bytes FROM total"))
+        self._before = dict(await self._parsed_rows("SELECT name, bytes FROM total", _total))
         """Totals of all former processes."""
-        for digest, names in await self._rows("SELECT digest, names FROM image ORDER BY rowid"):
-            self._images.blob_names[digest] = tuple(names.split("\n"))
-        for row in await self._rows("SELECT * FROM known_image ORDER BY rowid"):
-            self._images.by_name[row[0]] = _image(*row)
+        for digest, names in await self._parsed_rows("SELECT * FROM image ORDER BY rowid", _names):
+            self._images.blob_names[digest] = names
+        for image in await self._parsed_rows("SELECT * FROM known_image ORDER BY rowid", _image):
+            self._images.by_name[image.name] = image
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -243,6 +243,14 @@ class SavedState(TableStore):
             known.unsaved |= keys
             raise
         self._saved = totals
+
+
+def _total(name: str, count: int) -> tuple[str, int]:
+    return name, int(count)
+
+
+def _names(digest: str, names: str) -> tuple[Digest, tuple[str, ...]]:
+    return Digest(digest), tuple(names.split("\n"))
 
 
 def _row(image: KnownImage) -> tuple[object, ...]:

@@ -1,11 +1,14 @@
-"""Atomic file writes, and noticing that a file has changed."""
+"""Atomic file writes, setting a damaged file aside, and noticing that a file has changed."""
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
+
+log = logging.getLogger(__name__)
 
 
 def write_atomically(
@@ -46,6 +49,19 @@ def write_atomically(
         with suppress(OSError):
             part.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from error
+
+
+def set_aside(path: Path, reason: str, *, suffixes: tuple[str, ...] = ()) -> None:
+    """Rename a damaged file to ``NAME.damaged``, and log that. Raises `OSError`.
+
+    An earlier file of that name is replaced. ``suffixes`` name the files that belong to it.
+    """
+    aside = f"{path}.damaged"
+    for suffix in (*suffixes, ""):
+        Path(aside + suffix).unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            os.rename(f"{path}{suffix}", aside + suffix)
+    log.warning("%s is damaged: %s; it is now %s, and a new one is made", path, reason, aside)
 
 
 def file_version(path: Path | None) -> tuple[int, ...] | None:

@@ -6,13 +6,18 @@ import asyncio
 import logging
 import shutil
 import sqlite3
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
+import msgspec
+
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
+from eagle_node.common.files import set_aside
 from eagle_node.common.tasks import retrieve_error
 
 if TYPE_CHECKING:
@@ -21,8 +26,23 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+_SIGNS_OF_DAMAGE = (
+    "no such ",
+    "has no column named",
+    "values were supplied",
+    "ON CONFLICT clause does not match",
+    "already exists",
+    "unsupported file format",
+    "malformed JSON",
+    "Could not decode to UTF-8",
+)
+"""SQLite has no checksums. A wrong byte in the header, the schema or a text causes these errors."""
+_ERRORS = (sqlite3.Error, UnicodeDecodeError, msgspec.DecodeError)
+"""Python cannot decode an error message of SQLite that quotes a damaged schema."""
 _PRIMARY_CODE = 0xFF
 """Bits of an extended result code that hold the primary one (sqlite.org/rescode.html)."""
+_MAX_VERSION = 0xFFFF
+"""A higher version of a schema is damage, not the work of a newer release."""
 _MIN_FREE_BYTES = 256 << 10
 """Disk space needed to open a database: the WAL, its index and a few pages."""
 Migration = Sequence[str]
@@ -33,27 +53,66 @@ class Damaged(StartError):
     """The database file is corrupt."""
 
 
+class _BadContent(sqlite3.DatabaseError):
+    """The file holds what no node has written."""
+
+
+class _File:
+    """What the connections to one file share."""
+
+    def __init__(self) -> None:
+        self.generation = 0
+        """How often the file was replaced."""
+        self.lock = threading.Lock()
+        """Held while a connection is opened, or the file is replaced."""
+
+
 class Database:
     """A SQLite file whose every use runs in one thread, in order, each in one transaction.
 
     ``migrations`` is append-only: a file at version ``n`` (``PRAGMA user_version``) gets those
     after the n-th, each in one transaction with its number. A file of a newer version is refused
     with `StartError`, untouched. SQLite's own errors are `NoSpace` when the disk is full, else
-    `Unavailable`; while opening they are `StartError`, of a file that is broken `Damaged`.
+    `Unavailable`; while opening they are `StartError`.
+
+    A damaged file is set aside when the damage is noticed. The work then runs on an empty one.
 
     ``durable``: a write that has returned survives a power failure (``synchronous = FULL``), every
     page is checked at the start, and no other process may use the file meanwhile. Otherwise a power
-    failure may undo the last writes.
+    failure may undo the last writes. A durable file is never replaced: opening raises `Damaged`.
+
+    ``prepare`` is called with each new connection.
     """
 
     def __init__(
-        self, path: Path | None, migrations: Sequence[Migration], *, durable: bool = False
+        self,
+        path: Path | None,
+        migrations: Sequence[Migration],
+        *,
+        durable: bool = False,
+        prepare: Callable[[sqlite3.Connection], None] | None = None,
     ) -> None:
+        self._path = path
         self._name = ":memory:" if path is None else str(path)
         self._durable = durable
         self._migrations = migrations
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="sqlite")
+        self._prepare = prepare
+        self._file = _File()
         self._connection: sqlite3.Connection
+        self._opened = 0
+        """The generation of the file that the connection has."""
+
+    @property
+    def generation(self) -> int:
+        """How often the file was replaced by an empty one."""
+        return self._file.generation
+
+    def second_connection(self) -> Database:
+        """Another `Database` of this file. If one of them replaces the file, the other follows."""
+        other = Database(self._path, self._migrations)
+        other._file = self._file
+        return other
 
     async def __aenter__(self) -> Self:
         try:
@@ -75,19 +134,19 @@ class Database:
         It also runs if the caller is cancelled.
         """
 
-        def transaction() -> T:
-            with self._connection as connection:
+        def transaction(connection: sqlite3.Connection) -> T:
+            with connection:
                 connection.execute("BEGIN IMMEDIATE")
                 return work(connection)
 
-        queued = self._in_thread(transaction)
+        queued = self._in_thread(partial(self._run, transaction))
         queued.add_done_callback(retrieve_error)
         await asyncio.wait([queued])
         return await self._result(queued)
 
     async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work``, which only reads. It is dropped if the caller is cancelled first."""
-        return await self._result(self._in_thread(lambda: work(self._connection)))
+        return await self._result(self._in_thread(partial(self._run, work)))
 
     async def _result(self, queued: asyncio.Future[T]) -> T:
         try:
@@ -100,31 +159,73 @@ class Database:
     def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, work)
 
+    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        self._follow_file()
+        try:
+            return work(self._connection)
+        except _ERRORS as error:
+            if self._durable or self._path is None or not _is_damage(error):
+                raise
+            try:
+                self._set_aside(error)
+            except OSError as failure:
+                raise Unavailable(f"{self._name}: {error}; {failure.strerror}") from failure
+        self._follow_file()
+        return work(self._connection)
+
+    def _follow_file(self) -> None:
+        """Open the file again if it was replaced."""
+        if self._opened != self._file.generation:
+            self._connection.close()
+            self._connect()
+
+    def _set_aside(self, error: Exception) -> None:
+        assert self._path is not None
+        with self._file.lock:
+            if self._opened == self._file.generation:  # else the other connection has done it
+                set_aside(self._path, str(error), suffixes=("-wal", "-shm"))
+                self._file.generation += 1
+
     def _open(self) -> None:
         try:
-            with ExitStack() as stack:
-                self._connection = sqlite3.connect(
-                    self._name, isolation_level=None, check_same_thread=False
-                )
-                stack.callback(self._connection.close)
-                self._prepare(self._connection.execute)
-                stack.pop_all()
-        except sqlite3.Error as error:
-            remedy = "if it is damaged, remove it"
+            try:
+                self._connect()
+            except _ERRORS as error:
+                if self._path is None or not _is_damage(error):
+                    raise
+                if self._durable:
+                    raise Damaged(f"the database {self._name} is damaged: {error}") from error
+                self._set_aside(error)
+                self._connect()
+        except (sqlite3.Error, OSError) as error:
+            remedy = "check its owner and mode, remove it,"
             with suppress(OSError):  # SQLite reports a full disk as an I/O error here
                 if shutil.disk_usage(Path(self._name).parent).free < _MIN_FREE_BYTES:
                     remedy = "its disk is full: make room there,"
-            code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
-            raise (Damaged if code in _DAMAGED else StartError)(
+            raise StartError(
                 f"cannot use the database {self._name}: {error}; {remedy} or choose another "
                 "--data-dir"
             ) from error
 
-    def _prepare(self, execute: Callable[[str], sqlite3.Cursor]) -> None:
+    def _connect(self) -> None:
+        with self._file.lock, ExitStack() as stack:
+            self._connection = sqlite3.connect(
+                self._name, isolation_level=None, check_same_thread=False
+            )
+            stack.callback(self._connection.close)
+            self._migrate(self._connection.execute)
+            if self._prepare is not None:
+                self._prepare(self._connection)
+            self._opened = self._file.generation
+            stack.pop_all()
+
+    def _migrate(self, execute: Callable[[str], sqlite3.Cursor]) -> None:
         """Check the file and migrate it."""
         if self._durable:  # without shared memory, which a full disk could not back
             execute("PRAGMA locking_mode = EXCLUSIVE")
         (version,) = execute("PRAGMA user_version").fetchone()
+        if not 0 <= version <= _MAX_VERSION:
+            raise _BadContent(f"its schema has the version {version}")
         if version > len(self._migrations):
             raise StartError(
                 f"{self._name} was written by a newer eagle-node (schema {version}, this one knows "
@@ -138,6 +239,15 @@ class Database:
             with self._connection:
                 for each in ("BEGIN IMMEDIATE", *statements, f"PRAGMA user_version = {number}"):
                     execute(each)
+
+
+def _is_damage(error: Exception) -> bool:
+    """Whether ``error`` shows that the content of a file is wrong."""
+    if isinstance(error, _BadContent | UnicodeDecodeError | msgspec.DecodeError):
+        return True
+    if getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE in _DAMAGED:
+        return True
+    return any(sign in str(error) for sign in _SIGNS_OF_DAMAGE)
 
 
 def tables(connection: sqlite3.Connection) -> Tables:
@@ -164,6 +274,17 @@ class TableStore(Database):
 
     async def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         return await self.read(lambda connection: list(connection.execute(query, values)))
+
+    async def _parsed_rows(self, query: str, parse: Callable[..., T]) -> list[T]:
+        """``parse(*row)`` for each row. A row that it cannot parse counts as damage."""
+
+        def work(connection: sqlite3.Connection) -> list[T]:
+            try:
+                return [parse(*row) for row in connection.execute(query)]
+            except (ValueError, TypeError, AttributeError) as error:
+                raise _BadContent(f"a row cannot be read: {error}") from error
+
+        return await self.read(work)
 
     async def _row(self, query: str, *values: object) -> tuple[Any, ...] | None:
         return next(iter(await self._rows(query, *values)), None)

@@ -106,8 +106,8 @@ class JobStore(TableStore):
 
     async def load(self) -> list[PreheatJob]:
         """All stored jobs, the oldest first."""
-        rows = await self._rows("SELECT document FROM job ORDER BY id")
-        return [decode(document, PreheatJob) for (document,) in rows]
+        query = "SELECT document FROM job ORDER BY id"
+        return await self._parsed_rows(query, lambda document: decode(document, PreheatJob))
 
     async def next_number(self) -> int:
         """A number that no job has had."""

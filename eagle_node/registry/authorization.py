@@ -27,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Denied, StartError, Unavailable
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
@@ -443,6 +443,7 @@ def _load_secret(path: Path) -> bytes:
         with suppress(FileNotFoundError):
             if len(found := path.read_bytes()) == _KEY_SIZE:
                 return found
+            set_aside(path, f"it has {len(found)} bytes instead of {_KEY_SIZE}")
         secret = secrets.token_bytes(_KEY_SIZE)
         write_atomically(path, secret, mode=0o600)
     except OSError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +18,7 @@ from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCach
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
+log = logging.getLogger(__name__)
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
@@ -86,6 +88,10 @@ class ManifestStore(TableStore):
             if row is None:
                 return None
             media_type, body = row
+            if not isinstance(body, bytes) or digest_of(body) != digest:
+                log.warning("manifest %s: it is damaged on disk, and fetched again", digest)
+                connection.execute("DELETE FROM manifest WHERE digest = ?", (digest,))
+                return None
             return Manifest(
                 digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
             )

@@ -58,6 +58,7 @@ class PostgresEngine:
     """
 
     is_shared = True
+    generation = 0
     max_batch = 25_000
 
     def __init__(self, url: str) -> None:

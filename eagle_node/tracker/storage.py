@@ -59,6 +59,7 @@ class HolderStorage:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._generation = 0
         self._nodes: dict[NodeId, _StoredNode] = {}
         self._by_number: dict[int, _StoredNode] = {}
         self._parsed: dict[str, Holding] = {}
@@ -83,8 +84,7 @@ class HolderStorage:
 
     async def load_nodes(self) -> list[NodeInfo]:
         """Read the stored nodes, at the start; `Unavailable`."""
-        ((text,),) = await self._engine.read(lambda connection: [*connection.execute(tables.NODES)])
-        nodes = msgspec.json.decode(f"[{text or ''}]", type=list[_StoredNode])
+        nodes = await self._engine.read(_read_nodes)
         self._nodes = {node.info.node_id: node for node in nodes}
         self._by_number = {node.number: node for node in nodes}
         return [node.info for node in nodes]
@@ -95,6 +95,7 @@ class HolderStorage:
         When the queue is full, it is not stored, and the node is asked later. The call waits for
         the write only while the queue is short.
         """
+        self._follow_engine()
         is_short = self.queued < _SHORT_QUEUE
         node, has_changed = self._register(announcement.node)
         is_current = node.checksum == announcement.checksum
@@ -136,6 +137,7 @@ class HolderStorage:
 
         Nodes of other groups come last. There are at least `tables.MAX_NEAR`, if that many exist.
         """
+        self._follow_engine()
         location = location_of(near)
         found = await self._engine.look_up(blob_keys([digest])[0], location)
         parsed = self._parsed.get
@@ -150,6 +152,15 @@ class HolderStorage:
             lambda connection: connection.execute_with(tables.COUNT_HOLDERS, blobs, len(blobs))
         )
         return int(rows[0][0]) if rows else 0
+
+    def _follow_engine(self) -> None:
+        """After the tables were replaced, all nodes have to announce everything again."""
+        if self._generation != self._engine.generation:
+            self._generation = self._engine.generation
+            self._by_number.clear()
+            self._parsed.clear()
+            for node in self._nodes.values():
+                node.checksum = tables.UNKNOWN
 
     def _register(self, info: NodeInfo) -> tuple[_StoredNode, bool]:
         """The node, and whether it is new or has changed."""
@@ -260,6 +271,11 @@ class HolderStorage:
         if attempt:
             log.info("the tracker writes its table again")
         return result
+
+
+def _read_nodes(connection: SqlConnection) -> list[_StoredNode]:
+    ((text,),) = connection.execute(tables.NODES)
+    return msgspec.json.decode(f"[{text or ''}]", type=list[_StoredNode])
 
 
 def _size(updates: Iterable[QueuedUpdate]) -> int:

@@ -10,7 +10,7 @@ import sqlite3
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import chain, groupby, islice
 from pathlib import Path
 from struct import unpack
@@ -121,6 +121,10 @@ class Engine(Protocol):
     """Whether other trackers write to the same tables."""
     max_batch: int
     """Holdings that one transaction should write."""
+
+    @property
+    def generation(self) -> int:
+        """How often damaged tables were replaced by empty ones."""
 
     async def __aenter__(self) -> Self: ...
 
@@ -292,17 +296,20 @@ class SqliteEngine:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._direct: sqlite3.Connection | None = None
-        self._writer = Database(path, MIGRATIONS)
-        self._reader = Database(path, MIGRATIONS) if path is not None else self._writer
+        self._direct_generation = 0
+        self._writer = Database(path, MIGRATIONS, prepare=self._prepare)
+        self._reader = self._writer.second_connection() if path is not None else self._writer
+
+    @property
+    def generation(self) -> int:
+        """How often a damaged file was replaced by an empty one."""
+        return self._writer.generation
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             for database in dict.fromkeys((self._writer, self._reader)):
                 await stack.enter_async_context(database)
-            await self._writer.read(self._prepare)
-            if self._path is not None:
-                self._direct = stack.enter_context(closing(sqlite3.connect(self._path, timeout=0)))
-                self._direct.execute(f"PRAGMA cache_size = -{_READ_CACHE_KIB}")
+            stack.callback(self._close_direct)
             self._stack = stack.pop_all()
         return self
 
@@ -322,11 +329,26 @@ class SqliteEngine:
 
         It never waits for a lock there. After any error the thread tries, and reports its own.
         """
-        if self._direct is not None:
-            with suppress(sqlite3.Error):
-                ((text,),) = self._direct.execute(_LOOK_UP, (blob, location))
+        if self._path is not None:
+            with suppress(sqlite3.Error, UnicodeDecodeError):
+                ((text,),) = self._open_direct(self._path).execute(_LOOK_UP, (blob, location))
                 return str(text).split()
         return (await self.read(lambda each: find_holders(each, [(blob, location)])))[0]
+
+    def _open_direct(self, path: Path) -> sqlite3.Connection:
+        """The event loop's connection to the current file. It never creates one."""
+        if self._direct is None or self._direct_generation != self.generation:
+            self._close_direct()
+            self._direct_generation = self.generation
+            uri = f"{path.absolute().as_uri()}?mode=rw"
+            self._direct = sqlite3.connect(uri, uri=True, timeout=0)
+            self._direct.execute(f"PRAGMA cache_size = -{_READ_CACHE_KIB}")
+        return self._direct
+
+    def _close_direct(self) -> None:
+        if self._direct is not None:
+            self._direct.close()
+            self._direct = None
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
         """Have large batches sorted in the data directory: a container may have no other.

@@ -6,6 +6,7 @@ import itertools
 import logging
 import os
 import sqlite3
+import zlib
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
@@ -65,28 +66,34 @@ class RaftStorage:
 
     async def persist(self, state: PersistentState) -> None:
         """Replace the stored state. It is on disk when this returns."""
-        await self._put("raft", msgspec.msgpack.encode(state))
+        encoded = msgspec.msgpack.encode(state)
+        await self._put(raft=encoded, checksum=_checksum(encoded))
 
     async def probe(self) -> None:
         """Raise `NoSpace` unless there is room for a write."""
-        await self._put("probe", bytes(_PROBE_BYTES))
-        await self._put("probe", b"")
+        await self._put(probe=bytes(_PROBE_BYTES))
+        await self._put(probe=b"")
 
     async def _connect(self) -> None:
         await self.aclose()
         database = Database(self._path, (_CREATE,) * _FORMAT, durable=True)
         self._database = await self._stack.enter_async_context(database)
 
-    async def _put(self, name: str, value: bytes) -> None:
+    async def _put(self, **values: bytes) -> None:
         statement = "INSERT OR REPLACE INTO state VALUES (?, ?)"
-        await self._database.write(lambda tables: tables.execute(statement, (name, value)).rowcount)
+        await self._database.write(
+            lambda tables: tables.executemany(statement, values.items()).rowcount
+        )
 
     def _load(self, connection: sqlite3.Connection) -> PersistentState | None:
         try:
-            row = connection.execute("SELECT value FROM state WHERE name = 'raft'").fetchone()
-            if row is None:
+            rows = dict(connection.execute("SELECT name, CAST(value AS BLOB) FROM state"))
+            if rows.keys() <= {"probe"}:
                 return None
-            stored: PersistentState = parse(row[0], PersistentState)
+            encoded = rows.get("raft") or b""
+            if "checksum" in rows and rows["checksum"] != _checksum(encoded):
+                raise Malformed("its checksum is wrong")
+            stored: PersistentState = parse(encoded, PersistentState)
             if not is_consecutive(stored.snapshot.index, stored.snapshot.term, stored.entries):
                 raise Malformed("entries are missing")
         except (Malformed, sqlite3.DatabaseError) as error:
@@ -94,3 +101,8 @@ class RaftStorage:
         if node_of(stored.member) != self._node_id:
             raise Damaged(f"{self._path} belongs to another node")
         return stored
+
+
+def _checksum(encoded: bytes) -> bytes:
+    """SQLite does not notice a changed value, and a voter with a wrong term could vote twice."""
+    return zlib.crc32(encoded).to_bytes(4)

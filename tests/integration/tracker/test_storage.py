@@ -307,3 +307,18 @@ async def test_the_tables_of_an_earlier_release_are_replaced(tmp_path: Path) -> 
     async with HolderStorage(SqliteEngine(path)) as table:
         await table.apply(FULL)
         assert await holders(table) == {1: None}
+
+
+async def test_nodes_announce_again_after_damage_while_the_tracker_runs(tmp_path: Path) -> None:
+    path = tmp_path / "tracker.sqlite"
+    async with HolderStorage(SqliteEngine(path)) as table:
+        await store(table, FULL)
+    async with HolderStorage(SqliteEngine(path)) as table:
+        await table.load_nodes()
+        assert not await table.apply(KEEPALIVE)
+        content = path.read_bytes()
+        path.write_bytes(content[:4096].ljust(len(content), b"\xff"))
+        assert await look_up(table) == []
+        assert await table.apply(KEEPALIVE)
+        await store(table, FULL)
+        assert [each.node_id for each in await look_up(table)] == [node_id(1)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from tests.unit.common.virtual_time import run_virtually
 
 MAKE_FIRST = ("CREATE TABLE first (value INTEGER PRIMARY KEY)",)
 MAKE_SECOND = ("CREATE TABLE second (value INTEGER)",)
-FAIL_HALFWAY = ("CREATE TABLE half (value INTEGER)", "CREATE TABLE half (value INTEGER)")
+FAIL_HALFWAY = ("CREATE TABLE half (value INTEGER)", "no statement")
 
 
 def values(connection: sqlite3.Connection) -> list[int]:
@@ -49,7 +49,7 @@ async def database() -> AsyncIterator[Database]:
 async def test_each_migration_runs_once_and_completely_or_not_at_all(path: Path) -> None:
     async with Database(path, (MAKE_FIRST,)) as database:
         await database.write(insert(1))
-    with pytest.raises(StartError, match="half already exists"):
+    with pytest.raises(StartError, match="syntax error"):
         await Database(path, (MAKE_FIRST, FAIL_HALFWAY)).__aenter__()
     for _ in range(2):
         async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as database:
@@ -66,11 +66,41 @@ def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
     assert [each.read_bytes() for each in path.parent.iterdir()] == [before]
 
 
-@pytest.mark.parametrize("content", [b"no database at all, however long " * 100, b"x" * 8192])
-def test_a_file_that_is_not_a_database_is_a_start_error(path: Path, content: bytes) -> None:
-    path.write_bytes(content)
-    with pytest.raises(StartError, match=r"test\.sqlite.*remove it"):
-        asyncio.run(Database(path, (MAKE_FIRST,)).__aenter__())
+def rewrite(path: Path, damage: Callable[[bytes], bytes]) -> None:
+    path.write_bytes(damage(path.read_bytes()))
+
+
+def overwritten(offset: int, new: bytes) -> Callable[[bytes], bytes]:
+    return lambda old: old[:offset] + new + old[offset + len(new) :]
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda _: b"x" * 8192, id="no database"),
+        pytest.param(lambda old: old[:6000], id="cut"),
+        pytest.param(overwritten(0, bytes(4096)), id="first page"),
+        pytest.param(overwritten(4096, b"\xff" * 40_000), id="later pages"),
+        pytest.param(overwritten(47, b"\x40"), id="file format"),
+        pytest.param(overwritten(60, b"\x40"), id="high version"),
+        pytest.param(overwritten(63, b"\x00"), id="low version"),
+        pytest.param(lambda old: old.replace(b"value", b"vblue"), id="name of a column"),
+        pytest.param(lambda old: old.replace(b"TABLE", b"T\xc1BLE"), id="schema is not UTF-8"),
+    ],
+)
+async def test_a_damaged_file_is_set_aside_and_made_again(
+    path: Path, damage: Callable[[bytes], bytes], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Database(path, (MAKE_FIRST,)) as database:
+        await database.write(insert(*range(5000)))
+    rewrite(path, damage)
+    async with Database(path, (MAKE_FIRST,)) as database:
+        assert await database.read(values) == []
+        await database.write(insert(1))
+        assert await database.read(values) == [1]
+    (line,) = caplog.messages
+    assert f"{path}.damaged" in line
+    assert path.with_suffix(".sqlite.damaged").stat().st_size
 
 
 async def test_a_missing_directory_is_a_start_error(path: Path) -> None:
@@ -78,15 +108,16 @@ async def test_a_missing_directory_is_a_start_error(path: Path) -> None:
         await Database(path / "missing" / "file", (MAKE_FIRST,)).__aenter__()
 
 
-async def test_corrupt_pages_raise_unavailable(path: Path) -> None:
+async def test_both_connections_use_the_file_that_replaces_a_damaged_one(path: Path) -> None:
+    """The old connection's end does not take the new file's WAL."""
     async with Database(path, (MAKE_FIRST,)) as database:
         await database.write(insert(*range(5000)))
-    with path.open("r+b") as file:
-        file.seek(4096)
-        file.write(b"\xff" * 40_000)
-    async with Database(path, (MAKE_FIRST,)) as database:
-        with pytest.raises(Unavailable, match=r"test\.sqlite"):
-            await database.read(values)
+    async with Database(path, (MAKE_FIRST,)) as one, one.second_connection() as other:
+        rewrite(path, overwritten(4096, b"\xff" * 40_000))
+        await one.write(insert(7))
+        assert await other.read(values) == [7]
+        assert path.with_suffix(".sqlite-wal").exists()
+        assert one.generation == other.generation == 1
 
 
 @pytest.mark.parametrize(

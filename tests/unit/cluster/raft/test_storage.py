@@ -35,8 +35,12 @@ def execute(path: Path, statement: str, *values: object) -> None:
         connection.execute(statement, values)
 
 
-def overwrite(path: Path, **fields: object) -> None:
-    execute(path, "UPDATE state SET value = ?", msgspec.msgpack.encode(replace(STORED, **fields)))
+def overwrite(path: Path, *, has_checksum: bool = False, **fields: object) -> None:
+    """Files of earlier releases have no checksum."""
+    encoded = msgspec.msgpack.encode(replace(STORED, **fields))
+    execute(path, "UPDATE state SET value = ? WHERE name = 'raft'", encoded)
+    if not has_checksum:
+        execute(path, "DELETE FROM state WHERE name = 'checksum'")
 
 
 async def pragma(storage: RaftStorage, text: str) -> object:
@@ -64,6 +68,7 @@ async def test_a_file_of_an_older_format_is_emptied(storage: RaftStorage) -> Non
         pytest.param(lambda path: overwrite(path, term=-1), id="invalid value"),
         pytest.param(lambda path: overwrite(path, entries=(entry(3, 3),)), id="missing entry"),
         pytest.param(lambda path: overwrite(path, member=member(2)), id="another node's"),
+        pytest.param(lambda path: overwrite(path, has_checksum=True, term=4), id="another term"),
     ],
 )
 async def test_a_damaged_file_is_set_aside_with_a_warning(
