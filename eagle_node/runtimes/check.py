@@ -154,6 +154,10 @@ class _RuntimeCheck:
             if ":" in note and CONFIG not in note and runtime is not Runtime.DOCKER:
                 text, _, remedy = note.partition("; ")
                 yield warning(runtime, text, remedy or "nothing, if this is intended")
+        is_podman = Runtime.PODMAN in runtime.sharing_files
+        if is_podman and registries_conf.binds_apptainer(self._files, self._mirror.url):
+            text = "apptainer cannot pull without the node: it takes only the first mirror"
+            yield warning(runtime, text, self._install)
         own = Path.home() / ".config/containers/registries.conf"
         if runtime is Runtime.PODMAN and self._files.is_this_host and own.exists():
             text = f"this user's podman reads {own} instead of /etc/containers"

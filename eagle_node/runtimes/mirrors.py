@@ -20,6 +20,7 @@ from eagle_node.runtimes import (
     proxy_variables,
     rancher,
     registries_conf,
+    snapshotters,
     toml_blocks,
 )
 from eagle_node.runtimes.system_files import (
@@ -122,6 +123,7 @@ def install(
     outdated = uninstall(files, chosen, backup).needed
     changes += [each for each in outdated if each.runtime and each.path not in paths]
     notes = [note for plan in plans for note in plan.notes]
+    notes += snapshotters.bypass_notes(files, chosen, mirror.url)
     restarts = [runtime for plan in plans for runtime in plan.restarts]
     return InstallPlan(changes=changes, notes=notes, upstreams=upstreams, restarts=restarts)
 

@@ -4,6 +4,10 @@ A later file's table of a registry replaces an earlier one's as a whole
 (containers-registries.conf.d(5)), so the mirror of a registry that somebody has configured goes
 into their table, and those of all others into a file of ours. The mirror's path names the
 registry, since these clients send no ``ns``.
+
+apptainer reads these files too. It takes a registry's first mirror and nothing else, and sends it
+no stored credentials. So where it is installed, the first mirror is what it has used before. The
+other clients skip that one when they pull by tag.
 """
 
 from __future__ import annotations
@@ -38,6 +42,12 @@ _VENDOR = (
 _CERTIFICATES = ("/etc/containers/certs.d", "/etc/docker/certs.d")
 """Directories with one per registry (containers-certs.d(5))."""
 _SYSTEM = ("/etc/containers/registries.conf", f"{DIRECTORY}/*.conf")
+_APPTAINER_CONFIG = "/etc/apptainer/apptainer.conf"
+_APPTAINER_NOTE = (
+    "apptainer reads these files too, and cannot fall back from a mirror, so it does not use the "
+    "node; neither do pulls by digest of podman and CRI-O. apptainer's --no-https now needs "
+    "`insecure = true` in the registry's table; run this again after you add that"
+)
 
 
 class _RegistryTable(Struct, frozen=True):
@@ -50,6 +60,7 @@ class _RegistryTable(Struct, frozen=True):
     location: str
     mirrors: list[object]
     """Their locations."""
+    document: Document
 
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
@@ -67,12 +78,25 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     tables = _effective_tables(after)
     ours = []
     plan = InstallPlan()
+    spares_apptainer = _has_apptainer(files)
+    if spares_apptainer:
+        plan.notes.append(_APPTAINER_NOTE)
     for name in registries:
-        if (table := tables.get(name)) is None:
+        table = tables.get(name)
+        added = [_node_mirror(mirror.url, table.location if table else name)]
+        if spares_apptainer and "/" not in name:  # apptainer looks for the host alone
+            if (first := _mirror_for_apptainer(name, table)) is None:
+                plan.notes.append(
+                    f"pulls from {name} do not use the node: with the table for it in "
+                    f"{tables[name].path}, apptainer would depend on the node"
+                )
+                continue
+            added.insert(0, first)
+        if table is None:
             ours += ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
-            ours += _mirror_lines(mirror.url, name)
+            ours += _mirror_lines(added)
         elif _location_at_node(mirror.url, table.location) not in table.mirrors:
-            after[table.path] = _with_mirror(after[table.path] or b"", table, mirror.url)
+            after[table.path] = _with_mirror(after[table.path] or b"", table, added)
         host = (table.location if table else name).partition("/")[0]
         plan.upstreams.append(_upstream(files, host, mirror.url))
     if ours:
@@ -88,6 +112,19 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 f"--registry {prefix}"
             )
     return plan
+
+
+def binds_apptainer(files: HostFiles, url: str) -> bool:
+    """Whether apptainer is installed, and the node at ``url`` is the first mirror of a registry."""
+    return _has_apptainer(files) and any(
+        table.mirrors[:1] == [_location_at_node(url, table.location)]
+        for prefix, table in _current_tables(files).items()
+        if "/" not in prefix
+    )
+
+
+def _has_apptainer(files: HostFiles) -> bool:
+    return files.has_program("apptainer") or bool(files.glob(_APPTAINER_CONFIG))
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -125,7 +162,7 @@ def _effective_tables(contents: Mapping[str, bytes | None]) -> dict[str, _Regist
             prefix = str(table.get("prefix") or table.get("location", ""))
             location = str(table.get("location") or prefix)
             mirrors = [each.get("location") for each in _tables(table, "mirror", path)]
-            tables[prefix] = _RegistryTable(path, number, prefix, location, mirrors)
+            tables[prefix] = _RegistryTable(path, number, prefix, location, mirrors, table)
     return tables
 
 
@@ -154,29 +191,55 @@ def _location_at_node(url: str, location: str) -> str:
     return f"{url.partition('://')[2]}/{path}"
 
 
-def _mirror_lines(url: str, location: str) -> list[str]:
+def _node_mirror(url: str, location: str) -> Document:
+    """The ``[[registry.mirror]]`` table of the node at ``url``."""
     if location.startswith("["):
         raise MirrorError(
             f"{location}: a mirror of podman, skopeo, buildah and CRI-O cannot name an IPv6 "
             "address; give the registry a host name"
         )
-    address = _location_at_node(url, location)
-    insecure = str(url.startswith("http:")).lower()
-    return ["[[registry.mirror]]", f'location = "{address}"', f"insecure = {insecure}"]
+    return {"location": _location_at_node(url, location), "insecure": url.startswith("http:")}
 
 
-def _with_mirror(content: bytes, table: _RegistryTable, url: str) -> bytes:
-    """An existing file with the node as the first mirror of ``table``."""
-    body = _mirror_lines(url, table.location)
-    address = _location_at_node(url, table.location)
+def _mirror_for_apptainer(name: str, table: _RegistryTable | None) -> Document | None:
+    """A mirror for pulls by digest at the place from which apptainer pulls without the node.
+
+    None: it would change where other clients pull from, or make the table invalid.
+    """
+    document = table.document if table else {}
+    source = {"location": name, "insecure": document.get("insecure")}
+    if table is not None and table.mirrors:
+        source = document["mirror"][0]
+    elif table is not None and table.location != name:
+        return None
+    if document.get("mirror-by-digest-only") or source.get("pull-from-mirror") == "tag-only":
+        return None
+    return {
+        "location": str(source.get("location")),
+        "insecure": bool(source.get("insecure")),
+        "pull-from-mirror": "digest-only",
+    }
+
+
+def _mirror_lines(mirrors: Sequence[Document]) -> list[str]:
+    lines = []
+    for mirror in mirrors:
+        lines.append("[[registry.mirror]]")
+        lines += [f"{key} = {toml_blocks.quoted(value)}" for key, value in mirror.items()]
+    return lines
+
+
+def _with_mirror(content: bytes, table: _RegistryTable, added: list[Document]) -> bytes:
+    """An existing file with ``added`` as the first mirrors of ``table``. The node is the last."""
+    body = _mirror_lines(added)
+    address = added[-1]["location"]
     if table.path.startswith("/usr/"):
         raise MirrorError(
             f"{table.path} configures {table.prefix} and belongs to a package; copy that table "
             f"to a file in {DIRECTORY} and run this again"
         )
     expected = toml_blocks.parse(content, table.path)
-    ours = {"location": address, "insecure": url.startswith("http:")}
-    expected["registry"][table.number].setdefault("mirror", []).insert(0, ours)
+    expected["registry"][table.number].setdefault("mirror", [])[:0] = added
     blocks = _blocks(toml_blocks.split(content), table.number, body)
     if (changed := toml_blocks.merged(content, blocks, expected)) is None:
         raise MirrorError(

@@ -11,6 +11,7 @@ import errno
 import hashlib
 import os
 import posixpath
+import shutil
 import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -258,6 +259,12 @@ class HostFiles:
             return []
         except OSError as error:
             raise MirrorError(f"cannot list {self.root_joined(path)}: {explain(error)}") from error
+
+    def has_program(self, name: str) -> bool:
+        """Whether a program is in `PROGRAM_PATH`, or on this host in ``PATH``."""
+        if self.glob(*(f"{directory}/{name}" for directory in PROGRAM_PATH)):
+            return True
+        return self.is_this_host and shutil.which(name) is not None
 
     def containerd_dump(self) -> Mapping[str, Any] | None:
         """What ``containerd config dump`` prints: all files merged, with its defaults.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
@@ -187,6 +188,33 @@ async def test_podman_and_skopeo_use_the_node_and_fall_back(
     await machine.mirror("uninstall", "--runtime", "crio")
     assert machine.tree() == before
     assert await machine.skopeo_digest(f"{APP}:0") == images[0].digest
+
+
+@pytest.mark.slow
+async def test_apptainer_does_not_need_the_node_that_podman_uses(
+    here: Site[Registry], machine: Host, images: list[Image]
+) -> None:
+    """It was installed after the mirror, which ``check`` notices."""
+    address = here.registry.address
+    app = f"{address}/{REPOSITORY}"
+    node = await here.node("a", "--registry", f"{address}=http://{address}")
+    table = f'[[registry]]\nlocation = "{address}"\ninsecure = true\n'
+    machine.write("containers/registries.conf", table)
+    flags = ("--runtime", "podman", "--registry", address, "--proxy", node.proxy_url)
+    if not shutil.which("apptainer"):
+        await machine.mirror("install", *flags)
+        machine.write("apptainer/apptainer.conf", "")
+        assert "apptainer cannot pull without" in await machine.mirror("check", *flags)
+    assert "apptainer reads these files too" in await machine.mirror("install", *flags)
+    assert "apptainer cannot" not in await machine.mirror("check", *flags)
+    await machine.run("podman", "pull", "--quiet", f"{app}:0")
+    await assert_mirrored(images[0], node, here.registry)
+    await node.kill()
+    await machine.run("podman", "pull", "--quiet", f"{app}@{images[1].digest}")
+    if not shutil.which("apptainer"):
+        pytest.skip("the rest needs apptainer, which Debian 12 does not have")
+    sandbox = str(machine.directory / "sandbox")
+    await machine.run("apptainer", "build", "--sandbox", sandbox, f"docker://{app}:2")
 
 
 @pytest.mark.slow

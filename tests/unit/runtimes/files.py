@@ -49,6 +49,9 @@ class MemoryFiles(HostFiles):
         below = [key[len(path) + 1 :] for key in self._contents if key.startswith(f"{path}/")]
         return sorted({rest.partition("/")[0] for rest in below if "/" in rest})
 
+    def has_program(self, name: str) -> bool:
+        return f"/usr/bin/{name}" in self._contents
+
     def containerd_dump(self) -> Mapping[str, Any] | None:
         return tomllib.loads(self._dump) or None
 

@@ -85,3 +85,29 @@ def test_an_ipv6_registry_is_refused() -> None:
 def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, expected: str) -> None:
     with pytest.raises(MirrorError, match=f"^{path}.*{re.escape(expected)}"):
         planned({path: text}, "docker.io")
+
+
+@pytest.mark.parametrize(
+    ("table", "first"),
+    [
+        ("", ("docker.io", False)),
+        (f"{HUB}insecure = true\n", ("docker.io", True)),
+        (f'{HUB}[[registry.mirror]]\nlocation = "old.example"\n', ("old.example", False)),
+        (f"{HUB}mirror-by-digest-only = true\n", None),
+        ('[[registry]]\nprefix = "docker.io"\nlocation = "hub.example"\n', None),
+    ],
+)
+def test_apptainer_keeps_its_source_as_the_first_mirror(
+    table: str, first: tuple[str, bool] | None
+) -> None:
+    """Where that would change the pulls of others, the registry gets no mirror."""
+    plan = planned({"/usr/bin/apptainer": "", MAIN: table}, "docker.io")
+    if first is None:
+        assert not plan.needed
+        assert "pulls from docker.io do not use the node" in plan.notes[1]
+        return
+    (after,) = written(plan).values()
+    guard, node, *_ = tomllib.loads(after)["registry"][0]["mirror"]
+    assert guard == {"location": first[0], "insecure": first[1], "pull-from-mirror": "digest-only"}
+    assert node["location"] == f"{NODE}/docker.io"
+    assert "apptainer" in plan.notes[0]
