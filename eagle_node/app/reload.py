@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from eagle_node.api.server import read_token
 from eagle_node.app.parts import Parts
@@ -12,7 +13,7 @@ from eagle_node.common.errors import Finding, NoSpace, UsageError, warning
 from eagle_node.config.config import OPTIONS, Config
 
 log = logging.getLogger(__name__)
-RELOADABLE = ("upload-limit", "download-limit", "cache-size", "log-level")
+RELOADABLE = ("upload-limit", "download-limit", "cache-size", "cache-reserve", "log-level")
 """The options that change without a restart. Key file and API token are read again as well."""
 
 
@@ -55,6 +56,11 @@ class Reloader:
         log.log(logging.WARNING if pending else logging.INFO, "%s", result)
         return result
 
+    def applied(self) -> Config:
+        """The configuration of the start, with the changes that reloads have applied."""
+        fields = (name.replace("-", "_") for name in RELOADABLE)
+        return replace(self._parts.config, **{name: getattr(self._loaded, name) for name in fields})
+
     def problems(self) -> Iterator[Finding]:
         """How the running node differs from its configuration at the last reload."""
         if self._error:
@@ -67,6 +73,8 @@ class Reloader:
         parts = self._parts
         if "cache-size" in changed:  # first, because only it can fail
             parts.cache.resize(config.cache_size)
+        if "cache-reserve" in changed:
+            parts.cache.set_reserve(config.cache_reserve)
         if "upload-limit" in changed:
             parts.traffic.change(upload=config.upload_limit)
         if "download-limit" in changed:

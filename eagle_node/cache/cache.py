@@ -739,7 +739,10 @@ class BlobCache:
         if self._free_bytes < self._disk_reserve + MIN_WINDOW and not self._evictable(1):
             free = format_size(max(0, self._free_bytes))
             reserve = format_size(self._disk_reserve)
-            return f"the disk of {self._root} has {free} free, and {reserve} are reserved"
+            text = f"the disk of {self._root} is full: {free} are free, and {reserve} are reserved"
+            if pinned := self._pinned_bytes():
+                return f"{text}; pinned blobs hold {format_size(pinned)} (images --unpin)"
+            return f"{text}; the cache has given back what it can"
         return ""
 
     def resize(self, size: int) -> None:
@@ -754,6 +757,11 @@ class BlobCache:
                 "evict some of them first"
             )
         self.limit = size
+        self._trim()
+
+    def set_reserve(self, size: int) -> None:
+        """Keep ``size`` bytes free on the disk from now on."""
+        self._disk_reserve = size
         self._trim()
 
     def set_manifest_bytes(self, size: int) -> None:

@@ -274,13 +274,16 @@ class Config:
         values.PORT, "With --transport bittorrent: a seeder's gRPC service", default="14306"
     )
     cache_size: int = option(
-        values.SIZE,
-        "Maximum cache size, including running downloads; 0 = unlimited",
+        values.DISK_SIZE,
+        "Maximum cache size, including running downloads; N% of the file system; 0 = unlimited",
         default="20GiB",
         heading="cache and limits",
     )
     cache_reserve: int = option(
-        values.SIZE, "Free space to leave on the file system", default="1GiB"
+        values.DISK_SIZE,
+        "Free space to leave on the file system, or N% of it; the cache shrinks when other "
+        "programs need the space",
+        default="1GiB",
     )
     scrub_rate: int = option(
         values.SIZE,
@@ -391,8 +394,8 @@ class Config:
     )
     prefetch: int = option(
         values.SIZE,
-        "Prefetch budget: when a client has pulled a manifest, seeders fetch up to this much of "
-        "its layers ahead, at most a quarter of the cache; 0 = off",
+        "Prefetch budget: when a client pulls a whole layer, seeders fetch up to this much of "
+        "the image's other layers ahead, at most a quarter of the cache; 0 = off",
         default="8GiB",
     )
     announce_interval: float = option(

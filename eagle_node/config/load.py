@@ -12,6 +12,7 @@ import socket
 import tomllib
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -65,9 +66,25 @@ def load(
         _from_variables(_STANDARD_VARIABLES, environment),
         {"name": socket.gethostname(), "data-dir": _default_data_dir(environment)},
     )
-    config = Config(**{name.replace("-", "_"): value for name, value in settings.items()})
+    fields = {name.replace("-", "_"): value for name, value in settings.items()}
+    for name, value in fields.items():
+        if isinstance(value, values.Percentage):
+            fields[name] = disk_bytes(value, settings["data-dir"])
+    config = Config(**fields)
     _check_options(config)
     return _with_roles(config)
+
+
+def disk_bytes(size: int | values.Percentage, data_dir: Path) -> int:
+    """``size`` in bytes. A percentage is of the cache's file system. Raises `UsageError`."""
+    if isinstance(size, int):
+        return size
+    cache = data_dir.absolute() / "cache"
+    for directory in (cache, *cache.parents):  # it may not exist yet, or be closed to this user
+        with suppress(OSError):
+            usage = os.statvfs(directory)
+            return size.of(usage.f_blocks * usage.f_frsize)
+    raise UsageError(f"cannot find the size of the file system of {cache}; write sizes in bytes")
 
 
 def service_file(

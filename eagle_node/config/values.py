@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from fractions import Fraction
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import TypeAlias
@@ -98,6 +99,16 @@ class VipAddress(Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         place = f"@{self.interface}" if self.interface else ""
         return f"{self.ip}/{self.length}{place}"
+
+
+class Percentage(Struct, frozen=True):
+    """A share of a file system's size."""
+
+    percent: Fraction
+
+    def of(self, size: int) -> int:
+        """This share of ``size`` bytes."""
+        return int(size * self.percent / 100)
 
 
 class Role(enum.StrEnum):
@@ -231,6 +242,16 @@ def _parse_port(text: str) -> int:
     if not text.isdecimal() or len(text) > 5 or int(text) > 65535:
         raise ValueError(f"{text!r} is not a port; write 1 to 65535, or 0 for any free one")
     return int(text)
+
+
+def parse_disk_size(text: str) -> int | Percentage:
+    """Bytes, or a share of a file system like ``15%``. Raises `ValueError`."""
+    if not text.endswith("%"):
+        return parse_size(text)
+    number = text.removesuffix("%").strip()
+    if not re.fullmatch(r"[0-9]{1,3}(?:\.[0-9]{1,6})?", number) or Fraction(number) > 100:
+        raise ValueError(f"{text[:80]!r} is not a percentage; write 0% to 100%, like 15% or 2.5%")
+    return Percentage(Fraction(number))
 
 
 def _parse_seconds(text: str) -> float:
@@ -499,6 +520,7 @@ NODE_SELECTION = ValueType("WHICH", _parse_text)
 NAME = ValueType("NAME", _parse_name, unset="")
 PORT = ValueType("PORT", _parse_port, (int,), "a whole number")
 SIZE = ValueType("SIZE", parse_size, (str, int), 'a size like "50MB" or 50000000')
+DISK_SIZE = ValueType("SIZE|N%", parse_disk_size, SIZE.toml, SIZE.forms)
 SECONDS = ValueType("SECONDS", _parse_seconds, (int, float), "a number of seconds")
 SECONDS_OR_ZERO = ValueType("SECONDS", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
 SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")

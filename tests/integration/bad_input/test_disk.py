@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http
 from tests.support.images import files_image
-from tests.support.node import UNMEASURED
+from tests.support.node import UNMEASURED, problems
 from tests.support.origin import Behaviour, Origin
 from tests.support.process import run
 from tests.support.pulls import blob_url, pull_blob, pull_image
@@ -75,6 +76,22 @@ async def test_an_image_is_served_on_a_full_disk_and_cached_later(disk: Path) ->
         await node.until_status(lambda status: not has_disk_problem(status))
         await pull_image(node, image)
         await node.until_cached(len(image.blobs))
+
+
+async def test_the_cache_gives_space_back_to_other_programs(disk: Path, here: Site[Origin]) -> None:
+    """Nobody pulls meanwhile. When that is not enough, the status names cause and remedy."""
+    node = await here.node("disk/a", "--cache-size", "75%", "--cache-reserve", "25%")
+    for seed in "abcd":
+        await pull_blob(node, here.registry.add_random(2 * MIB, seed=seed))
+    await node.until_cached(4)
+    assert (await node.status())["cache"]["limit_bytes"] == DISK * 3 // 4
+    (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - 2 * MIB))
+    await node.until_cached(2)
+    await until(lambda: shutil.disk_usage(disk).free >= DISK // 4)
+    (disk / "more").write_bytes(bytes(shutil.disk_usage(disk).free - MIB // 4))
+    (problem,) = problems(await node.until_status(has_disk_problem))
+    assert "is full" in problem["text"]
+    assert "make room" in problem["remedy"]
 
 
 async def test_a_start_on_a_full_disk_asks_for_room(disk: Path) -> None:

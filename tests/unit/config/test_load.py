@@ -210,6 +210,7 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
         ("torrent-port = true", "torrent-port: true is not a whole number"),
         ("only-configured-registries = 'true'", "'true' is not true or false"),
         ("cache-size = 1.5", 'cache-size: 1.5 is not a size like "50MB" or 50000000'),
+        ("cache-reserve = '101%'", "cache-reserve: '101%' is not a percentage"),
         ("cache-size = '1.5X'", "node.toml:1: cache-size: '1.5X' is not a size"),
         ("seeder = [1]", "seeder: 1 is not a string or a list of such"),
         ("rack = ['a']", "rack: ['a'] is not a string"),
