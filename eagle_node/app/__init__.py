@@ -3,6 +3,7 @@
 ``app``           builds the parts in dependency order, and runs them
 ``parts``         what the services use: ports, cache, registry clients, downloads
 ``identity``      node id, address, roles, the lock on the data directory
+``clones``        gives a cloned host an id of its own
 ``api``           starts the control API and webhooks
 ``keys``          gives the cluster key to new hosts; takes the steps of a rotation
 ``reload``        reads the configuration again

@@ -11,7 +11,8 @@ import gc
 import json
 import logging
 import resource
-from collections.abc import Callable, Iterator, Sequence
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from time import thread_time
@@ -22,6 +23,7 @@ from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
 from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, start_webhooks
+from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
@@ -68,41 +70,63 @@ _GC_DELAY = 5000
 
 
 async def run_node(
-    config: Config, *, load: Callable[[], Config], ready: Callable[[Reloader], None]
+    config: Config,
+    *,
+    load: Callable[[], Config],
+    ready: Callable[[Reloader, socket.socket | None], None],
+    proxy_listener: socket.socket | None = None,
 ) -> None:
-    """Run a node until cancelled; ``ready`` is called once it serves.
+    """Run a node until cancelled. ``ready`` gets the proxy's listener once the node serves.
 
     ``load`` reads the configuration again. Raises `StartError` or `UsageError` if the node cannot
     start. While it runs, ``ports.json`` in the data directory lists its ports.
+
+    A clone that takes a new id is built again with the same listeners; ``ready`` is called again.
     """
-    ports_file = config.data_dir / "ports.json"
-    async with AsyncExitStack() as stack:
-        stack.enter_context(lock_data_dir(config.data_dir))
+    listeners = {"proxy": proxy_listener} if proxy_listener is not None else {}
+    with lock_data_dir(config.data_dir):
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
-        ports_file.unlink(missing_ok=True)
-        failed_tasks.set({})
-        parts = Parts(config, stack)
-        reloader = Reloader(parts, load)
-        await build(parts, reloader)
-        stack.callback(ports_file.unlink, missing_ok=True)
-        write_atomically(ports_file, json.dumps(parts.ports).encode())
-        _log_start(parts)
-        stack.enter_context(_short_collections())
-        ready(reloader)
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                for name, work in parts.work.items():
-                    tasks.create_task(work(), name=name)
-        except asyncio.CancelledError:
-            # Python 3.11.2 (Debian 12) lets timeouts end in CancelledError while a task counts as
-            # cancelled, and what closes now has timeouts.
-            if (task := asyncio.current_task()) is not None:
-                task.uncancel()
-            raise
+        for is_first in (True, False):
+            async with AsyncExitStack() as stack:
+                failed_tasks.set({})
+                parts = Parts(config, stack, listeners)
+                reloader = Reloader(parts, load)
+                clones = CloneWatch(parts, may_replace=is_first)
+                await _start(parts, reloader, clones)
+                ready(reloader, parts.listeners.get("proxy"))
+                await _work(parts, until=clones.until_replaced)
+                config = reloader.applied()
+                listeners = {name: each.dup() for name, each in parts.listeners.items()}
 
 
-async def build(parts: Parts, reloader: Reloader) -> None:
+async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
+    ports_file = parts.config.data_dir / "ports.json"
+    ports_file.unlink(missing_ok=True)
+    await build(parts, reloader, clones)
+    parts.stack.callback(ports_file.unlink, missing_ok=True)
+    write_atomically(ports_file, json.dumps(parts.ports).encode())
+    _log_start(parts)
+    parts.stack.enter_context(_short_collections())
+
+
+async def _work(parts: Parts, *, until: Callable[[], Awaitable[None]]) -> None:
+    """Run the node's tasks until ``until`` returns."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            running = [tasks.create_task(work(), name=name) for name, work in parts.work.items()]
+            await until()
+            for each in running:
+                each.cancel()
+    except asyncio.CancelledError:
+        # Python 3.11.2 (Debian 12) lets timeouts end in CancelledError while a task counts as
+        # cancelled, and what closes now has timeouts.
+        if (task := asyncio.current_task()) is not None:
+            task.uncancel()
+        raise
+
+
+async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     """Open all parts and start the services; an error names what is wrong."""
     await parts.open_all()
     config = parts.config
@@ -120,7 +144,7 @@ async def build(parts: Parts, reloader: Reloader) -> None:
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports)
-    control = NodeControl(parts, preheater, reports, reloader)
+    control = NodeControl(parts, preheater, reports, reloader, clones)
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control)
     if config.webhook_listen is not None:
@@ -275,7 +299,7 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
         for blob in named.blobs:
             parts.registry.remember_size(blob.digest, blob.size)
         if parts.config.prefetch and digest is not None and named.blobs:
-            prefetch.manifest_served(query, digest, named.blobs)
+            prefetch.manifest_served(BlobRef(query.repository, digest), named.blobs)
 
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)
@@ -284,7 +308,9 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
         Proxy(
             parts.config,
             parts.listeners["proxy"],
-            blobs=BlobHandler(parts.manager, parts.authorizations, parts.metrics, pulls),
+            blobs=BlobHandler(
+                parts.manager, parts.authorizations, parts.metrics, pulls, prefetch.blob_requested
+            ),
             manifests=ManifestHandler(manifests, logins, parts.metrics, pulls, on_manifest),
             resolver=ResolveHandler(files_via_seeder, parts.files),
             registry_client=parts.registry,

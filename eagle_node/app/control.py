@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -20,6 +21,7 @@ from eagle_node.api.routes import BlobQuery, ImageQuery
 from eagle_node.api.schema import Event
 from eagle_node.api.server import ApiError
 from eagle_node.app.activity import PullReports, TransferRates
+from eagle_node.app.clones import CloneWatch
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts
@@ -42,7 +44,8 @@ from eagle_node.common.tasks import failed_tasks, monotonic
 from eagle_node.common.text import format_exact_size, format_size, parse_size
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import OPTIONS
-from eagle_node.config.values import did_you_mean
+from eagle_node.config.load import disk_bytes
+from eagle_node.config.values import did_you_mean, parse_disk_size
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.client import RegistryClient
 from eagle_node.security.cluster_key import ClusterKeyFile
@@ -68,7 +71,12 @@ class NodeControl:
     """Has one method per route of the control API; `api.routes` describes them."""
 
     def __init__(
-        self, parts: Parts, preheater: PreheatService, reports: PullReports, reloader: Reloader
+        self,
+        parts: Parts,
+        preheater: PreheatService,
+        reports: PullReports,
+        reloader: Reloader,
+        clones: CloneWatch,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -93,6 +101,7 @@ class NodeControl:
             trust=parts.trust,
             key_file=parts.key_file,
             configuration=reloader.problems,
+            clones=clones.problems,
         )
         self._rates = TransferRates(parts)
         parts.work["activity"] = self._rates.run
@@ -360,7 +369,8 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
             case "upload-limit" | "download-limit":
                 parts.traffic.change(**{key.removesuffix("-limit"): parse_size(value)})
             case "cache-size":
-                parts.cache.resize(parse_size(value))
+                size = parse_disk_size(value)
+                parts.cache.resize(await asyncio.to_thread(disk_bytes, size, parts.config.data_dir))
             case "log-level":
                 if value not in _LEVELS:
                     raise ValueError(f"{value[:40]!r} is not one of {', '.join(_LEVELS)}")
@@ -404,6 +414,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     trust: Trust
     key_file: ClusterKeyFile | None
     configuration: Callable[[], Iterator[Finding]]
+    clones: Callable[[], Iterator[Finding]]
     failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
     """The failed tasks of the context in which it is created."""
 
@@ -415,10 +426,11 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _check(self) -> Iterator[Finding]:
         for name, why in self.failed.items():
             yield error("node", f"a background task failed: {name}: {why}", "restart the node")
+        yield from self.clones()
         if problem := self.cache.problem:
             remedy = (
                 f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
-                "disk; pulls pass through meanwhile"
+                "disk; pulls pass through meanwhile, and this node shares no new blobs"
             )
             yield warning("disk", problem, remedy)
         if self.cluster is not None:

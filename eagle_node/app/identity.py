@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import hashlib
 import logging
 import os
 import re
@@ -16,7 +17,7 @@ from pathlib import Path
 
 from eagle_node.common import net
 from eagle_node.common.errors import StartError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.net import Address, is_loopback, parse_ip
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
@@ -40,25 +41,51 @@ ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")
 """These keys have the peer port if the node runs that service, else 0."""
 
 
-def node_id(data_dir: Path) -> NodeId:
-    """The id in the data directory, which is created on first use.
+def node_id(data_dir: Path, host: str) -> NodeId:
+    """The id in the data directory. If it is missing or damaged, a new one is made for ``host``.
 
-    Raises `StartError` if its file cannot be read or written, or holds something else.
+    Raises `StartError` if its file cannot be read or written.
     """
     path = data_dir / "node-id"
     try:
-        text = path.read_text(encoding="ascii").strip()
+        text = path.read_text(encoding="ascii", errors="replace").strip()
+        if re.fullmatch("[0-9a-f]{32}", text):
+            return NodeId(text)
+        set_aside(path, "it holds no node id")
     except FileNotFoundError:
-        text = new_node_id()
-        try:
-            write_atomically(path, f"{text}\n".encode(), mode=0o600, is_durable=True)
-        except OSError as error:
-            raise StartError(f"cannot write {path}: {error.strerror}") from error
-    except (OSError, UnicodeDecodeError) as error:
-        raise StartError(f"cannot read {path}: {error}") from error
-    if not re.fullmatch("[0-9a-f]{32}", text):
-        raise StartError(f"{path} holds no node id (32 hex digits); remove it to get a new one")
-    return NodeId(text)
+        pass
+    except OSError as error:
+        raise StartError(f"cannot read {path}: {error.strerror}") from error
+    return replace_node_id(data_dir, host)
+
+
+def replace_node_id(data_dir: Path, host: str) -> NodeId:
+    """Store a new id for the node at ``host``. Raises `StartError` if it cannot be written."""
+    path = data_dir / "node-id"
+    made = _marked(new_node_id(), host)
+    try:
+        write_atomically(path, f"{made}\n".encode(), mode=0o600, is_durable=True)
+    except OSError as error:
+        raise StartError(f"cannot write {path}: {error.strerror}") from error
+    return made
+
+
+def keeps_id(shared: NodeId, own: Address, other: Address) -> bool:
+    """Whether the node at ``own`` keeps an id that the node at ``other`` has too.
+
+    The one on the host where the id was made keeps it, else the one with the lower address.
+    """
+
+    def rank(address: Address) -> tuple[bool, str, int]:
+        return _marked(shared, address.host) != shared, address.host, address.port
+
+    return rank(own) <= rank(other)
+
+
+def _marked(identifier: NodeId, host: str) -> NodeId:
+    """``identifier`` with a hash of ``host`` and of its other digits as its last eight."""
+    digits = identifier[:-8]
+    return NodeId(digits + hashlib.sha256(f"{digits} {host}".encode()).hexdigest()[:8])
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -68,7 +68,10 @@ _TIMEOUTS = 20
 class Parts:
     """The parts that the node's services use. `open_all` builds each from earlier ones."""
 
-    def __init__(self, config: Config, stack: AsyncExitStack) -> None:
+    def __init__(
+        self, config: Config, stack: AsyncExitStack, inherited: Mapping[str, socket.socket]
+    ) -> None:
+        """``inherited`` are open listeners by the name of their port. The parts close them."""
         self.config = config
         self.stack = stack
         """Closes the parts, the last one first."""
@@ -78,7 +81,7 @@ class Parts:
         self.events = EventLog()
         self.ports = dict.fromkeys(PORT_NAMES, 0)
         """0: not listening."""
-        self.listeners: dict[str, socket.socket] = {}
+        self.listeners = {name: stack.enter_context(each) for name, each in inherited.items()}
         """Bound sockets by the name of their port; connections queue until they are served."""
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
@@ -105,8 +108,8 @@ class Parts:
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
         config = self.config
-        identifier = node_id(config.data_dir)
         host = advertised_host(config)
+        identifier = node_id(config.data_dir, host)
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
         log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
@@ -259,7 +262,8 @@ class Parts:
         return listener
 
     def _listen(self, name: str, address: Address, flag: str) -> None:
-        self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
+        if name not in self.listeners:
+            self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
         self.ports[name] = bound_address(self.listeners[name]).port
 
     async def _open_tracer(self) -> Tracer:

@@ -3,7 +3,8 @@
 ``main``            entry point; maps errors to exit codes
 ``arguments``       the parsers, ``completion`` and ``man``; ``help_texts`` has descriptions
 ``join``            ``init`` and ``join``; ``service`` starts the packaged service
-``run``             ``run``; signals, systemd notification, log format
+``run``             ``run``; signals, log format
+``systemd``         readiness, watchdog, and the proxy's socket across restarts
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``
 ``images``          ``images`` and ``preheat``
 ``get``             ``get``; ``download_image`` does the work

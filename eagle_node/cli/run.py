@@ -1,4 +1,4 @@
-"""``run``, signal handling, systemd notification and log formats.
+"""``run``, signal handling and log formats.
 
 The log goes to standard error, one line per event, in UTC. Control characters are escaped and
 secrets are masked.
@@ -13,17 +13,16 @@ import gc
 import json
 import logging
 import os
-import re
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit
+from eagle_node.cli.systemd import ProxyPort, ServiceManager
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import escaped, without_secrets
 from eagle_node.common.tracing import request_id
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _SIGNAL_DEBOUNCE_S = 1.0
 """Signals within this time count as one: the single executable's loader forwards its group's."""
-_PINGS_PER_TIMEOUT = 3
-"""Watchdog pings per timeout, so that one may be late."""
 _NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
 """Libraries that are logged only from level warning."""
 
@@ -49,7 +46,13 @@ def run(arguments: argparse.Namespace) -> Exit:
     """
     reload_wanted = asyncio.Event()
     signal.signal(signal.SIGHUP, lambda *_: reload_wanted.set())  # until the node is ready
-    read = partial(load, given_options(arguments), file=arguments.config, environment=os.environ)
+    manager = ServiceManager(os.environ)
+    port = ProxyPort(manager, os.environ)
+
+    def read() -> Config:
+        options = given_options(arguments)
+        return port.applied_to(load(options, file=arguments.config, environment=os.environ))
+
     config = read()
     _configure_logging(config)
     gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
@@ -63,27 +66,33 @@ def run(arguments: argparse.Namespace) -> Exit:
     if certificates is not None:
         os.environ["SSL_CERT_FILE"] = certificates
     faulthandler.enable()  # systemd's watchdog sends SIGABRT
-    manager = ServiceManager(os.environ)
     reloads = TaskSet()
+    reloaders: list[Reloader] = []
 
-    async def reload_when_wanted(reloader: Reloader) -> None:
+    async def reload_when_wanted() -> None:
         while True:
             await reload_wanted.wait()
             reload_wanted.clear()
-            manager.show(await reloader.reload())
+            manager.show(await reloaders[0].reload())
 
-    def ready(reloader: Reloader) -> None:
+    def ready(reloader: Reloader, proxy_listener: socket.socket | None) -> None:
+        is_first = not reloaders
+        reloaders[:] = [reloader]
+        if not is_first:
+            return
         # The loop's own handlers end with it, and SIGHUP would then kill the process.
         loop = asyncio.get_running_loop()
         signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(reload_wanted.set))
-        reloads.spawn(reload_when_wanted(reloader), name="reload")
+        reloads.spawn(reload_when_wanted(), name="reload")
+        if proxy_listener is not None:
+            port.keep_open(proxy_listener)
         manager.ready()
 
     def stopping() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         manager.stopping()
 
-    work = run_node(config, load=read, ready=ready)
+    work = run_node(config, load=read, ready=ready, proxy_listener=port.listener_for(config))
     return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=stopping))
 
 
@@ -134,49 +143,6 @@ async def until_signal(
             for number in codes:
                 signal.signal(number, signal.SIG_IGN)
     return codes[received[0]] if received else result or Exit.OK
-
-
-class ServiceManager:
-    """sd_notify(3); does nothing without ``NOTIFY_SOCKET``.
-
-    The event loop sends the watchdog pings, so systemd restarts a process whose loop hangs.
-    """
-
-    def __init__(self, environment: Mapping[str, str]) -> None:
-        # A leading @ stands for the abstract namespace (unix(7)).
-        self._address = re.sub("^@", "\0", environment.get("NOTIFY_SOCKET", ""))
-        # For the single executable, WATCHDOG_PID is the parent process, its loader.
-        is_own = environment.get("WATCHDOG_PID", "") in ("", str(os.getpid()), str(os.getppid()))
-        usec = environment.get("WATCHDOG_USEC", "")
-        self._watchdog_s = int(usec) / 1e6 if is_own and usec.isdecimal() else 0.0
-
-    def ready(self) -> None:
-        """Report readiness and start the watchdog pings."""
-        self._notify("READY=1")
-        if self._address and self._watchdog_s:
-            self._ping()
-
-    def show(self, text: str) -> None:
-        """Set the line that ``systemctl status`` shows."""
-        self._notify(f"STATUS={escaped(text)}")
-
-    def stopping(self) -> None:
-        """Log that a signal stops the node, and tell systemd (``STOPPING=1``, sd_notify(3))."""
-        log.info("stopping on a signal: running requests get a few seconds to finish")
-        self._notify("STOPPING=1")
-
-    def _notify(self, state: str) -> None:
-        if not self._address:
-            return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as channel:
-            try:
-                channel.sendto(state.encode(), self._address)
-            except OSError as error:
-                log.warning("cannot send %s to systemd: %s", state, error.strerror)
-
-    def _ping(self) -> None:
-        self._notify("WATCHDOG=1")
-        asyncio.get_running_loop().call_later(self._watchdog_s / _PINGS_PER_TIMEOUT, self._ping)
 
 
 def _configure_logging(config: Config) -> None:

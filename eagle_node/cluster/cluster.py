@@ -324,6 +324,11 @@ class Cluster:
         return self._membership.is_unreachable
 
     @property
+    def duplicates(self) -> Set[Address]:
+        """Where other processes with this node's id have answered."""
+        return self._membership.duplicates
+
+    @property
     def state(self) -> LeaseStatus | None:
         """Leader, voters, leases and settings as known here; None before this node takes part."""
         return self._leases.state if self._leases is not None else None

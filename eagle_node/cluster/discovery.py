@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import logging
 import math
+import zlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from ipaddress import ip_address
@@ -157,6 +158,8 @@ class Mdns:
         self._own = own
         self._found = found
         self._cluster = cluster_token(own.cluster)
+        self._name = f"{own.node_id}-{zlib.crc32(str(own.address).encode()):08x}"
+        """It depends on the address, so that clones with one id find each other."""
         self._nodes: dict[str, frozenset[Address]] = {}
         """By instance name; only nodes of this cluster, this one not among them."""
         self._tasks = TaskSet()
@@ -165,14 +168,13 @@ class Mdns:
         from zeroconf import NonUniqueNameException
         from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-        node_id = self._own.node_id
         host = self._own.address.host
         info = AsyncServiceInfo(
             MDNS_SERVICE,
-            f"{node_id}.{MDNS_SERVICE}",
+            f"{self._name}.{MDNS_SERVICE}",
             port=self._own.address.port,
             properties={"cluster": self._cluster, "version": __version__},
-            server=f"{node_id}.local.",
+            server=f"{self._name}.local.",
             addresses=[ip_address(host).packed],
             host_ttl=_MDNS_TTL_S,
             other_ttl=_MDNS_TTL_S,
@@ -189,7 +191,7 @@ class Mdns:
                 "another host on the network of %s announces node id %s: was its data directory "
                 "copied? this node is not announced",
                 host,
-                node_id,
+                self._own.node_id,
             )
         except BaseException:
             await self.__aexit__()
@@ -206,7 +208,7 @@ class Mdns:
     ) -> None:
         from zeroconf import ServiceStateChange
 
-        if name.partition(".")[0] == self._own.node_id:
+        if name.partition(".")[0] == self._name:
             return
         if state_change is ServiceStateChange.Removed:
             self._set(name, frozenset())

@@ -24,6 +24,8 @@ MAX_PARALLEL = 1
 requested layer shares a link of 50 Mbit/s for most of a second."""
 MAX_BLOBS = 1024
 """Blobs that may wait for their turn, however small."""
+_DELAY_S = 0.1
+"""A client's first requests arrive together with the prefetch request, and go first."""
 CACHE_SHARE = 4
 """What nobody has asked for yet takes at most this fraction of the cache."""
 UNREQUESTED_S = 600.0
@@ -32,7 +34,7 @@ manifests causes at most the limit in this time."""
 
 
 class Prefetcher:
-    """Prefetches blobs with the credentials of the client that got their manifest.
+    """Prefetches blobs with the credentials of the client that pulls their image.
 
     Invariant: the unrequested blobs of the last `UNREQUESTED_S` have at most ``limit`` bytes.
     """
@@ -100,6 +102,7 @@ class Prefetcher:
         return blob.digest in self._prefetched and not is_here
 
     async def _fetch(self, blob: BlobRef, credentials: Credentials) -> None:
+        await asyncio.sleep(_DELAY_S)
         async with self._slots:
             await self._scheduler.idle()
             await self._manager.cache.look_outside(blob.digest)

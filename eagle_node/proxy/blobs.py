@@ -53,6 +53,8 @@ class BlobHandler(Struct, frozen=True):
     authorizations: AuthorizationCache
     metrics: Metrics
     pulls: Pulls
+    on_request: Callable[[BlobRef, Credentials, bool], None]
+    """Called for each GET, with whether it is for the whole blob."""
 
     async def head(
         self, request: web.BaseRequest, blob: BlobRef, registry: RegistryApi | None = None
@@ -85,6 +87,7 @@ class BlobHandler(Struct, frozen=True):
             ranges = _range_header(request, blob)
             # containerd 2.1 sends "bytes=0-" with every request.
             is_whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
+            self.on_request(blob, credentials, is_whole)
             wish = await self.manager.request(blob, credentials, is_whole=is_whole)
             try:
                 reader = await BlobReader.open(self.manager, wish)

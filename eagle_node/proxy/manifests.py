@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 from aiohttp import hdrs, web
@@ -35,7 +35,9 @@ from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
 _DEDUPE_S = 60.0
-"""A manifest that is served to the same client again within this time starts no prefetch."""
+"""Within this time, a client starts the prefetch of an image only once."""
+_MAX_IMAGES = 128
+"""Served manifests that are remembered."""
 _MAX_NOTIFIED = 4096
 _MAX_PARALLEL = 64
 """Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
@@ -46,6 +48,9 @@ _STALE = '110 eagle-node "Response is Stale"'
 class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     """Asks the seeder of each blob of an image to prefetch it, with the client's credentials.
 
+    It waits until the client requests a whole layer. A manifest alone proves no pull: ``cosign
+    verify`` reads nothing else, ``skopeo inspect`` the config, and lazy pullers ranges.
+
     A failed request is not retried. Its blobs are fetched when a client requests them.
     """
 
@@ -55,6 +60,10 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     authorizations: AuthorizationCache
     clock: Clock = monotonic
     _tasks: TaskSet = field(default_factory=TaskSet)
+    _images: BoundedDict[BlobRef, Mapping[Digest, BlobDescriptor]] = field(
+        default_factory=lambda: BoundedDict(_MAX_IMAGES)
+    )
+    """The blobs of each served manifest, the latest last."""
     _quiet_until: BoundedDict[AuthorizationKey, float] = field(
         default_factory=lambda: BoundedDict(_MAX_NOTIFIED)
     )
@@ -63,19 +72,39 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
         """Cancel the notifications that are still running."""
         await self._tasks.cancel()
 
-    def manifest_served(
-        self, query: ManifestQuery, digest: Digest, blobs: Sequence[BlobDescriptor]
-    ) -> None:
-        """Start the prefetch requests for a manifest. Returns at once and never fails.
+    def manifest_served(self, manifest: BlobRef, blobs: Sequence[BlobDescriptor]) -> None:
+        """Remember the blobs of a manifest."""
+        self._images[manifest] = {blob.digest: blob for blob in blobs}
+
+    def blob_requested(self, blob: BlobRef, credentials: Credentials, is_whole: bool) -> None:
+        """Start the prefetch requests that follow from this. Returns at once and never fails.
 
         Blobs that this node has, or is downloading, are skipped.
         """
-        repository = query.repository
-        credentials = query.credentials
-        key = self.authorizations.key(BlobRef(repository, digest), credentials)
-        if self.clock() < self._quiet_until.get(key, 0.0):
+        manifest = self._latest_manifest_with(blob)
+        if manifest is None:
             return
-        self._quiet_until[key] = self.clock() + _DEDUPE_S
+        blobs = self._images[manifest]
+        if blobs[blob.digest].is_config:
+            # The seeder learns the size, which some registries do not send.
+            self._ask_seeders(blob.repository, [blobs[blob.digest]], credentials)
+        elif not is_whole:
+            del self._images[manifest]  # a lazy puller may read its small layers whole
+        else:
+            key = self.authorizations.key(manifest, credentials)
+            if self.clock() >= self._quiet_until.get(key, 0.0):
+                self._quiet_until[key] = self.clock() + _DEDUPE_S
+                self._ask_seeders(blob.repository, blobs.values(), credentials)
+
+    def _latest_manifest_with(self, blob: BlobRef) -> BlobRef | None:
+        for manifest, blobs in reversed(self._images.items()):
+            if blob.digest in blobs and manifest.repository == blob.repository:
+                return manifest
+        return None
+
+    def _ask_seeders(
+        self, repository: Repository, blobs: Iterable[BlobDescriptor], credentials: Credentials
+    ) -> None:
         by_seeder: dict[Address, list[BlobDescriptor]] = {}
         for blob in blobs:
             seeders = () if self.has_blob(blob.digest) else self.order(blob.digest)

@@ -192,6 +192,11 @@ class TrackerClient:
         """The shortest announce interval of the trackers; 0: unknown."""
         return min((r.interval_s for r in self._replies().values() if r.interval_s), default=0.0)
 
+    def duplicates(self) -> set[Address]:
+        """Where other nodes with this node's id are, by the latest replies."""
+        named = (reply.duplicate for reply in self._replies().values())
+        return {Address(each.host, each.port) for each in named if each is not None}
+
     def probe_targets(self) -> list[PeerAddress]:
         """The peers with which this node should measure its bandwidth."""
         return list({peer: None for r in self._replies().values() for peer in r.probe_targets})

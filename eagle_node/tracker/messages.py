@@ -212,7 +212,7 @@ def checksum_of(blobs: Mapping[Digest, HeldBlob]) -> int:
 
 
 class TrackerAddress(Struct, frozen=True):
-    """Where a tracker listens."""
+    """Where a tracker, or another node, listens."""
 
     host: str
     """IP address, canonical text."""
@@ -236,6 +236,8 @@ class AnnounceReply(Struct, frozen=True, kw_only=True):
     """The announce interval. A node that misses two is removed. 0: the node's own setting."""
     trackers: Annotated[tuple[TrackerAddress, ...], Meta(max_length=MAX_TRACKERS)] = ()
     """All trackers that share this one's database. The node calls them instead."""
+    duplicate: TrackerAddress | None = None
+    """Where another node with the same id listens."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):

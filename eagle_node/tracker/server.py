@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 import random
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -82,6 +83,8 @@ _LONG_ANNOUNCEMENT = 4 << 10
 _LARGE_BODY = 64 << 10
 """Bodies above this many bytes are parsed off the event loop."""
 _MAX_LOGGED = 1024
+_MAX_MOVES = 4096
+"""Changes of addresses that are remembered."""
 T = TypeVar("T")
 Call = TypeVar("Call", Announcement, PlanRequest)
 
@@ -143,6 +146,8 @@ class TrackerServer:
         """Where each node announces from, and until when no other caller can take its id."""
         self._logged_addresses: BoundedDict[NodeId, None] = BoundedDict(_MAX_LOGGED)
         """Nodes that were logged for calling from another address than they advertise."""
+        self._left_addresses: BoundedDict[tuple[NodeId, str, int], float] = BoundedDict(_MAX_MOVES)
+        """Hosts and ports that ids have left, and until when a return shows a second node."""
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -246,7 +251,9 @@ class TrackerServer:
         if len(await request.read()) > _LONG_ANNOUNCEMENT:
             async with self._long_announcements:
                 await asyncio.sleep(0)
-        announcement = self._with_checked_address(await _decoded(request, Announcement), request)
+        sent = await _decoded(request, Announcement)
+        announcement = self._with_checked_address(sent, request)
+        duplicate = self._find_duplicate(sent.node) if announcement is sent else None
         resend_all = await self.announce(announcement)
         node_id = announcement.node.node_id
         now = self._clock()
@@ -261,11 +268,25 @@ class TrackerServer:
             probe_targets=self._state.probe_targets(node_id, now),
             interval_s=interval_s,
             trackers=self._trackers,
+            duplicate=duplicate,
         )
         response = _json(reply)
         if interval_s > _IDLE_S and not (announcement.blobs or resend_all):
             response.force_close()
         return response
+
+    def _find_duplicate(self, node: NodeInfo) -> TrackerAddress | None:
+        """The other address of an id that returns to an address which it has just left."""
+        record = self._nodes.by_id.get(node.node_id)
+        if record is None or (record.info.host, record.info.port) == (node.host, node.port):
+            return None
+        other = record.info
+        now = self._clock()
+        until = now + MISSED_INTERVALS * self._state.interval_s
+        self._left_addresses[node.node_id, other.host, other.port] = until
+        if now > self._left_addresses.get((node.node_id, node.host, node.port), -math.inf):
+            return None
+        return TrackerAddress(other.host, other.port)
 
     async def _holders(self, request: web.Request) -> web.Response:
         """The live holders of a blob in ``group``, nearest to the node ``near``."""

@@ -92,6 +92,7 @@ def _files(place: Place, program: Path) -> dict[str, bytes]:
     doc = "usr/share/doc/eagle-node"
     files = {
         "lib/systemd/system/eagle-node.service": (debian / "eagle-node.service").read_bytes(),
+        "lib/systemd/system/eagle-node.socket": (debian / "eagle-node.socket").read_bytes(),
         "etc/eagle-node/config.toml": (debian / "config.toml").read_bytes(),
         f"{doc}/copyright": COPYRIGHT.encode(),
         f"{doc}/changelog.gz": gzipped(_changelog(place)),

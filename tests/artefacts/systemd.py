@@ -28,6 +28,7 @@ from tests.support.waiting import until, until_value
 DROP_INS = ROOT / "examples" / "systemd"
 NAME = "eagle-node"
 CONFIG = "etc/eagle-node/config.toml"
+PROXY = "http://127.0.0.1:14302/v2/"
 ADDRESS = "10.77.200.1"
 MAX_EXPOSURE = 2.0
 """The highest accepted score of ``systemd-analyze security``, out of ten."""
@@ -68,6 +69,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _starts(host)
                 await _pulls(host, net, directory)
                 await _check_restart(host)
+                await check_open_port(host)
                 await _check_sandbox(host)
                 await _check_virtual_ip(host)
                 await _check_config_error(host)
@@ -196,6 +198,51 @@ async def _check_restart(host: Machine) -> None:
     assert (await status(host))["cache"]["blobs"] > 0
 
 
+async def check_open_port(host: Machine) -> None:
+    """The proxy's port is open during a restart and after a crash, but not without a node."""
+    await _stays_open(host, "restart")
+    await _stays_open(host, "kill", "--signal=KILL")
+    for address in ("0.0.0.0:14302", "127.0.0.1:14312"):
+        old = configure(host, f'proxy-listen = "{address}"\n', first=True)
+        await _restarts(host)
+        assert re.findall(r"\S+:143[01]2\b", await host.run("ss", "-Hltn")) == [address]
+        (host.root / CONFIG).write_text(old)
+    await _restarts(host)
+    old = configure(host, 'api-listen = "192.0.2.1:1"\n', first=True)
+    await host.refuses("systemctl", "restart", NAME)
+    assert not await _is_proxy_open(host), "a node that cannot start holds its port"
+    (host.root / CONFIG).write_text(old)
+    await _restarts(host)
+    await host.run("systemctl", "stop", NAME)
+    assert not await _is_proxy_open(host), "a stopped node holds its port"
+    await host.run("systemctl", "start", f"{NAME}.socket")
+    assert (await http.get(PROXY, namespace=host.namespace)).status == 200
+    await _stays_open(host, "restart")
+    await host.run("systemctl", "stop", f"{NAME}.socket", NAME)
+    await host.run("systemctl", "reset-failed", NAME)
+    await _restarts(host)
+
+
+async def _stays_open(host: Machine, *command: str) -> None:
+    """The next process of the service has the same socket, and answers."""
+
+    async def inode() -> list[str]:
+        return re.findall(r"ino:\d+", await host.run("ss", "-Hltne", "sport", "=", ":14302"))
+
+    await until_ready(host.namespace)
+    before = await inode()
+    old = await host.shows(NAME, "MainPID")
+    await host.run("systemctl", *command, NAME)
+    await _until(lambda: host.shows(NAME, "MainPID"), lambda pid: pid != old)
+    assert (await http.get(PROXY, namespace=host.namespace)).status == 200
+    assert before
+    assert await inode() == before
+
+
+async def _is_proxy_open(host: Machine) -> bool:
+    return ":14302" in await host.run("ss", "-Hltn")
+
+
 async def _check_sandbox(host: Machine) -> None:
     """The service has no capabilities, sees only its processes, and writes only its directory."""
     _drop_in(host, "probe.conf", PROBE)
@@ -283,6 +330,7 @@ async def _check_single_executable(host: Machine, executable: Path) -> None:
     command = f"/opt/{executable.name} run --config /{CONFIG}"
     _drop_in(host, "executable.conf", f"[Service]\nExecStart=\nExecStart={command}\n")
     await _restarts(host)
+    await _stays_open(host, "restart")
     loader = await host.shows(NAME, "MainPID")
     await reload(host, "configuration reloaded")
     assert await host.shows(NAME, "MainPID") == loader

@@ -51,7 +51,7 @@ from eagle_node.cluster.swim.transport import (
 )
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, StartError, Unavailable
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, peer_address
@@ -120,12 +120,15 @@ def next_incarnation(path: Path) -> int:
     cannot be read or written.
     """
     try:
-        text = path.read_text(encoding="ascii").strip()
-    except (FileNotFoundError, UnicodeDecodeError):
-        text = ""
+        text = path.read_text(encoding="ascii", errors="replace").strip()
+        if not text.isdecimal() or len(text) >= 20:
+            set_aside(path, "it holds no number")
+            text = "0"
+    except FileNotFoundError:
+        text = "0"
     except OSError as error:
         raise StartError(f"cannot read {path}: {error.strerror}") from error
-    starts = int(text) % MAX_STARTS + 1 if text.isdecimal() and len(text) < 20 else 1
+    starts = int(text) % MAX_STARTS + 1
     try:
         write_atomically(path, f"{starts}\n".encode(), is_durable=True)
     except OSError as error:
@@ -165,6 +168,8 @@ class Membership:
         self.on_change: list[Callable[[Change], None]] = []
         self.join_failures: dict[Address, JoinFailure] = {}
         """The join addresses whose last dial failed."""
+        self.duplicates: set[Address] = set()
+        """Where other processes with this node's id have answered."""
         self._swim = SwimNode(
             own, timing=_TIMING, rng=random.Random(), instance=secrets.randbits(64), now=monotonic()
         )
@@ -275,9 +280,10 @@ class Membership:
                         work = self._check_process(member)
                         self._tasks.spawn(work, name=f"process check at {member.address}")
                 case DuplicateId(address):
-                    log.error(
+                    self.duplicates.add(address)
+                    log.warning(
                         "node id %s is used here at %s and also at %s: was the data directory "
-                        "copied? Stop one of them and remove node-id from its data directory",
+                        "copied? One of them takes a new id",
                         swim.own.node_id,
                         self.address,
                         address,

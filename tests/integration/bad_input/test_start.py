@@ -7,7 +7,6 @@ import socket
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from tests.support.node import ANY_PORT, EAGLE_NODE, ELECTED, eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import pull_blob
+from tests.support.scripted_image import ScriptedImage
 
 NOBODY = 65534
 
@@ -77,29 +77,47 @@ async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path)
         )
 
 
-@pytest.mark.parametrize(
-    ("name", "newer"),
-    [
-        *product(("cache/index", "manifests", "permissions", "tracker"), (True, False)),
-        ("raft", True),
-    ],
-)
-async def test_a_database_that_cannot_be_used(tmp_path: Path, name: str, newer: bool) -> None:
-    """A newer version's file is left as it is, a damaged one too; the line names the file."""
+@pytest.mark.parametrize("name", ["cache/index", "manifests", "permissions", "tracker", "raft"])
+async def test_a_database_of_a_newer_release_is_named_and_kept(tmp_path: Path, name: str) -> None:
     flags, path = ELECTED if name == "raft" else (), tmp_path / "data" / f"{name}.sqlite"
     async with eagle_node(tmp_path, *flags) as node:
         await node.terminate()
-    if newer:
-        with closing(sqlite3.connect(path)) as connection:
-            connection.execute("PRAGMA user_version = 9999")
-    else:
-        path.write_bytes(b"this is no database" * 1000)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("PRAGMA user_version = 9999")
     before = path.read_bytes()
     line = await _failure(tmp_path / "data", *flags)
     assert str(path) in line
     assert "--data-dir" in line
-    assert ("newer eagle-node" in line) is newer
+    assert "newer eagle-node" in line
     assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize("kept_bytes", [0, 4096], ids=["all", "behind the first page"])
+async def test_damaged_state_files_are_set_aside(tmp_path: Path, kept_bytes: int) -> None:
+    """The node serves, its cached blobs stay, and its tracker knows them again."""
+    data = tmp_path / "data"
+    async with (
+        scripted_origin() as origin,
+        eagle_node(tmp_path, *origin.flags, *ELECTED) as node,
+    ):
+        image = ScriptedImage(origin, "latest")
+        await image.pull(node)
+        await node.until_holders(image.blobs[0], 1)
+        await node.terminate()
+        small = [data / name for name in ("node-id", "incarnation", "permissions.key")]
+        for path in small:
+            path.write_bytes(b"\xff\x00")
+        databases = list(data.rglob("*.sqlite"))
+        for path in databases:
+            content = path.read_bytes()
+            path.write_bytes(content[:kept_bytes].ljust(len(content), b"\xff"))
+        await node.start()
+        await image.pull(node)
+        await node.until_holders(image.blobs[0], 1)
+        for path in {*small, *databases} - {data / "files.sqlite"}:  # no pull reads that one
+            await node.until_logged(f"{path}.damaged")
+        assert len(origin.gets(image.blobs[0])) == 1
+        assert "Traceback" not in node.log()
 
 
 async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None:
@@ -125,12 +143,6 @@ async def test_a_data_directory_of_another_user_cannot_be_used(tmp_path: Path) -
     line = await _failure(closed, prefix=without)
     assert "ermission denied" in line
     assert "--data-dir" in line
-
-
-async def test_a_damaged_node_id(tmp_path: Path) -> None:
-    """The line says which file to remove."""
-    (tmp_path / "node-id").write_text("not an id\n")
-    assert "node-id" in await _failure(tmp_path)
 
 
 async def test_a_missing_cluster_key_is_status_2(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import KIB, MIB, ROOT, write
+from tests.support import KIB, MIB, ROOT, http, write
 from tests.support.clients import CLIENTS, Route, containerd, dockerd, skopeo
 from tests.support.clients.registries_conf import write_policy, write_registries_conf
 from tests.support.clients.route import OFFLINE, short_directory
@@ -31,7 +31,7 @@ from tests.support.images import (
 from tests.support.node import EAGLE_NODE
 from tests.support.origin import NAME, Behaviour
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, traffic
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, traffic
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until, until_value
@@ -82,6 +82,23 @@ async def test_a_client_tells_registries_apart_and_outlives_the_node(
         await push(late, here.registry, REPOSITORY, "late")
         await node.kill()
         assert await client.pull(f"{NAME}/{REPOSITORY}:late") == late.digest
+
+
+async def test_skopeo_inspect_and_ranges_start_no_prefetch(tmp_path: Path) -> None:
+    """Prefetches run in order, so those of a later image come after any of the first."""
+    read, pulled = (files_image(tmp_path / seed, [MIB, MIB], seed=seed) for seed in "ab")
+    async with site(tmp_path, image=read) as here:
+        await push(pulled, here.registry, REPOSITORY, "pulled")
+        node = await here.node("node")
+        inspect = ["skopeo", "inspect", "--tls-verify=false", "--no-tags"]
+        for tag in ("latest", "pulled"):
+            await run([*inspect, f"docker://{node.proxy_address}/{NAME}/{REPOSITORY}:{tag}"])
+        await http.get(blob_url(node, read.layers[0].digest), headers={"Range": "bytes=0-1"})
+        await pull_blob(node, pulled.layers[0].digest)
+        await until_value(here.registry.blob_bytes, lambda sent: pulled.layers[1].digest in sent)
+        sent = await here.registry.blob_bytes()
+        assert sent[read.layers[0].digest] < MIB
+        assert read.layers[1].digest not in sent
 
 
 async def test_a_container_starts_from_a_pulled_image(tmp_path: Path) -> None:

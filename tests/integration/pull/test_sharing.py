@@ -142,15 +142,16 @@ async def _read_manifest(node: Node, image: Image, reference: str, **headers: st
     )
 
 
-async def test_a_manifest_request_prefetches_each_layer_once(tmp_path: Path) -> None:
+async def test_a_request_for_one_layer_prefetches_each_other_one_once(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", size=3 * MIB)
     async with site(tmp_path, image=image) as here:
         seeder, node = await here.nodes("a", "b")
         references = ("latest", image.digest) * 3
         await asyncio.gather(*(_read_manifest(node, image, each) for each in references))
+        await pull_blob(node, image.layers[0].digest)
         await seeder.until_cached(len(image.blobs))
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
-        assert (await node.status())["cache"]["blobs"] == 0
+        await node.until_cached(1)
         await pull_image(node, image)
         assert await here.registry.blob_bytes() == {blob.digest: blob.size for blob in image.blobs}
 
@@ -161,6 +162,7 @@ async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_pa
         seeder, node = await here.nodes("a", "b")
         await refusal(manifest_url(node, "latest"), status=401)
         await _read_manifest(node, image, "latest", Authorization=USER.header)
+        await pull_blob(node, image.layers[-1].digest, headers={"Authorization": USER.header})
         await seeder.until_cached(len(image.blobs))
         for blob in image.layers[:2]:
             for each in (node, seeder):
@@ -169,17 +171,11 @@ async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_pa
         await pull_blob(node, image.layers[0].digest, headers={"Authorization": USER.header})
 
 
-async def test_nothing_is_prefetched_for_a_head_or_an_index_or_when_off(tmp_path: Path) -> None:
-    async with scripted_site(tmp_path) as here:
-        origin, image = here.registry, ScriptedImage(here.registry, "latest", [2 * MIB])
-        named = {"mediaType": MANIFEST_TYPE, "digest": image.digest, "size": 200}
-        origin.add_manifest("index", json.dumps({"manifests": [named]}).encode())
-        node, without = await here.node("a"), await here.node("b", "--prefetch", "0")
-        await http.download(manifest_url(node, "index"))
-        assert (await http.request("HEAD", manifest_url(node, image.digest))).status == 200
-        await image.manifest(without, "latest")
+async def test_nothing_is_prefetched_when_it_is_off(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path, "--prefetch", "0") as here:
+        image = ScriptedImage(here.registry, "latest")
+        node = await here.node("a")
+        await image.manifest(node, "latest")
+        await pull_blob(node, image.blobs[0])
         await asyncio.sleep(0.3)
-        assert origin.gets(image.blobs[0]) == []
-        await image.manifest(node, image.digest)
-        await node.until_cached(1)
-        assert len(origin.gets(image.blobs[0])) == 1
+        assert here.registry.gets(image.blobs[1]) == []

@@ -26,6 +26,7 @@ async def problems(directory: Path, reserve: int = 0, **failed: str) -> tuple[No
             trust=Trust.KEY,
             key_file=None,
             configuration=lambda: iter(()),
+            clones=lambda: iter(()),
         ).now()
 
 

@@ -10,8 +10,15 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from eagle_node.app.identity import advertised_host, lock_data_dir, missing_family, node_id
+from eagle_node.app.identity import (
+    advertised_host,
+    keeps_id,
+    lock_data_dir,
+    missing_family,
+    node_id,
+)
 from eagle_node.common.errors import StartError
+from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 
 HOLDER = """
@@ -43,8 +50,17 @@ def test_a_missing_address_family_is_detected(own: str, others: str, missing: st
 
 def test_a_node_id_that_cannot_be_written_is_a_start_error(tmp_path: Path) -> None:
     with pytest.raises(StartError, match=r"cannot write .*node-id"):
-        node_id(tmp_path / "missing")
-    assert node_id(tmp_path) == node_id(tmp_path)
+        node_id(tmp_path / "missing", "192.0.2.1")
+
+
+def test_an_id_outlasts_a_new_address_and_stays_on_the_host_that_made_it(tmp_path: Path) -> None:
+    """Of two nodes with one id, exactly one keeps it."""
+    low, home, high = (Address(f"192.0.2.{number}", 14301) for number in (1, 2, 3))
+    shared = node_id(tmp_path, home.host)
+    assert node_id(tmp_path, high.host) == shared
+    for keeper, other in ((home, low), (home, high), (low, high)):
+        assert keeps_id(shared, keeper, other)
+        assert not keeps_id(shared, other, keeper)
 
 
 def test_a_process_holds_the_lock_until_it_is_killed(tmp_path: Path) -> None:

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cli.run import JsonLines, ServiceManager, TextLines
+from eagle_node.cli.run import JsonLines, TextLines
+from eagle_node.cli.systemd import ServiceManager
 from eagle_node.common.tracing import request_id
 from tests.support.process import running
 

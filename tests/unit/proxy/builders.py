@@ -144,7 +144,7 @@ async def proxying(
         proxy = Proxy(
             config,
             listener,
-            blobs=BlobHandler(node.manager, authorizations, metrics, pulls),
+            blobs=BlobHandler(node.manager, authorizations, metrics, pulls, lambda *_: None),
             manifests=ManifestHandler(
                 manifests, Logins(client, authorizations), metrics, pulls, lambda *_: None
             ),

@@ -15,10 +15,10 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.proxy.manifests import PrefetchNotifier
-from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import Repository
+from eagle_node.registry.names import BlobRef, Repository
 from tests.support.origin import NAME
 from tests.unit.proxy.builders import (
     RunningProxy,
@@ -203,11 +203,12 @@ class Seeders:
         raise Unavailable("down")
 
     def start(self, authorization: str | None) -> None:
-        query = ManifestQuery(REPOSITORY, DIGEST, "GET", (), client_credentials(authorization))
-        self.notifier.manifest_served(query, DIGEST, BLOBS)
+        self.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS)
+        last = BlobRef(REPOSITORY, BLOBS[-1].digest)
+        self.notifier.blob_requested(last, client_credentials(authorization), True)
 
     async def serve(self, authorization: str | None = None) -> int:
-        """Serve the manifest. Returns the number of prefetch requests so far."""
+        """Serve the manifest and a layer. Returns the number of prefetch requests so far."""
         self.start(authorization)
         await asyncio.sleep(0)
         await self.notifier.aclose()
@@ -235,7 +236,17 @@ async def test_cached_blobs_are_not_prefetched() -> None:
     assert await seeders.serve("Basic other") == 1
 
 
-async def test_a_manifest_starts_one_prefetch_per_client_and_minute() -> None:
+async def test_nothing_is_prefetched_for_a_client_that_has_read_a_range() -> None:
+    seeders = Seeders()
+    seeders.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS)
+    for blob, is_whole in ((BLOBS[-1], False), (BLOBS[-2], True)):
+        asked = BlobRef(REPOSITORY, blob.digest)
+        seeders.notifier.blob_requested(asked, client_credentials(None), is_whole)
+    await asyncio.sleep(0)
+    assert seeders.requests == []
+
+
+async def test_an_image_starts_one_prefetch_per_client_and_minute() -> None:
     seeders = Seeders()
     assert [await seeders.serve(client) for client in (None, None, "Basic other")] == [2, 2, 4]
     seeders.now = 61.0
