@@ -92,7 +92,7 @@ async def test_a_database_of_a_newer_release_is_named_and_kept(tmp_path: Path, n
     assert path.read_bytes() == before
 
 
-@pytest.mark.parametrize("kept_bytes", [0, 4096], ids=["all", "behind the first page"])
+@pytest.mark.parametrize("kept_bytes", [pytest.param(0, marks=pytest.mark.slow), 4096])
 async def test_damaged_state_files_are_set_aside(tmp_path: Path, kept_bytes: int) -> None:
     """The node serves, its cached blobs stay, and its tracker knows them again."""
     data = tmp_path / "data"
