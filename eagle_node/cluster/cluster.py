@@ -15,6 +15,7 @@ from msgspec import Struct
 from eagle_node import __version__
 from eagle_node.cluster.discovery import Discovery, LocalNode
 from eagle_node.cluster.etcd import EtcdLeases
+from eagle_node.cluster.fitness import Fitness, Impairment
 from eagle_node.cluster.lease_store import (
     ROLE_COUNTS,
     VIP,
@@ -28,13 +29,13 @@ from eagle_node.cluster.lease_store import (
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.cluster.swim.members import Change, MemberJoined
-from eagle_node.cluster.swim.messages import Member, NodeMetadata
+from eagle_node.cluster.swim.messages import Member, MemberState, NodeMetadata
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp
 from eagle_node.common.errors import Finding, Unavailable, error, warning
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address
+from eagle_node.common.net import Address, interface_addresses
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
@@ -62,6 +63,8 @@ _MAX_LISTED = 3
 """A finding lists this many addresses and counts the rest."""
 _MAX_FINDINGS = 8
 """A DNS name may have many addresses, each with its own error."""
+_FIT = Fitness()
+_LEAST_FIT = Fitness(frozenset(Impairment), frozenset(Impairment))
 
 
 class RoleHolders(Struct, frozen=True):
@@ -101,7 +104,9 @@ def role_holders(
     return RoleHolders(holders, addresses)
 
 
-def node_metadata(config: Config, roles: Collection[Role] = (), link_rate: int = 0) -> NodeMetadata:
+def node_metadata(
+    config: Config, roles: Collection[Role] = (), link_rate: int = 0, fitness: Fitness = _FIT
+) -> NodeMetadata:
     """The metadata of this node with ``roles``; raises `UsageError` if it is too large.
 
     ``link_rate``: measured bytes/s; 0: unknown.
@@ -122,6 +127,8 @@ def node_metadata(config: Config, roles: Collection[Role] = (), link_rate: int =
         version=__version__,
         upload_rate=min(rates, default=0),
         vip="" if config.vip is None else str(config.vip.ip),
+        impairments=tuple(sorted(fitness.recent)),
+        lasting_impairments=tuple(sorted(fitness.lasting)),
     )
 
 
@@ -141,6 +148,8 @@ def candidate_of(member: Member, joined_at: float, *, in_raft: bool = True) -> C
         current_roles=_set(*meta.roles),
         joined_at=joined_at,
         upload_rate=meta.upload_rate,
+        impairments=_set(*meta.impairments),
+        lasting_impairments=_set(*meta.lasting_impairments),
     )
 
 
@@ -230,12 +239,14 @@ class Cluster:
         self._roles_update: asyncio.Handle | None = None
         self._logged_roles: frozenset[Role] = frozenset()
         self._link_rate = 0
+        self._fitness = _FIT
         self._vips: Set[str] = frozenset()
         self._moved = asyncio.Event()
         self._is_moving = False
         """Whether this node is joining again at a new address, with an incomplete member list."""
 
     async def __aenter__(self) -> Self:
+        node_metadata(self._config, ELECTABLE, fitness=_LEAST_FIT)  # it must fit later, too
         await self._open()
         if self._keys is not None:
             self._keys.on_change.append(lambda keys: self._membership.use_keys(keys))
@@ -313,10 +324,22 @@ class Cluster:
         return found | {each.host for each in self._discovery.addresses()}
 
     def other_hosts(self) -> Set[str]:
-        """The IP addresses of the other live members or, if there are none, of the join targets."""
-        members = self.members().items()
-        found = {each.address.host for node, each in members if node != self._node_id}
-        return found or {each.host for each in self._discovery.addresses()}
+        """The IP addresses of the members on other hosts or, without any, of the join targets.
+
+        An address that this host has too says nothing: hosts behind NAT may all have the same.
+        """
+        found = {each.address.host for each in self.members().values()}
+        found -= {self._host, *interface_addresses()}
+        return found or self._discovery.hosts()
+
+    def answers_gossip(self, address: Address) -> bool:
+        """Whether a member at ``address`` is alive, and not suspected."""
+        alive = (each for each in self.members().values() if each.state is MemberState.ALIVE)
+        return address not in self.silent_addresses() and any(e.address == address for e in alive)
+
+    def silent_addresses(self) -> Set[Address]:
+        """The members, live or dead, that have answered none of the latest probes over UDP."""
+        return self._membership.silent_addresses()
 
     @property
     def is_unreachable(self) -> bool:
@@ -356,6 +379,10 @@ class Cluster:
             found.append(warning("cluster", text, remedy))
         elif not leases.state.is_available:
             found.append(leases.why_unavailable())
+        if Impairment.CPU in self._fitness.lasting:
+            text = "this node is short of CPU, so pulls through it are slow"
+            remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
+            found.append(warning("cpu", text, remedy))
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""
@@ -372,6 +399,14 @@ class Cluster:
         """Gossip this node's link rate in bytes/s. Slow nodes get no roles."""
         if abs(rate - self._link_rate) > _MIN_RATE_CHANGE * self._link_rate:
             self._link_rate = rate
+            self._update_roles()
+
+    def note_fitness(self, fitness: Fitness) -> None:
+        """Gossip this node's impairments. Its roles move if other nodes are fitter."""
+        for each in sorted(fitness.lasting - self._fitness.lasting):
+            log.warning("this node is impaired (%s): it leaves its roles to fitter nodes", each)
+        if fitness != self._fitness:
+            self._fitness = fitness
             self._update_roles()
 
     def move(self, host: str) -> None:
@@ -491,7 +526,7 @@ class Cluster:
         for role in sorted(self._logged_roles - roles):
             log.info("this node is no longer a %s", role)
         self._logged_roles = roles
-        meta = node_metadata(self._config, roles, self._link_rate)
+        meta = node_metadata(self._config, roles, self._link_rate, self._fitness)
         if meta != self._membership.own.meta:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only

@@ -11,8 +11,8 @@ import hashlib
 import logging
 import math
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from ipaddress import ip_address
 from itertools import islice
 from typing import TYPE_CHECKING, Self
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 from msgspec import Struct
 
 from eagle_node import __version__
+from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address, is_of_this_host, parse_ip
@@ -111,6 +112,31 @@ class Dns:
                 raise error
         found = {address: ttl_s for each in answers for address, ttl_s in each.items()}
         return dict.fromkeys(found, 0.0) if errors else found
+
+
+async def resolve_names(targets: Sequence[JoinTarget], dns_server: Address | None) -> set[str]:
+    """The IP addresses of ``targets``, as far as DNS tells them in time; empty if none is a name.
+
+    They tell a starting node which of its addresses leads to the others.
+    """
+    named = [each for each in targets if not isinstance(each, MdnsTarget)]
+    found = {each for each in named if isinstance(each, Address) and parse_ip(each.host)}
+    names = [each for each in named if each not in found]
+    if not names:
+        return set()
+
+    async def resolve(dns: Dns, target: Address | DnsTarget) -> None:
+        with suppress(Unavailable, TimeoutError):
+            async with patience.timeout(_DNS_TIMEOUT_S):
+                found.update(await dns.find(target))
+
+    async with aclosing(Dns(dns_server)) as dns:
+        await asyncio.gather(*(resolve(dns, each) for each in names))
+    return _hosts(found)
+
+
+def _hosts(addresses: Iterable[Address]) -> set[str]:
+    return {each.host for each in addresses}
 
 
 @contextmanager
@@ -287,6 +313,10 @@ class Discovery:
         """The last addresses of these targets or of all, without this node's. Hosts are IPs."""
         found = {each for target in targets or self.targets for each in self._found.get(target, ())}
         return frozenset(each for each in found if not self._own.listens_at(each))
+
+    def hosts(self) -> set[str]:
+        """The IP addresses of all targets, this host's among them."""
+        return _hosts(each for found in self._found.values() for each in found)
 
     async def changes(self) -> AsyncIterator[frozenset[Address]]:
         """Yield `addresses` after each change, to one consumer."""

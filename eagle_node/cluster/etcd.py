@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.cluster.fitness import Grace, grace_for
 from eagle_node.cluster.lease_store import (
     Candidate,
     HeldLease,
@@ -29,6 +30,7 @@ from eagle_node.cluster.lease_store import (
     uptime,
 )
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
+from eagle_node.common import patience
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import error_text, new_session, read_body
 from eagle_node.common.text import printable
@@ -117,7 +119,7 @@ class _EtcdClient:
             try:
                 headers = await self._authorization() if method != _LOG_IN else {}
                 post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
-                async with asyncio.timeout(_REQUEST_TIMEOUT_S), post as response:
+                async with patience.timeout(_REQUEST_TIMEOUT_S), post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)
@@ -195,6 +197,7 @@ class EtcdLeases(LeaseStore):
         self._process = secrets.token_hex(8)
         self._leases: dict[str, _LeaseKey] = {}
         self._settings: dict[str, str] = {}
+        self._grace = Grace()
         self._failure = ""
         """The error of the last attempt."""
 
@@ -271,11 +274,18 @@ class EtcdLeases(LeaseStore):
     def _cluster(self) -> ClusterState:
         """The state that was read, without the holders of expired leases."""
         now = uptime()
-        leases = tuple(
-            LeaseRecord(name, each.value.holder if now < each.free_at else None, each.value.epoch)
-            for name, each in sorted(self._leases.items())
-        )
-        return ClusterState(leases, self._settings)
+        leases = []
+        for name, each in sorted(self._leases.items()):
+            is_held = now < each.free_at or now < each.free_at + self._grace_s(each.value.holder)
+            leases.append(
+                LeaseRecord(name, each.value.holder if is_held else None, each.value.epoch)
+            )
+        return ClusterState(tuple(leases), self._settings)
+
+    def _grace_s(self, holder: NodeId | None) -> float:
+        """How long an expired lease waits for its holder; not at all if gossip has lost it."""
+        member = next((each for each in self._members() if each.node_id == holder), None)
+        return grace_for(member.lasting_impairments, self._grace.seconds()) if member else 0.0
 
     def _due(self, members: tuple[Candidate, ...]) -> list[str]:
         """The leases to write: this node's own, and the free ones that are planned for it."""

@@ -6,6 +6,7 @@ The stores are the built-in raft (`raft.service.RaftLeases`) and etcd (`etcd.Etc
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -15,6 +16,7 @@ from typing import Self
 
 from msgspec import Struct
 
+from eagle_node.cluster.fitness import Impairment
 from eagle_node.cluster.raft.messages import MAX_TEXT, ClusterState, LeaseRecord
 from eagle_node.common.errors import Finding, UsageError
 from eagle_node.common.net import Address
@@ -32,6 +34,25 @@ _SLOW = 1 / 3
 """A link below this fraction of the median rate is slow. Measured rates vary by half."""
 _FAST = 12_500_000
 """Upper bound of that median in bytes/s. Busy hosts measure less than their fast links carry."""
+
+
+class _Handicap(enum.IntEnum):
+    NONE = 0
+    SLOW = 1
+    """It holds a lease only if there are not enough better nodes."""
+    UNABLE = 2
+    """It holds a lease only if there is no better node at all."""
+
+
+_HANDICAPS: Mapping[tuple[str, str], _Handicap] = {
+    (Role.SEEDER, Impairment.CPU): _Handicap.SLOW,
+    (Role.SEEDER, Impairment.DISK): _Handicap.UNABLE,
+    (Role.SEEDER, Impairment.NETWORK): _Handicap.UNABLE,
+    (Role.SEEDER, Impairment.REGISTRY): _Handicap.UNABLE,
+    (Role.TRACKER, Impairment.CPU): _Handicap.SLOW,
+    (Role.TRACKER, Impairment.DISK): _Handicap.SLOW,
+    (Role.TRACKER, Impairment.NETWORK): _Handicap.UNABLE,
+}
 
 
 def uptime() -> float:
@@ -56,6 +77,10 @@ class Candidate(Struct, frozen=True):
     """When this node first saw it."""
     upload_rate: int = 0
     """Bytes/s that it can or may send; 0: unknown."""
+    impairments: frozenset[str] = frozenset()
+    """`Fitness.recent`."""
+    lasting_impairments: frozenset[str] = frozenset()
+    """`Fitness.lasting`."""
 
 
 class HeldLease(Struct, frozen=True):
@@ -188,24 +213,33 @@ def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str
             is_valid = setting.isascii() and setting.isdigit() and len(setting) < 4
             wanted = min(max(int(setting) if is_valid else count, len(fixed)), MAX_LEASES_PER_ROLE)
             holders = {f"{role}-{n}": held.get(f"{role}-{n}") for n in range(wanted)}
-            _remove_slow(able, holders.values(), fixed)
+            _remove_unfit(role, able, holders.values(), fixed)
         planned |= _assign(role, holders, able, fixed)
     return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
 
 
-def _remove_slow(
-    able: dict[NodeId, Candidate], holders: Collection[NodeId | None], fixed: set[NodeId]
+def _remove_unfit(
+    role: str, able: dict[NodeId, Candidate], holders: Collection[NodeId | None], fixed: set[NodeId]
 ) -> None:
-    """Remove slow nodes, ``holders`` last, as long as one node remains for each lease.
+    """Remove the nodes with a `_Handicap` as far as better ones remain, ``holders`` last.
 
-    A seeder's uplink limits every download of its blobs.
+    A holder is judged by its lasting impairments, any other node by its recent ones. So no role
+    moves when all nodes get the same impairment at about the same time.
     """
     rates = sorted(each.upload_rate for each in able.values() if each.upload_rate)
-    minimum = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
-    slow = {node for node, each in able.items() if 0 < each.upload_rate < minimum} - fixed
-    spare = max(0, len(able) - len(holders))
-    for node in sorted(slow, key=lambda node: (node in holders, node))[:spare]:
-        del able[node]
+    min_rate = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
+
+    def handicap(each: Candidate, *, is_holder: bool) -> _Handicap:
+        link = _Handicap.SLOW if 0 < each.upload_rate < min_rate else _Handicap.NONE
+        names = each.lasting_impairments if is_holder else each.impairments
+        return max([link, *(_HANDICAPS.get((role, name), _Handicap.NONE) for name in names)])
+
+    can_any_work = any(handicap(each, is_holder=False) < _Handicap.UNABLE for each in able.values())
+    found = {node: handicap(each, is_holder=node in holders) for node, each in able.items()}
+    unfit = [node for node in found if found[node] and node not in fixed]
+    for node in sorted(unfit, key=lambda node: (-found[node], node in holders, node)):
+        if len(able) > len(holders) or (can_any_work and found[node] is _Handicap.UNABLE):
+            del able[node]
 
 
 def _assign(

@@ -11,7 +11,10 @@ from weakref import WeakKeyDictionary
 _STEP_S = 0.25
 """A timeout counts in steps. A step counts for no more than this, however late it ends."""
 _MIN_STEPS = 4
-_SAMPLE_S = 0.5
+_SAMPLE_S = 0.47
+"""No multiple of a cgroup's period of 0.1 s. Each sample would find the quota just renewed."""
+_LATE = 0.03
+"""The `lateness` of timers that are 15 ms late, as under a cgroup's limit."""
 _MEMORY_S = 5.0
 """The time constant of `lateness`."""
 
@@ -59,6 +62,11 @@ def lateness() -> float:
     if loop not in _samplers:
         _samplers[loop] = _Sampler()
     return _samplers[loop].share
+
+
+def is_late() -> bool:
+    """Whether this process is short of CPU, and so probably are others that do the same work."""
+    return lateness() >= _LATE
 
 
 class _Sampler:

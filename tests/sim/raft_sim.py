@@ -104,6 +104,8 @@ class Simulation:
         self.rng = Random(seed)
         self.faults = faults or Faults()
         self.timing = timing
+        self.grace_s = 0.0
+        """What all hosts add to their timeouts."""
         self.checks = Checks()
         self.healing_s = 0.0
         """The time from the end of all faults until the cluster is healthy."""
@@ -215,6 +217,12 @@ class Simulation:
         if restart_in_s is not None:
             self._later(restart_in_s, host, partial(self.start, host))
 
+    def stall(self, host: Host, seconds: float) -> None:
+        """Let the events of a host wait, unless they wait already."""
+        if host.busy_until <= self.now:
+            host.busy_until = self.now + seconds
+            self._later(seconds, host, partial(self._handle, host))
+
     def set_members(self, members: Sequence[Candidate]) -> None:
         """Change what gossip reports to all hosts."""
         self.members = tuple(members)
@@ -281,7 +289,7 @@ class Simulation:
         """Events wait while the host writes to its disk."""
         host.inbox += new
         while host.inbox and host.node is not None and host.busy_until <= self.now:
-            effects = host.node.handle(host.inbox.popleft(), host.clock(self.now))
+            effects = host.node.handle(host.inbox.popleft(), host.clock(self.now), self.grace_s)
             if (due := host.node.due) != host.tick_at:
                 host.tick_at = due
                 self._later(host.real(due) - self.now + 0.001, host, partial(self._tick, host, due))
@@ -448,6 +456,7 @@ def run_scenario(seed: int, seconds: float = 6.0) -> Simulation:
     )
     timing = replace(TIMING, compact_after=2) if seed % 2 else TIMING
     sim = Simulation(seed, size, formed, faults, timing)
+    sim.grace_s = 2.0 if seed % 5 == 4 else 0.0
     if not formed:
         sim.cut(sim.hosts[: rng.randrange(size)])
     try:

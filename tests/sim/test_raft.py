@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.raft.timing import RaftTiming
 from tests.sim.raft_sim import Simulation, run_scenario
 from tests.unit.cluster.raft.builders import node
@@ -187,3 +188,30 @@ def test_leases_are_renewed_and_moved_on_time_in_a_large_cluster() -> None:
     for seconds in (3.5, 3.0):
         sim.run(seconds)
         assert len(sim.leases()) == 6
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("grace_s", [0.0, MAX_GRACE_S])
+def test_with_a_grace_starved_nodes_keep_their_leader_and_leases(grace_s: float, seed: int) -> None:
+    """Each node stalls again and again, for up to four seconds."""
+    sim = Simulation(seed, size=6, formed=5, timing=RaftTiming())
+    sim.run(8.0)
+    before = sim.leaders(), sim.leases()
+    sim.grace_s = grace_s
+    for _ in range(60):
+        for host in sim.hosts:
+            sim.stall(host, sim.rng.uniform(0.0, 4.0))
+        sim.run(0.5)
+    sim.run(8.0)
+    assert ((sim.leaders(), sim.leases()) == before) is bool(grace_s)
+
+
+def test_a_holder_that_gossip_has_lost_gets_no_grace() -> None:
+    sim = Simulation(1, size=6, formed=5, timing=RaftTiming())
+    sim.grace_s = MAX_GRACE_S
+    sim.run(8.0)
+    (leader,) = sim.leaders()
+    sim.kill(leader)
+    sim.set_members([each for each in sim.members if each != leader.candidate])
+    sim.run(3.5)
+    assert len(sim.leases()) == 6

@@ -23,6 +23,7 @@ from eagle_node.cluster.raft.messages import (
     frame_length,
     parse,
 )
+from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.listener import PeerListener, Preface, connect
@@ -304,7 +305,7 @@ class RaftConnections:
             self._dial_failed(node)
             return
         try:
-            async with asyncio.timeout(_DIAL_S):
+            async with patience.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, node),
                     sock=await connect(address, Preface.RAFT),

@@ -7,10 +7,13 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.lease_store import Candidate
 from eagle_node.cluster.raft.messages import Message, PersistentState, Request, Response
 from eagle_node.common.net import Address
-from eagle_node.common.values import NodeId
+from eagle_node.common.values import BoundedDict, NodeId
+
+_MAX_GRACES = 10_000
 
 
 class Ticked(Struct, frozen=True):
@@ -69,6 +72,10 @@ class Outbox:
         self.node_id = node_id
         self.members: Mapping[NodeId, Candidate] = {}
         """The live members. This node may still be missing."""
+        self.grace_s = 0.0
+        """This node's `Grace`."""
+        self._graces: BoundedDict[NodeId, float] = BoundedDict(_MAX_GRACES)
+        """Those of the members whose latest message had one."""
         self.effects: list[Effect] = []
         self.local: deque[Message] = deque()
         """Messages of this node to itself."""
@@ -76,6 +83,19 @@ class Outbox:
     def others(self) -> list[NodeId]:
         """The live members without this node."""
         return [node for node in self.members if node != self.node_id]
+
+    def grace_for(self, node: NodeId) -> float:
+        """The seconds that are added to a timeout of ``node``; none if gossip has lost it."""
+        if node not in self.members:
+            return 0.0
+        return max(self.grace_s, self._graces.get(node, 0.0))
+
+    def note_grace(self, node: NodeId, grace_s: float) -> None:
+        """Keep the grace that a member's message states."""
+        if grace_s and node in self.members:
+            self._graces[node] = min(grace_s, MAX_GRACE_S)
+        else:
+            self._graces.pop(node, None)
 
     def log(self, text: str) -> None:
         """Add a `LogMessage` to the effects."""

@@ -57,7 +57,12 @@ class Leader:
         self._outbox = outbox
         self._timing = timing
         self._rng = rng
-        self._planner = Planner(timing, self.leadership.contact_at, has_settings=has_settings)
+        self._planner = Planner(
+            timing,
+            self.leadership.contact_at,
+            has_settings=has_settings,
+            grace_for=outbox.grace_for,
+        )
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
         self._heartbeats: deque[tuple[int, Heartbeat]] = deque()

@@ -62,8 +62,13 @@ class LeaderClient:
 
     def live_leader(self, now: float) -> Voter | None:
         """The leader, if it has replied recently."""
-        timeout_s = max(self._timing.lease_s, 3 * self.idle_interval_s())
+        timeout_s = max(self._timing.lease_s, 3 * self.idle_interval_s()) + self._grace_s
         return self.leader if now - self.last_answer_at < timeout_s else None
+
+    @property
+    def _grace_s(self) -> float:
+        """What is added to the timeouts of the leader's replies."""
+        return self._outbox.grace_for(self.leader.node) if self.leader else self._outbox.grace_s
 
     def idle_interval_s(self) -> float:
         """The time between heartbeats of a node without a lease, for the current members."""
@@ -77,7 +82,8 @@ class LeaderClient:
         """
         if self.leader is None:
             return poll_at
-        times = [self._reply_due, *(e.until for e in self._held.values() if now < e.until)]
+        times = [each.until for each in self._held.values() if now < each.until]
+        times.append(self._reply_due + self._grace_s)
         if self._held or self._heartbeat_at <= now or not has_log:
             times.append(self._heartbeat_at)
         if self._requests or self.live_leader(now) is None:
@@ -134,7 +140,7 @@ class LeaderClient:
 
     def send_heartbeat_if_due(self, me: Voter, now: float) -> None:
         """It goes to the leader, or else to a random member."""
-        if now >= self._reply_due:
+        if now >= self._reply_due + self._grace_s:
             self.set_leader(None, now)
         if now < self._heartbeat_at:
             return
@@ -152,13 +158,21 @@ class LeaderClient:
         """A heartbeat also tests whether another cluster's leader has a quorum."""
         self._sequence += 1
         self._held = self.held(now)
-        oldest = now - self._timing.lease_s
+        oldest = now - self._timing.lease_s - self._grace_s
         self._sent_at = {sequence: at for sequence, at in self._sent_at.items() if at >= oldest}
         self._sent_at[self._sequence] = now
         version = self.view.version if self.view is not None else 0
         self._outbox.send(
             target,
-            Heartbeat(self.following, me, self._session, self._sequence, version, self.is_leaving),
+            Heartbeat(
+                self.following,
+                me,
+                self._session,
+                self._sequence,
+                version,
+                self.is_leaving,
+                self._outbox.grace_s,
+            ),
         )
 
     def awaits(self, reply: HeartbeatReply) -> bool:
@@ -187,7 +201,8 @@ class LeaderClient:
         if self.leader is None:
             self._outbox.effects.append(Response(request.number, "refused"))
         else:
-            self._requests[request.number] = (self.leader.node, now + _REQUEST_TIMEOUT_S)
+            deadline = now + _REQUEST_TIMEOUT_S + self._grace_s
+            self._requests[request.number] = (self.leader.node, deadline)
             self._outbox.send(self.leader.node, request)
 
     def handle_response(self, response: Response) -> None:

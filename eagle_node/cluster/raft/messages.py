@@ -264,6 +264,8 @@ class Envelope(Tagged, frozen=True):
     sender: MemberName
     target: MemberName
     body: RaftMessage
+    grace_s: Seconds = 0.0
+    """The sender's `Grace`. Its next message may be so much later."""
 
 
 class ClusterView(Tagged, frozen=True):
@@ -291,6 +293,8 @@ class Heartbeat(Tagged, frozen=True):
     """The version of the sender's view."""
     leaving: bool
     """It is about to stop, and holds no lease any more."""
+    grace_s: Seconds = 0.0
+    """As in `Envelope`."""
 
 
 class HeartbeatReply(Tagged, frozen=True):

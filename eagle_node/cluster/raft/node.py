@@ -133,15 +133,17 @@ class RaftNode:
 
     # Events
 
-    def handle(self, event: Event, now: float) -> list[Effect]:
-        """The effects of ``event``, to be performed in order."""
+    def handle(self, event: Event, now: float, grace_s: float = 0.0) -> list[Effect]:
+        """The effects of ``event``, to be performed in order. ``grace_s``: this node's `Grace`."""
         raft = self.raft
         client = self.client
         outbox = self._outbox
+        outbox.grace_s = grace_s
         if now - self.due > self._timing.election_min_s:
             self._runs_since = now
         if raft is not None:
             raft.detect_stall(now)
+            raft.set_grace(outbox.grace_for(node_of(raft.leader or raft.me)))
         match event:
             case Ticked():
                 self._tick(now)
@@ -194,7 +196,7 @@ class RaftNode:
             outbox.effects.append(ready.persist)
         for target, message in ready.messages:
             voter = raft.log.configuration.find(target)
-            envelope = Envelope(raft.cluster_id, raft.me, target, message)
+            envelope = Envelope(raft.cluster_id, raft.me, target, message, outbox.grace_s)
             outbox.send(node_of(target), envelope, voter.address if voter else None)
         if self._leading is None:
             if raft.leadership is not None and raft.commit >= raft.leadership.start:
@@ -239,6 +241,8 @@ class RaftNode:
 
     def _receive(self, sender: NodeId, message: Message, now: float) -> None:
         client = self.client
+        if isinstance(message, Envelope | Heartbeat):
+            self._outbox.note_grace(sender, message.grace_s)
         match message:
             case Envelope():
                 if message.target == self.me.member and node_of(message.sender) == sender:
@@ -308,6 +312,8 @@ class RaftNode:
         others = self._outbox.others()
         is_lowest = all(node > self._outbox.node_id for node in others)
         delay_s = self._timing.bootstrap_delay_s * (1 if is_lowest else _BOOTSTRAP_FACTOR)
+        if others:
+            delay_s += self._outbox.grace_s
         if now - self._heard_at < delay_s and now - self._searching_since < self._timing.forget_s:
             return
         cluster_id = ClusterId(f"{self._rng.getrandbits(128):032x}", self._created_ms)
@@ -367,6 +373,7 @@ class RaftNode:
         """Seconds without a reply from a leader, since this process last stalled."""
         # In a large cluster the heartbeat interval itself is longer than the timeouts.
         extra_s = self.client.idle_interval_s() - self._timing.idle_heartbeat_s
+        extra_s += self._outbox.grace_s
         return now - max(self.client.last_answer_at + extra_s, self._runs_since)
 
     def _drop_log(self, now: float) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -71,10 +71,18 @@ class Planner:
 
     ``contact_at`` is the latest time of an earlier leadership. At most one command per lease is
     pending. A granted lease is free only after ``lease_s`` without renewal, or when its holder has
-    stopped.
+    stopped. ``grace_for`` gives the seconds for which a node may be silent beyond the timeouts.
     """
 
-    def __init__(self, timing: RaftTiming, contact_at: float, *, has_settings: bool = True) -> None:
+    def __init__(
+        self,
+        timing: RaftTiming,
+        contact_at: float,
+        *,
+        has_settings: bool = True,
+        grace_for: Callable[[NodeId], float] = lambda _: 0.0,
+    ) -> None:
+        self._grace_for = grace_for
         self._has_settings = has_settings
         self.followers: dict[NodeId, Follower] = {}
         self._timing = timing
@@ -107,13 +115,17 @@ class Planner:
     def forget_gone(self, members: Members, now: float) -> None:
         """Forget the followers whose heartbeats stopped long ago."""
         since = now - max(self._timing.dead_voter_timeout_s, self._timeout_s(len(members)))
-        self.followers = {node: f for node, f in self.followers.items() if f.seen_at >= since}
+        self.followers = {n: f for n, f in self.followers.items() if self._is_heard(n, since)}
 
     def active(self, members: Members, now: float) -> dict[NodeId, Follower]:
         """The followers that have sent a heartbeat recently and are not stopping."""
         since = now - self._timeout_s(len(members))
         followers = self.followers.items()
-        return {node: f for node, f in followers if f.seen_at > since and not f.heartbeat.leaving}
+        return {n: f for n, f in followers if self._is_heard(n, since) and not f.heartbeat.leaving}
+
+    def _is_heard(self, node: NodeId, since: float) -> bool:
+        seen_at = self.followers[node].seen_at
+        return seen_at > since or seen_at + self._grace_for(node) > since
 
     def _timeout_s(self, members: int) -> float:
         return _MAX_MISSED_HEARTBEATS * self._timing.idle_interval_s(members)
@@ -149,6 +161,8 @@ class Planner:
             is_unused = record.holder is None and lease != VIP
             if lease in self._pending or not (is_unused or now >= self._free_at(lease)):
                 continue
+            if record.holder not in self.followers and now < self._holder_silent_at(record):
+                continue  # It may not have found this leader yet.
             self._pending.add(lease)
             if holder is None:
                 commands.append(RevokeLease(lease, record.epoch))
@@ -174,10 +188,13 @@ class Planner:
 
     def _holder_silent_at(self, record: LeaseRecord) -> float:
         """When a holder counts as silent. Its heartbeats are frequent in a cluster of any size."""
+        if record.holder is None:
+            return -math.inf
+        grace_s = self._grace_for(record.holder)
         if record.holder not in self.followers:
-            return 0.0
+            return self._inherited_until + grace_s
         since = max(self.followers[record.holder].seen_at, self._granted_at.get(record.name, 0.0))
-        return since + self._timeout_s(members=1)
+        return since + self._timeout_s(members=1) + grace_s
 
     def _eligible(self, state: ClusterState, members: Members, now: float) -> Iterator[Candidate]:
         """The active followers that may hold leases.
@@ -254,7 +271,8 @@ class Planner:
                     continue
                 follower = self.followers.get(voter.node)
                 has_lost_log = follower is not None and follower.heartbeat.me.member != voter.member
-                if has_lost_log or silent_s >= self._timing.dead_voter_timeout_s:
+                timeout_s = self._timing.dead_voter_timeout_s + self._grace_for(voter.node)
+                if has_lost_log or silent_s >= timeout_s:
                     continue
             kept[voter.node] = voter
         return kept

@@ -40,6 +40,8 @@ _STALLED_TICKS = 4
 """A gap of this many ticks means that this process stalled, not that others are silent."""
 _AFTER_LOSS_S = 0.3
 """When the leader's connection closes, voters start an election at random within this time."""
+_VOTE_SHARE = 0.5
+"""A candidate waits for votes for this share of the grace. Each retry costs a term."""
 _MAX_AHEAD = 1 << 32
 """Terms or entries that a member may have missed: one a second for a hundred years."""
 
@@ -89,6 +91,7 @@ class Raft:
         self._no_votes_until = now
         """Until then this member grants no vote, because it has heard from a leader."""
         self._ran_at = now
+        self._grace_s = 0.0
         self._reset_election_timer(now)
         if self.log.configuration.voting == {self.me}:
             self._election_at = now
@@ -149,9 +152,21 @@ class Raft:
         if self.leadership is not None:
             return self.leadership.heartbeat_at
         overdue_at = self._ran_at + self._timing.heartbeat_s + self._timing.tick_s
-        if self._election_at < overdue_at and self.is_voter(self.me):
-            return self._election_at
+        if self._campaign_at < overdue_at and self.is_voter(self.me):
+            return self._campaign_at
         return overdue_at
+
+    @property
+    def _campaign_at(self) -> float:
+        return self._election_at + self._leader_grace_s
+
+    @property
+    def _leader_grace_s(self) -> float:
+        return self._grace_s if self.leader is not None else 0.0
+
+    def set_grace(self, grace_s: float) -> None:
+        """Wait so much longer for the leader or, as the leader, for a quorum."""
+        self._grace_s = grace_s
 
     def detect_stall(self, now: float) -> None:
         """Call it before each event. After a stall the other members get time to be heard."""
@@ -166,9 +181,9 @@ class Raft:
         """Start an election, resign or send heartbeats, if it is time."""
         leadership = self.leadership
         if leadership is None:
-            if now >= self._election_at and self.is_voter(self.me):
+            if now >= self._campaign_at and self.is_voter(self.me):
                 self._campaign(now, pre=True)
-        elif now - leadership.majority_heard_at(now) > self._timing.election_max_s:
+        elif now - leadership.majority_heard_at(now) > self._timing.election_max_s + self._grace_s:
             self._become_follower(self.term, None, now)
         else:
             if now >= leadership.transfer_until:
@@ -235,7 +250,8 @@ class Raft:
         self._votes = {self.me}
         self._voters_contact_at = self.contact_at
         # There is no leader, so the retry after a split vote can come sooner.
-        self._election_at = now + self._timing.election_min_s * self._rng.uniform(0.6, 1.0)
+        retry_s = self._timing.election_min_s + (0.0 if pre else self._grace_s * _VOTE_SHARE)
+        self._election_at = now + retry_s * self._rng.uniform(0.6, 1.0)
         self.role = RaftRole.PRE_CANDIDATE if pre else RaftRole.CANDIDATE
         log = self.log
         request = RequestVote(self.term + 1, log.last_index, log.last_term, pre, transfer)
@@ -271,7 +287,8 @@ class Raft:
 
     def _grants_vote(self, sender: MemberId, request: RequestVote, now: float) -> bool:
         """Decide on a vote, and record it unless it is a pre-vote."""
-        has_leader = self.role is RaftRole.LEADER or now < self._no_votes_until
+        no_votes_until = self._no_votes_until + self._leader_grace_s
+        has_leader = self.role is RaftRole.LEADER or now < no_votes_until
         is_transfer = request.transfer and self.is_voter(sender)
         if request.term < self.term or (has_leader and not is_transfer):
             return False

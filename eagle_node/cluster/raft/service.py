@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+from eagle_node.cluster.fitness import Grace
 from eagle_node.cluster.lease_store import Candidate, LeaseStatus, LeaseStore, uptime
 from eagle_node.cluster.raft.connections import RaftConnections
 from eagle_node.cluster.raft.events import (
@@ -70,6 +71,7 @@ class RaftLeases(LeaseStore):
         self._has_settings = has_settings
         self._address = address
         self._rng = random.SystemRandom()
+        self._grace = Grace()
         self._storage = RaftStorage(path, node_id)
         self._connections = RaftConnections(
             node_id, cluster, listener, address.host, identity, self._put
@@ -173,7 +175,7 @@ class RaftLeases(LeaseStore):
             self._inbox.appendleft(MembersChanged(members))
         while self._inbox:
             try:
-                effects = node.handle(self._inbox.popleft(), uptime())
+                effects = node.handle(self._inbox.popleft(), uptime(), self._grace.seconds())
                 if PersistentState in map(type, effects):
                     self._pause()
                     self._tasks.spawn(self._persist(effects), name="raft write", essential=True)

@@ -11,6 +11,10 @@ A lease never has two valid holders:
   arrive late, when the node's next process holds the lease. So it counts only if no other process
   of the node has sent a heartbeat for ``lease_s``.
 - A lease that is being granted to another node is not renewed.
+
+On hosts that are short of CPU, a grace (`fitness.Grace`) is added to each timeout after which
+another node counts as failed. It is the greater of both nodes' graces, which
+their messages state. It never extends the validity of a lease.
 """
 
 from __future__ import annotations

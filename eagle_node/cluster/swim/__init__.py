@@ -27,5 +27,6 @@ An indirect probe also opens a TCP connection to the target. A refused connectio
 process has ended, and the member is dead at once. Dead members and join addresses are dialled
 periodically, so that partitions heal. Members that left are not dialled.
 
-After a stall of its own process, a node extends all deadlines of other members.
+After a stall of its own process, a node extends all deadlines of other members. While it is late
+itself, or a suspect gossips that it is short of CPU, a suspicion lasts longer (``fitness``).
 """

@@ -89,6 +89,10 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
     """The configured virtual IP."""
+    impairments: Roles = ()
+    """`Fitness.recent`. Unknown names are ignored."""
+    lasting_impairments: Roles = ()
+    """`Fitness.lasting`."""
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():

@@ -13,6 +13,7 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.cluster.fitness import MAX_GRACE_S, grace_for
 from eagle_node.cluster.swim.members import BroadcastQueue, Change, MemberList, change_of
 from eagle_node.cluster.swim.messages import (
     MAX_DATAGRAM,
@@ -37,6 +38,7 @@ from eagle_node.cluster.swim.messages import (
 from eagle_node.cluster.swim.timing import SwimTiming, Timers
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
+from eagle_node.common.values import BoundedDict
 
 START_SHIFT = 32
 """The low bits of an incarnation count changes within one process. The high bits count starts."""
@@ -56,6 +58,10 @@ _UNKNOWN_SENDER_PAUSE_S = 1.0
 _MAX_REFUTATIONS = 5
 """This many within `_REFUTED_WITHIN_S` mean that the node is unreachable. Stalls cause fewer."""
 _REFUTED_WITHIN_S = 60.0
+_SILENT_PROBES = 2
+"""An address is silent after so many failed probes in a row, the last one in `_SILENT_S`."""
+_SILENT_S = 60.0
+_MAX_SILENT = 64
 _MAX_FULL_MEMBERS = 16
 """A longer member list has more bytes than its checksums."""
 _MAX_PAYLOAD = MAX_DATAGRAM - OVERHEAD - 2
@@ -136,6 +142,9 @@ class SwimNode:
         self.health = 0
         """Lifeguard's local health multiplier: signs that this process or its network is at fault.
         It lengthens the probe interval and the probe timeouts."""
+        self._grace_s = 0.0
+        self._failed_probes: BoundedDict[Address, tuple[int, float]] = BoundedDict(_MAX_SILENT)
+        """Their number since the last ack, and the time of the latest."""
         self.join_addresses: frozenset[Address] = frozenset()
         self._own_addresses: set[Address] = set()
         """Join addresses that lead to this node. They are not dialled again."""
@@ -173,6 +182,17 @@ class SwimNode:
         refuted = self._refuted_at
         return len(refuted) == _MAX_REFUTATIONS and now - refuted[0] <= _REFUTED_WITHIN_S
 
+    def silent_addresses(self, now: float) -> set[Address]:
+        """The members, live or dead, that have answered none of the latest probes."""
+        failed = self._failed_probes.items()
+        return {
+            to for to, (count, at) in failed if count >= _SILENT_PROBES and now - at < _SILENT_S
+        }
+
+    def set_grace(self, grace_s: float) -> None:
+        """Wait so much longer for acks and refutations, because this node is late itself."""
+        self._grace_s = grace_s
+
     def push_pull_request(self, *, is_full: bool = True) -> PushPull:
         """What this node sends when it starts a push-pull. For ``is_full`` see `StartPushPull`."""
         if is_full or len(self.others.live) < _MAX_FULL_MEMBERS:
@@ -200,6 +220,7 @@ class SwimNode:
             case Ping(nonce, target) if target == self.own.id:
                 self._send(source, Ack(nonce), sender)
             case Ack(nonce):
+                self._failed_probes.pop(source, None)  # also after a late one
                 self._on_ack(nonce, sender)
             case PingReq():
                 self._relay(packet.message, source)
@@ -265,7 +286,7 @@ class SwimNode:
                     ping = Ping(self._rng.getrandbits(64), suspect)
                     self._send(self.others.by_id[suspect].address, ping, suspect)
                 case bytes():
-                    self._apply(Dead(timer, self.others.by_id[timer].incarnation))
+                    self._on_suspicion_timeout(timer)
         return self._take_effects()
 
     def set_metadata(self, meta: NodeMetadata, now: float) -> None:
@@ -332,7 +353,8 @@ class SwimNode:
             self._broadcast(Alive(self.own))
             if isinstance(update, Suspect):
                 self._change_health(+1)
-                self._refuted_at.append(self._now)
+                if self._grace_s < MAX_GRACE_S:  # else this node was only late
+                    self._refuted_at.append(self._now)
         elif not isinstance(update, Alive):
             self._broadcast(Alive(own))
 
@@ -365,7 +387,8 @@ class SwimNode:
         elif update.incarnation >= known.incarnation:
             self._apply(Suspect(update.id, update.incarnation, (sender,)))
             suspicion = self.others.suspicions.get(update.id)
-            if suspicion and self._now - suspicion.started >= self._timing.refutation_s:
+            refutation_s = self._timing.refutation_s + self._grace_for(known)
+            if suspicion and self._now - suspicion.started >= refutation_s:
                 self._apply(update)
             else:
                 self._connect(CheckProcess(known))
@@ -379,6 +402,18 @@ class SwimNode:
         elif node_id in self._timers:
             self._timers.cancel(node_id)
             self._timers.cancel(_FinalPing(node_id))
+
+    def _on_suspicion_timeout(self, node_id: RawId) -> None:
+        suspect = self.others.by_id[node_id]
+        due = self.others.suspicions[node_id].due + self._grace_for(suspect)
+        if due > self._now:
+            self._timers.set(_FinalPing(node_id), self._now)
+            self._timers.set(node_id, min(due, self._now + self._timing.final_ping_s))
+        else:
+            self._apply(Dead(node_id, suspect.incarnation))
+
+    def _grace_for(self, member: Member) -> float:
+        return grace_for(member.meta.lasting_impairments, self._grace_s)
 
     def _extend_deadlines(self, stall_s: float) -> None:
         """After a stall of this process. Acks may still wait in the socket buffer."""
@@ -416,6 +451,8 @@ class SwimNode:
             del self._probes[nonce]
             self._timers.cancel(nonce)
             self._change_health(-1)
+            if (target := self.others.by_id.get(probe.target)) is not None:
+                self._failed_probes.pop(target.address, None)
         elif nonce in self._relays and sender == self._relays[nonce][0].target:
             request, requester = self._relays.pop(nonce)
             self._timers.cancel(nonce)
@@ -435,6 +472,8 @@ class SwimNode:
             self._change_health(len(probe.helpers - probe.nacks) if probe.helpers else 1)
             target = self.others.by_id.get(probe.target)
             if target is not None and self.own.state.live:
+                count, _ = self._failed_probes.get(target.address, (0, 0.0))
+                self._failed_probes[target.address] = count + 1, self._now
                 self._apply(Suspect(target.id, target.incarnation, (self.own.id,)))
 
     def _probe_indirectly(self, nonce: int, probe: _Probe) -> None:
@@ -445,7 +484,7 @@ class SwimNode:
         probe.is_indirect = True
         timing = self._timing
         rest_s = (timing.probe_timeout_s - timing.ack_timeout_s) * (self.health + 1)
-        self._timers.set(nonce, self._now + rest_s)
+        self._timers.set(nonce, self._now + rest_s + self._grace_s)
         target = self.others.by_id.get(probe.target)
         if target is not None and target.state.live:
             helpers = self.others.sample(timing.helpers, but=target.id)

@@ -17,6 +17,7 @@ from typing import Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.cluster.fitness import Grace
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined
 from eagle_node.cluster.swim.messages import (
     Alive,
@@ -49,6 +50,7 @@ from eagle_node.cluster.swim.transport import (
     answer,
     dial,
 )
+from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, StartError, Unavailable
 from eagle_node.common.files import set_aside, write_atomically
@@ -173,6 +175,7 @@ class Membership:
         self._swim = SwimNode(
             own, timing=_TIMING, rng=random.Random(), instance=secrets.randbits(64), now=monotonic()
         )
+        self._grace = Grace()
         self._cipher = PacketCipher(cluster, keys)
         self._tasks = TaskSet()
         self._dialling: set[Address] = set()
@@ -214,6 +217,10 @@ class Membership:
     def is_unreachable(self) -> bool:
         """Whether other members keep suspecting this node."""
         return self._swim.is_unreachable(monotonic())
+
+    def silent_addresses(self) -> set[Address]:
+        """The members, live or dead, that have answered none of the latest probes."""
+        return self._swim.silent_addresses(monotonic())
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
@@ -313,6 +320,7 @@ class Membership:
 
     def _on_timer(self) -> None:
         self._timer = None
+        self._swim.set_grace(self._grace.seconds())
         if monotonic() - self._timer_due > _LATE_S:
             self._endpoint.drain()
         self._perform(self._swim.tick(monotonic()))
@@ -365,7 +373,7 @@ class Membership:
     async def _check_process(self, member: Member) -> None:
         """Report a refused connection. Success proves nothing: the process may be paused."""
         try:
-            async with asyncio.timeout(_CHECK_TIMEOUT_S):
+            async with patience.timeout(_CHECK_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(member.address.host, member.address.port)
         except ConnectionRefusedError:
             self._perform(self._swim.connection_refused(member, monotonic()))

@@ -105,3 +105,40 @@ def test_a_slow_node_holds_a_role_only_if_it_is_fixed_or_no_faster_one_can(
     members = [node(n, upload_rate=rates[n]) for n in (2, 3, 4)]
     members.append(node(1, upload_rate=rates[1], fixed_roles=fixed_roles))
     assert seeders(members, 1, 2, 3, setting="3") == after
+
+
+def impaired(number: int, text: str) -> Candidate:
+    """``disk`` is a recent impairment, ``disk!`` a lasting one, ``-`` none."""
+    names = frozenset({text.strip("!-")} - {""})
+    lasting = names if text.endswith("!") else frozenset()
+    return node(number, impairments=names, lasting_impairments=lasting)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "after"),
+    [
+        ("disk! - -", [3, 2]),
+        ("cpu! - -", [3, 2]),
+        ("network! - registry -", [4, 2]),
+        ("disk! - cpu!", [3, 2]),
+        ("registry! registry! -", [3, None]),
+        ("disk! -", [None, 2]),
+        ("cpu! -", [1, 2]),
+        ("disk - -", [1, 2]),
+        ("cpu! cpu! cpu", [1, 2]),
+        ("disk! disk disk", [1, 2]),
+        ("disk! registry! network!", [1, 2]),
+        ("unknown! - -", [1, 2]),
+    ],
+)
+def test_a_role_moves_only_from_a_lasting_impairment_to_a_fitter_node(
+    nodes: str, after: list[int | None]
+) -> None:
+    """A node that cannot do the work gives up its lease even if nobody is left to take it."""
+    members = [impaired(number, text) for number, text in enumerate(nodes.split(), 1)]
+    assert seeders(members, 1, 2) == after
+
+
+def test_a_tracker_needs_no_registry() -> None:
+    changes = plan_leases(ClusterState(), [impaired(1, "registry!"), impaired(2, "-")])
+    assert [role_of(name) for name in changes if changes[name] == node_id(1)] == ["tracker", "vip"]

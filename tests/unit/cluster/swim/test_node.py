@@ -8,7 +8,9 @@ from itertools import permutations
 from typing import TypeVar
 
 import pytest
+from msgspec.structs import replace
 
+from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.swim.members import MemberGone, MemberJoined, MemberUpdated
 from eagle_node.cluster.swim.messages import (
     MAX_DATAGRAM,
@@ -455,6 +457,29 @@ def test_a_suspicion_does_not_expire_during_a_stall() -> None:
     driver.run(1.0)
     driver.stall(60.0)
     assert driver[1].state is SUSPECT
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_suspicion_lasts_longer_if_this_node_or_the_suspect_is_starved(is_late: bool) -> None:
+    driver = Driver(1, NO_PROBES)
+    if is_late:
+        driver.swim.set_grace(MAX_GRACE_S)
+    else:
+        driver.merge(replace(member(1, 2), meta=NodeMetadata(lasting_impairments=("cpu",))))
+    driver.receive(suspect(1, 2))
+    driver.run(NO_PROBES.suspicion_s + MAX_GRACE_S - 0.5)
+    assert driver[1].state is SUSPECT
+    driver.run(1.0)
+    assert driver[1].state is DEAD
+
+
+def test_an_address_is_silent_until_any_ack_comes_from_it() -> None:
+    """A late ack also proves that UDP passes."""
+    driver = Driver(1)
+    driver.run(5.0)
+    assert driver.swim.silent_addresses(driver.now) == {address(1)}
+    driver.receive(message=Ack(1))
+    assert not driver.swim.silent_addresses(driver.now)
 
 
 def test_a_member_that_is_suspected_again_and_again_is_unreachable() -> None:
