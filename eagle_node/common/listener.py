@@ -30,6 +30,8 @@ class Preface(bytes, enum.Enum):
     ``H``, ``P`` and ``D`` are taken.
     """
 
+    ECHO = b"E"
+    """A check of the network path."""
     JOIN = b"J"
     RAFT = b"R"
     SWIM = b"S"

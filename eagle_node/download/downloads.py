@@ -44,6 +44,8 @@ _LINGER_AFTER_REPAIR_S = 1.0
 _AVOID_PEERS_S = 30.0
 """After other nodes have failed, further ranges come from the origin for so long."""
 _WATCH_S = 0.5
+_STEPS = 40
+"""A download without a file is looked at so often until its deadline. Hundreds may queue."""
 _CANCELLATIONS = 4
 """The sources of an ended download are cancelled again so often. Then they are left behind."""
 
@@ -169,8 +171,12 @@ class Downloads:
         """Wait for ``filling``. Only time in which this process runs counts."""
         progress = download.progress
         quiet_s = 0.0
-        while not (await asyncio.wait([filling], timeout=_WATCH_S))[0]:
-            quiet_s += _WATCH_S
+        while True:
+            step_s = _WATCH_S if download.has_begun else max(_WATCH_S, self._deadline_s / _STEPS)
+            done, _ = await asyncio.wait([filling], timeout=step_s)
+            if done:
+                break
+            quiet_s += step_s
             if download.progress != progress or not download.is_waited_for:
                 progress = download.progress
                 quiet_s = 0.0

@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from itertools import filterfalse
 
@@ -65,7 +66,7 @@ class PeerSource:
         """
         download = self._download
         await self._swarm.prepare()
-        async with Subtasks() as tasks:
+        async with self._slot(), Subtasks() as tasks:
             if not download.has_begun:
                 self._start_whole(tasks)
                 await asyncio.wait([download.opened])
@@ -78,6 +79,15 @@ class PeerSource:
                         self._start_range(tasks, run)
                 if not (self._is_fetching_whole or self._ranges or file.wanted()):
                     return
+
+    def _slot(self) -> AbstractAsyncContextManager[None]:
+        """A range does not queue. Nor does the first seeder: others may wait for it."""
+        request = self._download.request
+        owners = self._peers.owners(request.blob)
+        has_seeder = bool(owners) and not self._peers.own_node.is_self(owners[0])
+        if has_seeder and request.is_whole and not self._download.received:
+            return self._peers.admission.slot(self._peers.client.liveness.is_any_late)
+        return nullcontext()
 
     @property
     def _is_fetching_whole(self) -> bool:

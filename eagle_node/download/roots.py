@@ -255,6 +255,7 @@ class _Patience:
         self._quiet_s = 0.0
         self._silent_s = 0.0
         """Seconds since the last reply of any kind."""
+        self._has_replied = False
         self._its_bytes = 0
         self._own_bytes = self._download.received
         self.renew()
@@ -265,7 +266,10 @@ class _Patience:
         self._note_progress()
 
     def note_reply(self) -> None:
-        """The node has sent something."""
+        """The node has sent something. The call may have queued until its first reply."""
+        if not self._has_replied:
+            self._has_replied = True
+            self._quiet_s = 0.0
         self._silent_s = 0.0
 
     def note_heartbeat(self, heartbeat: Heartbeat) -> None:

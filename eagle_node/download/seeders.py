@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
@@ -22,6 +22,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import Digest
+from eagle_node.download.admission import Admission
 from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.plan import PlanFollower
@@ -41,6 +42,8 @@ MAX_HOLDERS = 3
 """Holders that are tried for one purpose."""
 _LOOKUP_S = 0.5
 """Time for a tracker to name holders. A cold blob waits for it."""
+_LATE_LOOKUP_S = 5.0
+"""The same while this node is late. A look-up that is given up costs its connection."""
 _RETRY_S = 1.0
 """During an election the unreachable seeders are asked again at this interval."""
 _POLL_S = 0.1
@@ -82,6 +85,7 @@ class Peers(Struct, frozen=True, kw_only=True):
     """``--parallel-segments``."""
     torrents: Torrents | None = None
     election_s: float = ELECTION_S
+    admission: Admission = field(default_factory=Admission)
 
     def owners(self, blob: BlobRef) -> list[Address]:
         """All seeders that may fetch ``blob`` for this node, in the order to ask them."""
@@ -102,7 +106,7 @@ class Peers(Struct, frozen=True, kw_only=True):
 async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
     """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
     try:
-        async with patience.timeout(_LOOKUP_S):
+        async with patience.timeout(_LOOKUP_S, unless=patience.is_late, max_s=_LATE_LOOKUP_S):
             holders = await tracker.holders(digest, near)
     except (Unavailable, TimeoutError) as error:
         log.debug("%s: its holders are unknown: %s", digest, error)

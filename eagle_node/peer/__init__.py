@@ -10,5 +10,6 @@
 ``traffic``          counts the bytes of transfers
 ``remote_registry``  asks registries and web servers through seeders
 ``refusals``         whether a seeder's refusal is final
+``paths``            checks the network path to a node; remembers the broken ones
 ``bandwidth_probe``  measures this node's link
 """

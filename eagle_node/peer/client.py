@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from functools import partial
 from typing import Self, TypeVar
 
@@ -25,7 +25,7 @@ from eagle_node.common.tracing import (
     trace_headers,
 )
 from eagle_node.common.values import Digest
-from eagle_node.peer.liveness import SILENCE_S, Liveness, require_acknowledgements
+from eagle_node.peer.liveness import SILENCE_S, Backlog, Liveness, require_acknowledgements
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
     MAX_REPLY,
@@ -58,7 +58,12 @@ R = TypeVar("R", bound=Reply)
 AVOID_S = 5.0
 """An unreachable seeder is tried last for this long."""
 CALL_TIMEOUT_S = 40.0
-"""The deadline of a call with one reply. It starts anew while the seeder waits for its origin."""
+"""The deadline of a call with one reply, from the first line. It starts anew while the seeder waits
+for its origin or for CPU time."""
+_PROMPT_S = 0.5
+"""A first reply takes longer only if a node is late: a heartbeat comes at once."""
+_MAX_TURN_S = 5.0
+"""While a node is late, a call keeps its turn so long. The next one reuses its connection."""
 _CONNECT_S = 2.0
 """Time for the other host's kernel to accept a connection."""
 
@@ -104,6 +109,7 @@ class SeederClient:
         self.trust = trust
         self._tls = identity.ssl_context(server=False) if identity else None
         self.liveness = liveness or Liveness()
+        self._backlog = Backlog()
         self._clock = clock
         self._failed_at: dict[Address, float] = {}
         self.refusals = Refusals(clock)
@@ -176,21 +182,37 @@ class SeederClient:
         call = replace(
             call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization
         )
+        self.liveness.paths.require(node)
         call = replace(call, served_elsewhere=self.refusals.take_reports(node))
-        with self._translated(node):
-            async with self.liveness.timeout(node):
-                response = await self._post(node, call)
-        async with response:
-            if response.status != 200:
-                raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
-            self._failed_at.pop(node, None)
-            unread = bytearray()
-            while line := await self._read_line(node, response, unread):
-                reply = self._decode(node, line)
-                if isinstance(reply, Header) and (server := response.server) is not None:
-                    dialled = replace(reply.node, host=server.host, port=server.port)
-                    reply = replace(reply, node=dialled)
-                yield reply
+        called_at = self._clock()
+        async with AsyncExitStack() as turn:
+            await turn.enter_async_context(self._backlog.attempt(node))
+            with self._translated(node):
+                async with self.liveness.timeout(node):
+                    response = await self._post(node, call)
+            answered_at = self._clock()
+            if answered_at - called_at > _PROMPT_S:
+                self.liveness.note_late()
+            async with response, aclosing(self._replies(node, response)) as replies:
+                async for reply in replies:
+                    is_short = self._clock() - answered_at < _MAX_TURN_S
+                    if isinstance(reply, Header) or not (is_short and self.liveness.is_any_late()):
+                        await turn.aclose()
+                    yield reply
+
+    async def _replies(self, node: Address, response: _Response) -> AsyncGenerator[Reply, None]:
+        if response.status != 200:
+            raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
+        self._failed_at.pop(node, None)
+        unread = bytearray()
+        while line := await self._read_line(node, response, unread):
+            reply = self._decode(node, line)
+            if isinstance(reply, Heartbeat) and reply.is_late:
+                self.liveness.note_late()
+            if isinstance(reply, Header) and (server := response.server) is not None:
+                dialled = replace(reply.node, host=server.host, port=server.port)
+                reply = replace(reply, node=dialled)
+            yield reply
 
     async def _ask(self, node: Address, call: Call, credentials: Credentials, kind: type[R]) -> R:
         reply = await self._last_reply(node, call, credentials)
@@ -206,17 +228,21 @@ class SeederClient:
         try:
             with span(name, "client", peer_attributes(node)):
                 async with (
-                    asyncio.timeout(CALL_TIMEOUT_S) as limit,
+                    asyncio.timeout(None) as limit,
                     aclosing(self.stream(node, call, credentials)) as replies,
                 ):
                     async for reply in replies:
                         if not isinstance(reply, Heartbeat):
                             last = reply
-                        elif reply.is_queued and self.trust.believes_nodes:
+                        if limit.when() is None or self._is_excused(reply):
                             limit.reschedule(asyncio.get_running_loop().time() + CALL_TIMEOUT_S)
         except TimeoutError:
             raise Unavailable(f"seeder {node} has no answer after {CALL_TIMEOUT_S:g} s") from None
         return last
+
+    def _is_excused(self, reply: Reply) -> bool:
+        is_busy = isinstance(reply, Heartbeat) and (reply.is_queued or reply.is_late)
+        return is_busy and self.trust.believes_nodes
 
     async def _post(self, node: Address, call: Call) -> _Response:
         """Every call may be repeated, so one on a connection that has just ended is."""
@@ -278,6 +304,7 @@ class SeederClient:
             yield
         except (aiohttp.ClientError, OSError) as error:  # a `TimeoutError` is an `OSError`
             self._failed_at[node] = self._clock()
+            self.liveness.paths.suspect(node)
             raise Unreachable(f"seeder {node} does not answer: {_reason(error)}") from error
 
 

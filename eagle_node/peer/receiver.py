@@ -26,6 +26,7 @@ from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import IdleConnections, ThreadSocket
 from eagle_node.common.threads import start_thread
 from eagle_node.peer.liveness import MAX_SILENCE_S
+from eagle_node.peer.paths import Paths
 from eagle_node.peer.protocol import FRAME_HEAD, Child, Frame, Root, TransferRequest
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
@@ -67,8 +68,14 @@ class Receiver:
     """
 
     def __init__(
-        self, traffic: PeerTraffic, identity: NodeIdentity | None = None, *, timeout_s: float
+        self,
+        traffic: PeerTraffic,
+        identity: NodeIdentity | None = None,
+        *,
+        timeout_s: float,
+        paths: Paths | None = None,
     ) -> None:
+        self.paths = paths or Paths()
         self.traffic = traffic
         self.timeout_s = timeout_s
         self._identity = identity
@@ -99,7 +106,11 @@ class Receiver:
         return Transfer(self, peer, file, child, is_alive)
 
     async def connect(self, peer: Address, is_alive: Callable[[], bool] = _never) -> ThreadSocket:
-        """An idle connection, or a new one, until `release`. Raises `Unreachable`."""
+        """An idle connection, or a new one, until `release`.
+
+        Raises `Unreachable`, or `Unavailable` if the path is known to be broken.
+        """
+        self.paths.require(peer)
         connection = self._idle.take(peer) or await self._dial(peer, is_alive)
         self.active += 1
         return connection
@@ -135,6 +146,7 @@ class Receiver:
                 connection.close()
                 raise
         except OSError as error:
+            self.paths.suspect(peer)
             raise Unreachable(f"node {peer} does not answer: {error_text(error)}") from error
         return connection
 
@@ -385,6 +397,7 @@ class _Download:
         To connect proves nothing: the kernel also accepts for a stopped process. A peer that is
         known to be alive is only short of CPU, so its time starts anew.
         """
+        self._receiver.paths.suspect(self._peer)
         try:
             with socket.create_connection((self._peer.host, self._peer.port), _CONNECT_S) as probe:
                 probe.shutdown(socket.SHUT_WR)

@@ -53,7 +53,9 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Call)
 Replies = AsyncGenerator[Reply, None]
 """The replies to one call. An `EagleError` is raised again at the caller."""
-_LATE = 0.2
+_FIRST_HEARTBEAT_S = 0.05
+"""The caller's further calls wait for the first reply (`liveness.Backlog`)."""
+_LATE = 0.1
 """The `patience.lateness` above which heartbeats say so."""
 
 
@@ -187,14 +189,14 @@ class _Response:
     def __init__(self, request: web.Request) -> None:
         self._request = request
         self.stream = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
-        self._written_at = monotonic()
+        self._heartbeat_at = monotonic() + _FIRST_HEARTBEAT_S
         self.is_origin_slow: Callable[[], bool] = lambda: False
         """It is set once the call is read."""
 
     async def write(self, reply: Reply) -> None:
         if isinstance(reply, Heartbeat) and self.is_origin_slow():
             reply = replace(reply, is_queued=True)
-        self._written_at = monotonic()
+        self._heartbeat_at = monotonic() + HEARTBEAT_S
         if isinstance(reply, Heartbeat) and patience.lateness() > _LATE:
             reply = replace(reply, is_late=True)
         await self.stream.prepare(self._request)
@@ -202,7 +204,7 @@ class _Response:
 
     async def send_heartbeats(self, until: asyncio.Task[None]) -> None:
         while not until.done():
-            if (pause_s := self._written_at + HEARTBEAT_S - monotonic()) > 0:
+            if (pause_s := self._heartbeat_at - monotonic()) > 0:
                 await asyncio.wait([until], timeout=pause_s)
             else:
                 await self.write(Heartbeat())

@@ -14,6 +14,7 @@ from urllib.parse import urlencode
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.net import Address, error_text, new_session, read_body
@@ -61,6 +62,10 @@ _MAX_STICKY = 1024
 """Blobs whose last tracker is remembered."""
 _FIRST_BACKOFF_S = 1.0
 _MAX_BACKOFF_S = 60.0
+_MAX_GRACE_S = 10.0
+"""A call gets so much more time while this node is late. In a roll-out the tracker is, too."""
+_MAX_LOOKUPS = 4
+"""Look-ups of holders at a time. Each further one would need a TLS handshake."""
 _MAX_DETAIL = 300
 """Characters of an error's text that are repeated."""
 
@@ -87,7 +92,8 @@ class TrackerClient:
     """Calls the trackers; an async context manager. Calls raise `Unavailable` if none answers.
 
     ``open_session`` makes the HTTP session (TLS, connection limits); its connections are kept.
-    Every call to one tracker has ``timeout_s`` seconds. Replies count as far as ``trust`` says.
+    Every call to one tracker has ``timeout_s`` seconds, and more while this node is late itself.
+    Replies count as far as ``trust`` says.
     """
 
     def __init__(
@@ -105,6 +111,7 @@ class TrackerClient:
         self._trust = trust
         self._timeout_s = timeout_s
         self._clock = clock
+        self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
         self._statuses: dict[str, _TrackerStatus] = {}
         self._listed: dict[str, frozenset[str]] = {}
         """By configured URL: the trackers behind it, as the latest reply has listed them."""
@@ -207,7 +214,8 @@ class TrackerClient:
         Raises `Unavailable` if no tracker answers.
         """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
-        found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
+        async with self._lookups:
+            found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
         return tuple(each for each in found if is_peer(each.peer.host, node.host))
 
     async def nodes(self) -> list[NodeInfo]:
@@ -319,9 +327,12 @@ class TrackerClient:
         from aiohttp import ClientError
 
         status = self._status(url)
+        timeout_s = self._timeout_s + wait_s
         try:
             async with (
-                asyncio.timeout(self._timeout_s + wait_s),
+                patience.timeout(
+                    timeout_s, unless=patience.is_late, max_s=timeout_s + _MAX_GRACE_S
+                ),
                 self._session.request(
                     "POST" if body else "GET",
                     url + path,

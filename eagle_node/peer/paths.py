@@ -1,0 +1,173 @@
+"""Checks the network path to another node, and remembers the paths that do not work.
+
+A check is an echo over TCP, without TLS. It holds no secret, and the reply is hardly longer than
+the request::
+
+    caller ─► preface (1) │ port (2) │ length (2) │ padding (length)
+    node ───► padding (length + 1)
+    node ───► whether it could connect to that port of the caller (1) │ the caller's IP address
+
+The padding fills one TCP segment, so a path that drops large packets does not carry it. The node
+connects only to the address from which the call came, and sends nothing there. Port 0 skips that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import socket
+import struct
+from collections.abc import Mapping
+from contextlib import closing, suppress
+
+from msgspec import Struct
+
+from eagle_node.common import patience
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.listener import Preface
+from eagle_node.common.net import Address, parse_ip, peer_address
+from eagle_node.common.tasks import background
+
+_REQUEST = struct.Struct("!HH")
+_MAX_PADDING = 16 << 10
+"""More than a jumbo frame."""
+_CONNECT_S = 3.5
+"""Allows for two lost SYNs (RFC 6298)."""
+_ECHO_S = 2.0
+_OVERTAKEN_S = 1.0
+"""A large echo is lost if a small one that was sent later has been back for this long."""
+_MAX_ADDRESS = 64
+_MAX_SUSPECTS = 64
+
+
+class Outcome(enum.Enum):
+    """The result of a check."""
+
+    WORKS = enum.auto()
+    REFUSED = enum.auto()
+    NO_CONNECTION = enum.auto()
+    LOSES_LARGE_PACKETS = enum.auto()
+    UNKNOWN = enum.auto()
+    """The host accepts the connection, but no node answers. It may be frozen or starved."""
+
+
+class PathCheck(Struct, frozen=True):
+    """What one check has found."""
+
+    outcome: Outcome
+    seen_as: str = ""
+    """This host's IP address as the other node sees it; empty if it has not told."""
+    is_reached: bool = False
+    """Whether the other node could connect to this node's port at that address."""
+
+
+class Paths:
+    """The nodes that this one cannot exchange data with, and those that may be such nodes."""
+
+    def __init__(self) -> None:
+        self._broken: Mapping[Address, str] = {}
+        self._suspects: set[Address] = set()
+
+    def is_broken(self, node: Address) -> bool:
+        """Whether checks have shown that the path does not work. Threads may call it."""
+        return node in self._broken
+
+    def require(self, node: Address) -> None:
+        """Raise `Unavailable` if the path is broken, so that nobody waits for its timeouts."""
+        if (why := self._broken.get(node)) is not None:
+            self.suspect(node)
+            raise Unavailable(f"node {node} is not asked: {why}")
+
+    def suspect(self, node: Address) -> None:
+        """Have the path checked soon. Threads may call it."""
+        if len(self._suspects) < _MAX_SUSPECTS:
+            self._suspects.add(node)
+
+    def take_suspects(self) -> list[Address]:
+        """The nodes that were suspected since the last call."""
+        return [self._suspects.pop() for _ in range(len(self._suspects))]
+
+    def set_broken(self, reasons: Mapping[Address, str]) -> None:
+        """Replace the broken paths."""
+        self._broken = reasons
+
+
+async def check_path(node: Address, own_port: int) -> PathCheck:
+    """Check the path to ``node``, and its path back to ``own_port``. It takes up to ten seconds."""
+    try:
+        reader, writer = await _connect(node)
+    except ConnectionRefusedError:
+        return PathCheck(Outcome.REFUSED)
+    except (OSError, UnicodeError):
+        return PathCheck(Outcome.NO_CONNECTION)
+    with closing(writer), suppress(OSError, EOFError):
+        connection = writer.get_extra_info("socket")
+        length = min(_MAX_PADDING, connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG))
+        async with background(_echo(reader, writer, own_port, length), name="echo") as large:
+            if not await _ends_within(large, _ECHO_S):
+                await _small_echo(node)
+                if not await _ends_within(large, _OVERTAKEN_S):
+                    return PathCheck(Outcome.LOSES_LARGE_PACKETS)
+            large.result()
+        return await _read_report(reader)
+    return PathCheck(Outcome.UNKNOWN)
+
+
+async def answer_check(connection: socket.socket) -> None:
+    """Answer one check. The listener limits the time that it takes."""
+    reader, writer = await asyncio.open_connection(sock=connection)
+    with closing(writer), suppress(OSError, EOFError):
+        port, length = _REQUEST.unpack(await reader.readexactly(_REQUEST.size))
+        caller = peer_address(writer.get_extra_info("peername"))
+        if length > _MAX_PADDING or caller is None:
+            return
+        await reader.readexactly(length)
+        writer.write(bytes(length + 1))
+        if port:
+            is_reached = await _accepts(Address(caller.host, port))
+            writer.write(bytes([is_reached]) + caller.host.encode())
+
+
+async def _connect(node: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async with patience.timeout(_CONNECT_S):
+        return await asyncio.open_connection(node.host, node.port)
+
+
+async def _accepts(node: Address) -> bool:
+    try:
+        _, writer = await _connect(node)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+async def _echo(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int, length: int
+) -> None:
+    writer.write(Preface.ECHO.value + _REQUEST.pack(port, length) + bytes(length))
+    if any(await reader.readexactly(length + 1)):
+        raise ConnectionError("it is no node")
+
+
+async def _small_echo(node: Address) -> None:
+    reader, writer = await _connect(node)
+    with closing(writer):
+        async with patience.timeout(_ECHO_S):
+            await _echo(reader, writer, 0, 0)
+
+
+async def _ends_within(task: asyncio.Task[None], timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with patience.timeout(timeout_s):
+            await asyncio.wait([task])
+    return task.done()
+
+
+async def _read_report(reader: asyncio.StreamReader) -> PathCheck:
+    report = b""
+    with suppress(OSError):
+        async with patience.timeout(_CONNECT_S + _ECHO_S):
+            report = await reader.read(1 + _MAX_ADDRESS)
+    seen_as = parse_ip(report[1:].decode("ascii", "replace").partition("%")[0])
+    return PathCheck(Outcome.WORKS, str(seen_as or ""), is_reached=report[:1] == b"\1")
