@@ -25,6 +25,7 @@ from eagle_node.app.activity import JobEvents, PullReports
 from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, start_webhooks
 from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
+from eagle_node.app.health import NetworkMonitor, watch_fitness
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
@@ -41,6 +42,7 @@ from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import find_holders
 from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.lag import LagReporter
+from eagle_node.peer.paths import answer_check
 from eagle_node.peer.protocol import FetchCall, SeedCall
 from eagle_node.peer.remote_registry import FilesViaSeeder
 from eagle_node.peer.sender import Sender
@@ -135,16 +137,19 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         measure_bandwidth(parts)
     prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
     await serve_nodes(parts, prefetcher)
+    network = NetworkMonitor(own, parts.paths)
+    parts.work["network"] = network.run
     if own.cluster is not None:  # only now can this node answer in the roles that it may get
         await parts.open(own.cluster)
         own.cluster.on_change.append(lambda _: _roles_changed(parts))
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
+        parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
     preheater = await start_preheating(parts)
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports)
-    control = NodeControl(parts, preheater, reports, reloader, clones)
+    control = NodeControl(parts, preheater, reports, reloader, clones, network)
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control)
     if config.webhook_listen is not None:
@@ -184,6 +189,7 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
     reporter = LagReporter(parts.tracker, parts.own.node_id)
     sender = Sender(parts.cache, parts.traffic, identity, reporter)
     listener.add_handler(Preface.TRANSFER, sender.serve)
+    listener.add_handler(Preface.ECHO, answer_check, counts_as_idle=True)
     if identity is None or parts.key_file is None:
         await serve_peer_port(parts, app)
         return

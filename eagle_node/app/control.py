@@ -22,6 +22,7 @@ from eagle_node.api.schema import Event
 from eagle_node.api.server import ApiError
 from eagle_node.app.activity import PullReports, TransferRates
 from eagle_node.app.clones import CloneWatch
+from eagle_node.app.health import NetworkMonitor
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts
@@ -77,6 +78,7 @@ class NodeControl:
         reports: PullReports,
         reloader: Reloader,
         clones: CloneWatch,
+        network: NetworkMonitor,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -102,6 +104,7 @@ class NodeControl:
             key_file=parts.key_file,
             configuration=reloader.problems,
             clones=clones.problems,
+            network=network,
         )
         self._rates = TransferRates(parts)
         parts.work["activity"] = self._rates.run
@@ -415,6 +418,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     key_file: ClusterKeyFile | None
     configuration: Callable[[], Iterator[Finding]]
     clones: Callable[[], Iterator[Finding]]
+    network: NetworkMonitor | None = None
     failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
     """The failed tasks of the context in which it is created."""
 
@@ -436,6 +440,8 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)
+        if self.network is not None:
+            yield from self.network.problems()
         unusable = {each.registry: each for each in self.upstream.health.unusable()}
         for registry, failure in unusable.items():
             remedy = (
@@ -502,11 +508,10 @@ class Problems(Struct, frozen=True, kw_only=True):
                 "set --advertise to an address that other nodes can reach",
             )
         elif cluster.is_unreachable:
-            yield warning(
-                "address",
-                f"{advertised}but other nodes get no answer there",
-                "correct --advertise, or open the peer port in the firewall (TCP and UDP)",
-            )
+            remedy = "correct --advertise, or open the peer port in the firewall (TCP and UDP)"
+            if self.network is not None and (other := self.network.other_address):
+                remedy = f"they reach it at {other}: set --advertise {other}"
+            yield warning("address", f"{advertised}but other nodes get no answer there", remedy)
 
 
 class Summaries(Struct, frozen=True, kw_only=True):

@@ -156,7 +156,7 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
 
     In order: ``--advertise``; ``--bind``; the source address of most routes to ``others`` or to the
     configured nodes; that of the default route; any interface address. ``current`` is kept while at
-    least half of the routes use it.
+    least half of the routes use it. IPv4 wins a tie, as for a name with both kinds of addresses.
     """
     if config.advertise:
         return config.advertise
@@ -168,7 +168,9 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
         targets = [*config.seeder, *(each for each in joined if parse_ip(each.host))]
     vip = str(config.vip.ip) if config.vip is not None else ""
     if sources := Counter(each for each in _route_sources(targets) if each != vip):
-        return current if sources[current] * 2 >= sources.total() else sources.most_common(1)[0][0]
+        if sources[current] * 2 >= sources.total():
+            return current
+        return max(sources, key=lambda each: (sources[each], ":" not in each))
     if default := next(_route_sources(_DEFAULT_ROUTE_TARGETS), None):
         return default
     found = list(net.interface_addresses())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -36,6 +36,7 @@ from eagle_node.download.seeders import Peers
 from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.liveness import Liveness
+from eagle_node.peer.paths import Paths
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
@@ -86,6 +87,7 @@ class Parts:
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
+        self.paths = Paths()
         self.images = KnownImages()
         self.api_token: str | None = None
 
@@ -108,7 +110,7 @@ class Parts:
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
         config = self.config
-        host = advertised_host(config)
+        host = advertised_host(config, await self._join_hosts())
         identifier = node_id(config.data_dir, host)
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
@@ -155,7 +157,7 @@ class Parts:
                 self.own.node_id,
                 identity=self.identity,
                 trust=self.trust,
-                liveness=Liveness(self.own.is_member),
+                liveness=Liveness(self.own.is_member, paths=self.paths),
             )
         )
         self.forwarding = CredentialForwarding(
@@ -220,6 +222,15 @@ class Parts:
             self.files,
             retries=config.registry_retries,
         )
+
+    async def _join_hosts(self) -> Set[str]:
+        """The IP addresses behind the names of ``--join``, if they choose this node's address."""
+        config = self.config
+        if config.advertise or not config.in_cluster:
+            return frozenset()
+        from eagle_node.cluster.discovery import resolve_names
+
+        return await resolve_names(config.join, config.dns_server)
 
     def _open_identity(self, key_file: ClusterKeyFile) -> NodeIdentity:
         identity = NodeIdentity(key_file.keys)
@@ -319,7 +330,9 @@ class Parts:
         )
 
     async def _open_peers(self) -> Peers:
-        receiver = Receiver(self.traffic, self.identity, timeout_s=self.config.source_timeout)
+        receiver = Receiver(
+            self.traffic, self.identity, timeout_s=self.config.source_timeout, paths=self.paths
+        )
         return Peers(
             own_node=self.own,
             client=self.seeder_client,

@@ -7,6 +7,7 @@ from pathlib import Path
 from eagle_node.app.identity import advertised_host
 from eagle_node.config.load import load
 from tests.support import MIB
+from tests.support.dns import dns_server
 from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
@@ -88,3 +89,20 @@ async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
                 for node in (first, second):
                     await pull_blob(node, image.layers[0].digest)
             assert await registry.blob_requests() == {image.layers[0].digest: 1}
+
+
+async def test_hosts_behind_nat_advertise_the_address_that_leads_to_the_join_name(
+    tmp_path: Path,
+) -> None:
+    """The interface with the default route has the same address on all hosts."""
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, hosts=["a", "b"]) as here:
+        a, b, dns = here.net.hosts
+        records = [f"host-record=first.example,{a.address}"]
+        await here.enter(dns_server(tmp_path, dns.address, 53, records, namespace=dns.namespace))
+        nodes = {}
+        for host in (a, b):
+            await host.ip(*SECOND_INTERFACE)
+            flags = ("--join=first.example", f"--dns-server={dns.address}")
+            nodes[host.address] = await here.node(host.name, *flags, advertise=False)
+            assert f"advertising {host.address};" in nodes[host.address].log()
+        await until_converged_at(nodes)

@@ -1,0 +1,97 @@
+"""Networks that stop the sharing: each is a problem in the status, and costs its timeouts once."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support import KIB
+from tests.support.fleet import fleet, until_converged
+from tests.support.images import random_image
+from tests.support.netns import Host
+from tests.support.node import DEFAULT_PORT, UNMEASURED, Node, cluster_key, problems
+from tests.support.process import run
+from tests.support.pulls import pull_blob, traffic
+from tests.support.site import site
+
+LARGE = "-m length --length 1451:65535"
+
+
+async def drop(host: Host, rule: str, action: str = "-I") -> None:
+    """Drop the packets that match an iptables ``rule``."""
+    await run(["iptables", "-w", action, *rule.split(), "-j", "DROP"], namespace=host.namespace)
+
+
+async def until_problem(node: Node, text: str) -> dict[str, str]:
+    """The problem with ``text``. The promise is one minute."""
+
+    def matching(status: dict[str, Any]) -> list[dict[str, str]]:
+        return [each for each in problems(status) if text in each["text"]]
+
+    return matching(await node.until_status(matching, timeout=60))[0]
+
+
+async def test_an_mtu_black_hole_is_named_and_avoided_until_it_is_repaired(tmp_path: Path) -> None:
+    """A pull would wait for an hour at the seeder."""
+    image = random_image(tmp_path / "image", [600 * KIB] * 2)
+    during, after = (each.digest for each in image.layers)
+    flags = (*cluster_key(tmp_path / "key"), UNMEASURED, "--source-timeout=3600")
+    async with site(tmp_path, *flags, image=image, hosts=["seeder", "child"]) as here:
+        rule = f"INPUT -s {here.net['seeder'].address} {LARGE}"
+        await drop(here.net["child"], rule)
+        seeder, child = await here.nodes("seeder", "child")
+        problem = await until_problem(child, "MTU black hole")
+        assert seeder.seeder_address in problem["text"]
+        await pull_blob(child, during)
+        assert "is not asked: small packets pass" in child.log()
+        await drop(here.net["child"], rule, "-D")
+        await child.until_status(lambda status: not problems(status))
+        await pull_blob(child, after)
+        assert (await traffic(child))["registry_bytes"] == 600 * KIB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rule", "own", "theirs"),
+    [
+        ("INPUT -p tcp --dport 14301", "to this host, so it uploads", "TCP is blocked from this"),
+        ("OUTPUT -p tcp --dport 14301", "TCP is blocked from this", ""),
+        ("INPUT -p udp", "UDP is blocked", "UDP is blocked"),
+        ("OUTPUT -p udp", "UDP is blocked", "UDP is blocked"),
+        (f"INPUT -i eth0 ! -s 10.77.1.4 {LARGE}", "MTU black hole", "MTU black hole"),
+    ],
+)
+async def test_a_seeder_behind_a_broken_network_is_named_and_replaced(
+    rule: str, own: str, theirs: str, tmp_path: Path
+) -> None:
+    async with fleet(tmp_path, 3, *cluster_key(tmp_path / "key"), blobs=2) as nodes:
+        await nodes.until_voters(3)
+        victim = await nodes.holder("seeder")
+        others = [node for node in nodes.nodes.values() if node is not victim]
+        await drop(nodes.host(victim), rule)
+        waits = [until_problem(node, theirs) for node in others if theirs]
+        await asyncio.gather(until_problem(victim, own), *waits)
+        for node in others:
+            await node.until_status(lambda status: "seeder" in status["node"]["roles"], timeout=60)
+        await nodes.pull(others, nodes.blobs[0])
+        assert (await nodes.registry.blob_requests())[nodes.blobs[0]] == 1
+        await nodes.pull([victim], nodes.blobs[1])
+        await drop(nodes.host(victim), rule, "-D")
+        for node in nodes.nodes.values():
+            await node.until_status(lambda status: not problems(status), timeout=90)
+
+
+@pytest.mark.slow
+async def test_an_address_that_others_cannot_reach_is_named_with_the_right_one(
+    tmp_path: Path,
+) -> None:
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, hosts=["a", "b", "c"]) as here:
+        join = f"--join={here.net['a'].address}"
+        await until_converged(await here.node("a", join), await here.node("b", join))
+        await here.net["c"].ip("address add 10.99.0.1/32 dev lo")
+        node = await here.node("c", join, "--advertise=10.99.0.1")
+        problem = await until_problem(node, "other nodes get no answer there")
+        assert f"--advertise {here.net['c'].address}" in problem["remedy"]
