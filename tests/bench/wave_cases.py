@@ -38,6 +38,8 @@ class Figure(enum.Enum):
     ARRIVALS = "worst node / max(1.2 D from its arrival, 1.1 x the wave's end)"
     FAST = "last fast node / D"
     SLOW = "last slow node / its own D (computed)"
+    ELECTIONS = "elections of a leader"
+    MOVED = "roles that moved"
 
 
 THIRD = 64 * MIB // 3 // TAR_BLOCK * TAR_BLOCK
@@ -76,6 +78,12 @@ CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
         Scenario(nodes=2, rate=1000, sizes=REAL_IMAGE, warm=True),
         {Figure.LAST: 1.2, Figure.ORIGIN: 0.0},
     ),
+    "busy-hosts": (
+        Scenario(
+            nodes=5, rate=1000, sizes=(200 * KIB,) * 3, images=50, cores=0.1, elected=True, key=True
+        ),
+        {Figure.ORIGIN: 1.1, Figure.ELECTIONS: 0, Figure.MOVED: 0},
+    ),
     "one-node": (Scenario(nodes=1), {Figure.LAST: 1.02, Figure.FIRST_BYTE: 50.0}),
 }
 """Scenarios, and the most that their figures may be. No node may fail in any of them."""
@@ -96,6 +104,8 @@ def figures(scenario: Scenario, outcome: Outcome) -> Mapping[Figure, float | Non
         Figure.ORIGIN: outcome.origin_copies,
         Figure.SEEDER: outcome.seeder_copies,
         Figure.BORDER: max(outcome.zone_copies.values(), default=None),
+        Figure.ELECTIONS: outcome.elections,
+        Figure.MOVED: outcome.moved_leases,
         Figure.ARRIVALS: _arrivals(outcome),
         Figure.FAST: _worst(outcome.pulls[: scenario.slow_from], outcome.direct_s),
         # A slow link's direct download is computed, because it would take minutes.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,12 +16,13 @@ from tests.bench.usage import cpu_seconds, main_thread_cpu_seconds, peak_rss_mib
 from tests.bench.wave_faults import NO_ANSWER, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
+from tests.support.cgroups import cpu_limit
 from tests.support.clients.containerd import Containerd, containerd
 from tests.support.clients.route import Route
 from tests.support.fleet import is_converged
-from tests.support.images import Image, push, random_image
+from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Host, network
-from tests.support.node import DEFAULT_PORT, Node
+from tests.support.node import DEFAULT_PORT, Node, cluster_key
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
 from tests.support.pulls import REPOSITORY, traffic
@@ -35,6 +36,8 @@ ANNOUNCED_S = 2.5
 """Seconds after which a holder is known to the tracker."""
 MAX_DIRECT_TIMES = 5
 """A pull times out after this multiple of the direct download plus 30 seconds."""
+CORE_S_PER_IMAGE = 0.5
+"""With a CPU limit it also gets the time in which its node has so much CPU time for each image."""
 
 T = TypeVar("T")
 
@@ -45,9 +48,10 @@ class PullFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """Pulls the image once: with containerd, or else all layers at once by plain HTTP."""
+    """Pulls the images once: with containerd, or else all layers at once by plain HTTP."""
 
-    image: Image
+    images: Mapping[str, Image]
+    """By repository."""
     address: str
     """``host:port`` of a node's proxy, or of the origin."""
     namespace: str
@@ -60,43 +64,56 @@ class Client:
         begun = time.monotonic()
         pull.started = begun - started
         try:
-            if self.containerd:
-                await self.containerd.fetch(f"{NAME}/{REPOSITORY}:latest", timeout=3600)
-            elif self.is_discarding:
-                async with asyncio.TaskGroup() as group:
-                    for blob in self.image.layers:
-                        group.create_task(asyncio.to_thread(self._discard, blob.digest))
-            else:
-                async with asyncio.TaskGroup() as group:
-                    layers = [group.create_task(self._get(b.digest)) for b in self.image.layers]
-                pull.first_byte = min(layer.result() for layer in layers) - begun
-        except CommandFailed as error:
-            raise PullFailed(f"containerd: {str(error).splitlines()[-1]}") from None
+            async with asyncio.TaskGroup() as group:
+                images = [group.create_task(self._pull_image(each)) for each in self.images]
         except ExceptionGroup as errors:
             raise PullFailed(first_line(errors)) from None
+        if first_bytes := [at for image in images for at in image.result()]:
+            pull.first_byte = min(first_bytes) - begun
         pull.finished = time.monotonic() - started
+
+    async def _pull_image(self, repository: str) -> list[float]:
+        """The time of each layer's first byte, if the client reports it."""
+        if self.containerd:
+            try:
+                await self.containerd.fetch(f"{NAME}/{repository}:latest", timeout=3600)
+            except CommandFailed as error:
+                raise PullFailed(f"containerd: {str(error).splitlines()[-1]}") from None
+            return []
+        image = self.images[repository]
+        base = f"http://{self.address}/v2/{repository}"
+        if len(self.images) > 1:
+            await self._get(f"{base}/manifests/latest", image.digest, Accept=MANIFEST_TYPE)
+        urls = {blob.digest: f"{base}/blobs/{blob.digest}" for blob in image.layers}
+        async with asyncio.TaskGroup() as group:
+            if self.is_discarding:
+                for url in urls.values():
+                    group.create_task(asyncio.to_thread(self._discard, url))
+                return []
+            layers = [group.create_task(self._get(url, digest)) for digest, url in urls.items()]
+        return [layer.result() for layer in layers]
 
     async def verify(self) -> None:
         """Hash containerd's files, or the discarded layers once more, outside the timing."""
         if self.is_discarding:
             await replace(self, is_discarding=False).pull(Pull(node=""), time.monotonic())
         if self.containerd:
-            wanted = {self.image.digest, *(blob.digest for blob in self.image.blobs)}
+            images = self.images.values()
+            wanted = {each.digest for image in images for each in (image.manifest, *image.blobs)}
             if missing := wanted - await asyncio.to_thread(self.containerd.stored):
                 raise PullFailed(f"not in containerd's content store: {', '.join(sorted(missing))}")
 
-    async def _get(self, digest: str) -> float:
-        """The time of the first byte."""
+    async def _get(self, url: str, digest: str, **headers: str) -> float:
+        """The time of the first byte. Only the wave's deadline limits the wait."""
         begun = time.monotonic()
-        got = await http.download(self._url(digest), digest=digest, namespace=self.namespace)
+        got = await http.download(
+            url, headers=headers, digest=digest, namespace=self.namespace, silence_s=None
+        )
         return begun + got.first_byte_s
 
-    def _discard(self, digest: str) -> None:
+    def _discard(self, url: str) -> None:
         with http.entered(self.namespace):
-            sink.get(self._url(digest))
-
-    def _url(self, digest: str) -> str:
-        return f"http://{self.address}/v2/{REPOSITORY}/blobs/{digest}"
+            sink.get(url)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +129,21 @@ class _Counters:
     cpu_s: float
     loop_cpu_s: dict[int, float]
     """CPU time of each live node's event loop, by process id."""
+    term: int
+    """The highest term of raft that a node knows."""
+    epoch: int
+    """The highest epoch of a lease. It counts the grants."""
 
 
 class Wave:
     """The nodes of one wave, and their clients."""
 
-    def __init__(self, scenario: Scenario, site: Site[Registry], image: Image) -> None:
-        self.scenario, self._site, self._image = scenario, site, image
+    def __init__(
+        self, scenario: Scenario, site: Site[Registry], images: Mapping[str, Image]
+    ) -> None:
+        self.scenario = scenario
+        self._site = site
+        self._images = images
         self.registry, self._net = site.registry, site.net
         self.nodes: list[Node] = []
         self._clients: list[Client] = []
@@ -152,7 +177,11 @@ class Wave:
         touched = self._site.directory / "touched"
         await asyncio.to_thread(touch_memory, touched, scenario.nodes * size)
         before = await self._counters()
-        pulls = await self._pull_all(direct.took)
+        async with AsyncExitStack() as limits:
+            if scenario.cores:
+                for pid in self._live_pids():
+                    await limits.enter_async_context(cpu_limit(scenario.cores, pid))
+            pulls = await self._pull_all(direct.took)
         after = await self._counters()
         for pull, client in zip(pulls, self._clients, strict=True):
             try:
@@ -177,6 +206,8 @@ class Wave:
             cpu_s=after.cpu_s - before.cpu_s,
             loop_cpu_s=max(loops, default=0.0),
             peak_rss_mib=max(map(peak_rss_mib, self._live_pids()), default=0.0),
+            elections=after.term - before.term if scenario.counts_elections else None,
+            moved_leases=after.epoch - before.epoch if scenario.counts_elections else None,
         )
 
     async def _start_nodes(self) -> None:
@@ -217,7 +248,7 @@ class Wave:
             started = containerd(directory, route, namespace=host.namespace)
             daemon = await stack.enter_async_context(started)
         is_discarding = self.scenario.runtime == "discard"
-        return Client(self._image, address, host.namespace, daemon, is_discarding)
+        return Client(self._images, address, host.namespace, daemon, is_discarding)
 
     async def _direct(self) -> Pull:
         """Download directly from the origin with the same client. A failure is a setup error."""
@@ -250,6 +281,8 @@ class Wave:
         pulls = [Pull(node=f"n{index}") for index in range(scenario.nodes)]
         pulls[0].excluded = "warm" if scenario.warm else ""
         timeout_s = 30 + MAX_DIRECT_TIMES * direct_s * (SLOWNESS if scenario.slow else 1)
+        if scenario.cores:
+            timeout_s += scenario.images * CORE_S_PER_IMAGE / scenario.cores
 
         async def pull(index: int) -> None:
             if pulls[index].excluded:
@@ -265,7 +298,7 @@ class Wave:
 
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(pull(index)) for index in range(scenario.nodes)]
-            digest = self._image.layers[0].digest
+            digest = self._images[REPOSITORY].layers[0].digest
             async for fault, index in faults(scenario, self.nodes, digest, direct_s):
                 pulls[index].excluded, process = fault.value, self.nodes[index].process
                 tasks[index].cancel()
@@ -285,7 +318,13 @@ class Wave:
         zones = {n: link.received_payload for n, link in links.items() if n.startswith("zone:z")}
         cpu_s = self._killed_cpu_s + sum(map(cpu_seconds, self._live_pids()))
         loops = {pid: main_thread_cpu_seconds(pid) for pid in self._live_pids()}
-        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s, loops)
+        term, epoch = await self._term_and_epoch() if self.scenario.counts_elections else (0, 0)
+        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s, loops, term, epoch)
+
+    async def _term_and_epoch(self) -> tuple[int, int]:
+        clusters = [(await node.status())["cluster"] for node in self.nodes]
+        epochs = [lease["epoch"] for each in clusters for lease in each["leases"]]
+        return max(each["term"] for each in clusters), max(epochs)
 
     def _live_pids(self) -> list[int]:
         return [node.process.pid for node in self.nodes if node.process.status is None]
@@ -302,10 +341,17 @@ async def prepared_wave(scenario: Scenario, directory: Path) -> AsyncIterator[Wa
         docker_registry(directory / "origin", on=net["origin"]) as registry,
         AsyncExitStack() as stack,
     ):
-        image = await asyncio.to_thread(random_image, directory / "image", scenario.sizes)
-        await push(image, registry, REPOSITORY)
-        flags = ("--default-registry", NAME, *scenario.flags)
-        wave = Wave(scenario, Site(directory, registry, flags, stack, net), image)
+        images = {}
+        for number in range(scenario.images):
+            repository = f"{REPOSITORY}{number or ''}"
+            layout = directory / f"image{number}"
+            seed = f"a{number or ''}"
+            image = await asyncio.to_thread(random_image, layout, scenario.sizes, seed=seed)
+            await push(image, registry, repository)
+            images[repository] = image
+        key = cluster_key(directory / "cluster.key") if scenario.key else ()
+        flags = ("--default-registry", NAME, *key, *scenario.flags)
+        wave = Wave(scenario, Site(directory, registry, flags, stack, net), images)
         await wave.start()
         try:
             yield wave

@@ -32,6 +32,10 @@ class Scenario:
     """Milliseconds of round trip between any two hosts, including the origin."""
     sizes: tuple[int, ...] = (64 * MIB,)
     """Bytes of each layer; all are pulled at once."""
+    images: int = 1
+    """Images with layers of these sizes. All are pulled at once; several with their manifests."""
+    cores: float = 0.0
+    """A cgroup holds each node to so many cores during the wave; 0: no limit."""
     zones: int = 1
     border: float = 0.0
     """Each zone's uplink rate; 0 disables shaping."""
@@ -51,6 +55,8 @@ class Scenario:
     """Stop one node (SIGSTOP) during the wave."""
     elected: bool = False
     """Seeders and trackers are elected; else the first node is both, and no other is."""
+    key: bool = False
+    """The nodes have a cluster key."""
     warm: bool = False
     """The first node holds the image already."""
     runtime: str = "http"
@@ -69,8 +75,8 @@ class Scenario:
 
     @property
     def size(self) -> int:
-        """Bytes of all layers."""
-        return sum(self.sizes)
+        """Bytes of all layers of all images."""
+        return sum(self.sizes) * self.images
 
     @property
     def slow_from(self) -> int:
@@ -86,6 +92,12 @@ class Scenario:
     def killed_nodes(self) -> int:
         """Nodes killed during the wave, besides seeder and tracker."""
         return round(self.killed * self.nodes)
+
+    @property
+    def counts_elections(self) -> bool:
+        """Whether roles are elected, and no fault gives a reason to elect again."""
+        has_faults = self.killed or self.kill_seeder or self.kill_tracker or self.freeze
+        return self.elected and not has_faults
 
     def rate_of(self, index: int) -> float:
         """Mbit/s of a node's link."""
@@ -112,6 +124,8 @@ class Scenario:
             (self.nodes < 1, "a wave needs at least one node: raise --nodes"),
             (min(rates) <= 0, "a link's rate must be above 0 Mbit/s"),
             (not self.sizes, "an image needs at least one layer: raise --layers"),
+            (self.images < 1, "a wave needs at least one image: raise --images"),
+            (0 < self.cores < 0.01 or self.cores < 0, "--cores is 0, or at least 0.01"),
             (bool(small), f"layers are whole blocks of 512 bytes, at least four, not {small}"),
             (not all(0 <= share <= 1 for share in shares), "a share is between 0 and 1"),
             (self.sudden and not self.slow, "--sudden needs nodes that become slow: give --slow"),
@@ -177,6 +191,10 @@ class Outcome:
     loop_cpu_s: float
     """CPU time of the busiest event loop."""
     peak_rss_mib: float
+    elections: int | None = None
+    """Terms of raft that began during the wave; None unless `Scenario.counts_elections`."""
+    moved_leases: int | None = None
+    """Leases of roles that were granted during the wave."""
 
     @property
     def survivors(self) -> list[Pull]:

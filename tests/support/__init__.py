@@ -11,6 +11,7 @@ process holds the other end of a pipe). All traffic stays on loopback or inside 
 - `clients`: containerd, dockerd, podman and skopeo; `http`: a plain client and a server
 - `process`: child processes and their logs; `waiting`: polls for a condition
 - `netns`: shaped network namespaces with byte counters; `faults`: a TCP relay that breaks
+- `cgroups`: limits the CPU time of processes
 - `fake_node`: the real control API over invented state
 - `terminal`: tmux; `browser`: a client of the web dashboard; `collector`: receives traces
 - `isolation`: keeps tests apart from the machine; `forked`: starts nodes from a fork server

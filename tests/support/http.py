@@ -70,7 +70,7 @@ class Response:
 
 @asynccontextmanager
 async def client(
-    *, namespace: str | None = None, unix_socket: Path | None = None
+    *, namespace: str | None = None, unix_socket: Path | None = None, silence_s: float | None = 60.0
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """A session without total timeout, redirects left to aiohttp, content never decompressed."""
 
@@ -88,7 +88,7 @@ async def client(
     async with aiohttp.ClientSession(
         connector=connector,
         auto_decompress=False,
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=60),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=silence_s),
         read_bufsize=1 << 20,
     ) as session:
         yield session
@@ -118,18 +118,20 @@ async def download(
     namespace: str | None = None,
     authority: Path | None = None,
     status: int = 200,
+    silence_s: float | None = 60.0,
 ) -> Download:
     """GET ``url`` and read it all; `BadAnswer` for another status or another digest.
 
     ``digest`` is ``sha256:`` and hex; the body is hashed as it comes and never held. ``authority``
-    is a PEM file with the only certificate authority to trust.
+    is a PEM file with the only certificate authority to trust. ``silence_s`` limits the wait
+    for the next bytes.
     """
     started = time.monotonic()
     first: float | None = None
     count, hasher = 0, hashlib.sha256()
     tls = ssl.create_default_context(cafile=authority) if authority else True
     async with (
-        client(namespace=namespace) as session,
+        client(namespace=namespace, silence_s=silence_s) as session,
         session.get(url, headers=headers, ssl=tls) as answer,
     ):
         if answer.status != status:
