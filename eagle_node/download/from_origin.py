@@ -104,7 +104,8 @@ class OriginFetch:
 
     def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
         """One stream for adjoining ranges of all readers, up to where another is or will start."""
-        run = file.next_wanted(ByteRange(offset, file.size))
+        rest = ByteRange(offset, file.size)
+        run = file.next_wanted(rest) if file.is_windowed else next(iter(file.needed(rest)), None)
         stops = [each.offset for each in self._connections.values() if each.offset > offset]
         stops += [each.start for each in file.wanted() if each.start >= offset + _SOON]
         return self._stream(RequestedRange(offset, min([run.stop if run else file.size, *stops])))
