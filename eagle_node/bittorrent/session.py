@@ -19,7 +19,7 @@ from eagle_node.cache.files import DATA
 from eagle_node.common.dial import peer_filter
 from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.common.http_server import file_limit_share
-from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.net import Address, bound_address, listen_tcp, receive_buffer_size
 from eagle_node.common.tasks import TaskSet, run_in_thread, wait_for_event
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import InfoHash
@@ -363,7 +363,13 @@ class TorrentSession:
         self._shares = shares
         # libtorrent keeps 32 bits of a rate: 5 GB/s (40 Gbit/s) would become 0.7 GB/s.
         upload, download = (0 if rate > _MAX_RATE else rate for rate in shares)
-        self._session.apply_settings({"upload_rate_limit": upload, "download_rate_limit": download})
+        self._session.apply_settings(
+            {
+                "upload_rate_limit": upload,
+                "download_rate_limit": download,
+                "recv_socket_buffer_size": receive_buffer_size(self._traffic.download.rate),
+            }
+        )
 
     def _limit_local_peers_too(self) -> None:
         """Put every address into the global class: peers on the LAN are not exempt from limits."""

@@ -359,13 +359,17 @@ _RECEIVE_BUFFER_S = 0.05
 _MIN_RECEIVE_BUFFER = 64 << 10
 
 
-def limit_receive_buffer(connection: socket.socket, rate: int) -> None:
-    """Fit the kernel's buffer to a download limit in bytes/s; 0 is no limit.
+def receive_buffer_size(rate: int) -> int:
+    """Bytes of a socket's buffer under a download limit in bytes/s; 0 without a limit.
 
-    By default it takes megabytes for each connection, which arrive beyond the limit.
+    By default the kernel takes megabytes for each connection, which arrive beyond the limit.
     """
-    if rate > 0:
-        size = max(_MIN_RECEIVE_BUFFER, int(rate * _RECEIVE_BUFFER_S))
+    return min(max(_MIN_RECEIVE_BUFFER, int(rate * _RECEIVE_BUFFER_S)), 1 << 30) if rate > 0 else 0
+
+
+def limit_receive_buffer(connection: socket.socket, rate: int) -> None:
+    """Fit the kernel's buffer to a download limit, as `receive_buffer_size` says."""
+    if size := receive_buffer_size(rate):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
