@@ -11,6 +11,7 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.errors import Level
+from eagle_node.proxy.blobs import API_VERSION
 from eagle_node.runtimes import check
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.integration.registry.builders import respond
@@ -22,7 +23,7 @@ from tests.unit.proxy.builders import proxying
 
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     """It comes from the runtime's files, or else from the node's error."""
-    async with proxying(tmp_path, respond(404)) as proxy:
+    async with proxying(tmp_path, respond(404, API_VERSION)) as proxy:
         # By its name: at loopback addresses registries are assumed to speak plain HTTP.
         image, plain = "team/app:v1", f"{gethostname()}:{URL(proxy.origin.url).port}"
         reached = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, image, [])
