@@ -201,6 +201,7 @@ async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
         await run_within_limits(node, work)
 
 
+@pytest.mark.slow
 async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
     failed: list[str] = []
     async with (
@@ -251,6 +252,7 @@ async def push_pull_cost_s(directory: Path, count: int) -> float:
         return cpu_seconds(node.process.pid) - before
 
 
+@pytest.mark.slow
 async def test_the_cost_of_joining_is_linear_in_the_cluster_size(tmp_path: Path) -> None:
     small_s = await push_pull_cost_s(tmp_path / "small", 750)
     assert await push_pull_cost_s(tmp_path / "large", 3000) < 8 * small_s + 0.5

@@ -62,6 +62,7 @@ def test_a_member_that_was_declared_dead_rejoins_at_once_after_a_restart() -> No
     assert net.run(2, until=net.converged)
 
 
+@pytest.mark.slow
 def test_a_join_is_known_to_all_twenty_in_a_second() -> None:
     """With too few transmissions the gossip misses a member in some of these clusters."""
     for seed in range(200):

@@ -54,6 +54,7 @@ async def test_a_benchmark_prints_its_report_last(name: str) -> None:
     await _report(name, *SMALL[name])
 
 
+@pytest.mark.slow
 async def test_the_fast_benchmark_judges_figures_by_baselines_of_the_same_run() -> None:
     report = await _report("fast", "--rows=limited", "--runs=1", "--scale=0.004", "--key=without")
     medians, limits = report["result"]["medians"], report["result"]["limits"]

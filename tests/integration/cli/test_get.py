@@ -213,6 +213,7 @@ async def test_a_private_file_needs_credentials(tmp_path: Path, server: FileServ
         assert (await get(second, server.url, out, *CREDENTIALS))["trust"] == "recorded"
 
 
+@pytest.mark.slow
 async def test_resolving_a_file_reports_progress_while_it_lasts(tmp_path: Path) -> None:
     is_reported = asyncio.Event()
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from eagle_node.app.identity import advertised_host
 from eagle_node.config.load import load
 from tests.support import MIB
@@ -45,6 +47,7 @@ async def test_a_node_advertises_an_address_that_others_reach() -> None:
         assert advertised() == "127.0.0.1"
 
 
+@pytest.mark.slow
 async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None:
     """Nodes rejoin at their new addresses and exchange blobs there, without a restart."""
     image, moved = random_image(tmp_path / "image", [MIB] * 2), "10.77.9.9"

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from eagle_node.cluster.etcd import HELD_S, EtcdLeases
 from eagle_node.cluster.lease_store import uptime
 from eagle_node.common.tasks import background
@@ -53,6 +55,7 @@ async def until_held(nodes: Sequence[EtcdLeases], count: int, *, since: float = 
     await until(lambda: held() == count, what=f"{count} leases to be held", timeout=60)
 
 
+@pytest.mark.slow
 async def test_a_node_that_cannot_reach_etcd_loses_its_leases_to_another(tmp_path: Path) -> None:
     async with etcd(tmp_path) as [server], link(server.port) as relay:
         urls = f"etcd://127.0.0.1:{relay.port}", f"etcd://127.0.0.1:{server.port}"
@@ -66,6 +69,7 @@ async def test_a_node_that_cannot_reach_etcd_loses_its_leases_to_another(tmp_pat
             await until_held(nodes, 5)
 
 
+@pytest.mark.slow
 async def test_roles_outlive_the_leader_of_etcd(tmp_path: Path) -> None:
     """Each member of three is paused for a while, then one is killed: leases are renewed."""
     async with etcd(tmp_path, 3) as members:
@@ -108,6 +112,7 @@ async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(tmp_pa
             await until_held(nodes[1:], 3)
 
 
+@pytest.mark.slow
 async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
     """A binary setting is shown as printable text. An invalid lease is overwritten."""
     async with etcd(tmp_path) as [server]:

@@ -74,6 +74,7 @@ async def test_a_successor_is_waited_for_when_all_seeders_die_at_once(tmp_path: 
         assert len([each for each in fetched if each]) <= SEEDERS
 
 
+@pytest.mark.slow
 async def test_a_rolling_restart_fails_no_pull(tmp_path: Path) -> None:
     """Each node in turn stops and starts again, while the others pull one blob after the other."""
     async with fleet(tmp_path, 3, blobs=7) as nodes:

@@ -158,7 +158,7 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
     assert "192.0.2.1" not in hosts.config("b").read_text()
 
 
-@pytest.mark.parametrize("transport", ["http", "bittorrent"])
+@pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
 async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
     nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))
     origin = hosts.site.registry

@@ -34,6 +34,7 @@ async def until_problem(node: Node, text: str) -> dict[str, str]:
     return matching(await node.until_status(matching, timeout=60))[0]
 
 
+@pytest.mark.slow
 async def test_an_mtu_black_hole_is_named_and_avoided_until_it_is_repaired(tmp_path: Path) -> None:
     """A pull would wait for an hour at the seeder."""
     image = random_image(tmp_path / "image", [600 * KIB] * 2)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support import http
 from tests.support.fleet import change_setting, fleet
 from tests.support.node import Node, cluster_key
@@ -16,6 +18,7 @@ async def refusal(node: Node, path: str, status: int) -> str:
     return str(answer.json()["detail"])
 
 
+@pytest.mark.slow
 async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None:
     """Any node takes the setting; roles follow, pulls go on, and the default comes back."""
     async with fleet(tmp_path, 3, *cluster_key(tmp_path / "cluster.key"), blobs=2) as nodes:

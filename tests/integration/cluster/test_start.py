@@ -29,6 +29,7 @@ async def test_nodes_that_start_at_once_make_a_cluster(
         assert sum(account["registry_bytes"] for account in accounts) == len(nodes.blobs) * BLOB
 
 
+@pytest.mark.slow
 async def test_a_name_leads_to_the_cluster(tmp_path: Path) -> None:
     """Addresses of a DNS name are tried until somebody answers there."""
     flags = ("--join", "dns:nodes.test", "--dns-server", "10.77.1.4")

@@ -21,7 +21,9 @@ SLOW_RATE = 500_000
 """The blob would take 13 minutes. It is too fast for a complaint."""
 
 
-@pytest.mark.parametrize("has_key", [False, True], ids=["plain", "cluster key"])
+@pytest.mark.parametrize(
+    "has_key", [pytest.param(False, marks=pytest.mark.slow), True], ids=["plain", "cluster key"]
+)
 async def test_children_leave_a_parent_that_falls_behind(tmp_path: Path, has_key: bool) -> None:
     image = random_image(tmp_path / "image", [SIZE])
     digest = image.layers[0].digest
