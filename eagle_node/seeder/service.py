@@ -154,6 +154,7 @@ class RootService:
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
             if call.accepts_referral and (holders := await self._holders(call)):
+                self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
                 yield Referral(holders=holders)
                 return
         with await self._manager.open(request) as opened:

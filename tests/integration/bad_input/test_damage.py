@@ -136,7 +136,8 @@ class Cluster:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     directory = tmp_path_factory.mktemp("damage")
-    flags = (PATIENT, UNMEASURED, *cluster_key(directory / "key"))
+    # A prefetch would race with the repair at a holder, and the test counts the origin's bytes.
+    flags = (PATIENT, UNMEASURED, "--prefetch=0", *cluster_key(directory / "key"))
     async with scripted_site(directory, *flags) as here:
         names = ("seeder", "parent", "host")
         nodes = dict(zip(names, await here.nodes(*names), strict=True))
