@@ -225,7 +225,9 @@ def _key_middleware(identity: NodeIdentity) -> Middleware:
 
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        connection = request.get_extra_info("ssl_object")
+        transport = request.transport
+        is_open = transport is not None and not transport.is_closing()  # a new key closes it
+        connection = request.get_extra_info("ssl_object") if is_open else None
         if connection is None or not identity.accepts_peer(connection):
             refusal = web.HTTPForbidden(text="this connection's cluster key is not accepted")
             refusal.force_close()

@@ -150,9 +150,19 @@ def _configure_logging(config: Config) -> None:
     handler.setFormatter(JsonLines() if config.log_format == "json" else TextLines())
     logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
+    logging.getLogger("asyncio").addFilter(_is_no_second_close)
     for name in _NOISY:
         logging.getLogger(name).setLevel(logging.WARNING)
     logging.captureWarnings(True)
+
+
+def _is_no_second_close(record: logging.LogRecord) -> bool:
+    """Python 3.11 ends a TLS connection twice if it is reset while writing resumes.
+
+    The second time fails, and does no harm.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return not (isinstance(error, AttributeError) and "_call_connection_lost" in str(record.msg))
 
 
 def _shorten_client_errors(record: logging.LogRecord) -> bool:
