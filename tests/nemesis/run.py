@@ -22,7 +22,8 @@ from tests.support.waiting import TimedOut, until_value
 NODES = 5
 MAX_COPIES = 1.5
 """Of a wave after the faults."""
-_RECOVERY_S = 120.0
+_RECOVERY_S = 200.0
+"""A node gets no role for two minutes after an impairment, so a lease may be vacant so long."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
