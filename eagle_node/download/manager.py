@@ -171,6 +171,8 @@ class DownloadManager:
         ):
             download.add_client(request)
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
+        elif request.blob.digest in self.downloads:
+            await asyncio.sleep(0)  # one that has just begun records the permission in a callback
         return await self._authorizations.check(request.blob, request.credentials)
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:

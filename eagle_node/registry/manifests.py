@@ -224,6 +224,9 @@ class ManifestCache:
         return False
 
     async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
+        recent = None if query.no_cache else self._get_recent(key)
+        if recent is not None and (recent.body or query.method == "HEAD"):
+            return recent  # an equal request has ended since the caller looked
         try:
             result = await self._revalidate(query)
             if result is None:
