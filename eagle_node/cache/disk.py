@@ -79,8 +79,11 @@ class Disk:
         """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall."""
         self.check()
         running = start_thread(work, *arguments)
-        await self.wait(running)
-        return running.result()
+        try:
+            await self.wait(running)
+            return running.result()
+        finally:
+            running.cancel()  # a late result may be an open file, which a traceback would keep
 
     async def wait(self, running: asyncio.Future[Any]) -> None:
         """Wait until ``running`` is done. Raises `DiskFailure` at a stall."""

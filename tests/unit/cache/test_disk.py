@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import gc
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -102,8 +103,16 @@ async def test_a_read_only_disk_serves_its_intact_blobs(root: Path) -> None:
             await run(["umount", "--lazy", str(root)])
 
 
+@pytest.fixture
+def no_garbage_collection() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
 async def test_nobody_waits_for_a_disk_that_stalls(root: Path) -> None:
-    """It is used again when it answers, and has lost nothing."""
+    """It is used again when it answers, has lost nothing, and keeps no file open."""
     async with make_cache(root, stall_s=0.5) as cache:
         hashes = cache.directory(await ingest(cache, DATA)) / "hashes"
         async with opened(cache, await ingest(cache, OTHER)) as file:
