@@ -12,9 +12,9 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
-from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.hashes import root_of
 from eagle_node.common.errors import EagleError, Unavailable
@@ -132,14 +132,16 @@ class _Upload:
         """Answer requests while they follow each other. Returns one for another blob or stripe."""
         request: TransferRequest | None = first
         buffer = memoryview(b"")
-        with self._connection.in_use():
+        with self._connection.in_use(), ExitStack() as position:
             while request and _is_same_transfer(request, first):
                 self._check_key()
                 try:
                     file = self._find(request, files)
                     if len(buffer) < (size := FRAME_HEAD.size + file.buffer_size(request.wanted)):
                         buffer = memoryview(bytearray(size))
-                    self._send(file, request, buffer)
+                    cursor = file.cursor(Reading.UPLOAD, request.wanted)
+                    position.close()  # only now, or a window would move on between two requests
+                    self._send(file, position.enter_context(cursor), request, buffer)
                 except EagleError as error:
                     log.debug("%s: not sent to %s: %s", request.digest, self.peer.host, error)
                     self._send_frame(Frame.MISSING, str(error).encode(errors="replace")[:_MAX_TEXT])
@@ -171,26 +173,27 @@ class _Upload:
             if coming.wait_hashes(span, WAITING_S) is None:
                 self._send_frame(Frame.WAITING)
 
-    def _send(self, file: BlobFile, request: TransferRequest, buffer: memoryview) -> None:
+    def _send(
+        self, file: BlobFile, cursor: Cursor, request: TransferRequest, buffer: memoryview
+    ) -> None:
         if not request.has_hashes:
             hashes = file.hashes(request.root.span)
             if hashes is None or root_of(hashes) != request.root.hash:
                 raise Unavailable("its pieces were replaced")
             self._send_frame(Frame.HASHES, hashes)
-        with file.cursor(Reading.UPLOAD, request.wanted) as cursor:
-            while cursor.unread.length:
-                if data := file.read(cursor, buffer[FRAME_HEAD.size :], WAITING_S):
-                    if not file.is_verified and not _has_root(file, request):
-                        raise Unavailable("its pieces were replaced")
-                    FRAME_HEAD.pack_into(buffer, 0, Frame.DATA, len(data))
-                    self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
-                    self._traffic.count_sent(file.digest, self.peer, len(data))
-                    self.watch.note_sent(cursor.offset, len(data))
-                    file.advance(cursor, len(data))
-                elif file.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
-                    self._send_frame(Frame.WAITING)
-                else:
-                    raise Unavailable(f"it lacks the piece at {cursor.offset}")
+        while cursor.unread.length:
+            if data := file.read(cursor, buffer[FRAME_HEAD.size :], WAITING_S):
+                if not file.is_verified and not _has_root(file, request):
+                    raise Unavailable("its pieces were replaced")
+                FRAME_HEAD.pack_into(buffer, 0, Frame.DATA, len(data))
+                self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
+                self._traffic.count_sent(file.digest, self.peer, len(data))
+                self.watch.note_sent(cursor.offset, len(data))
+                file.advance(cursor, len(data))
+            elif file.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
+                self._send_frame(Frame.WAITING)
+            else:
+                raise Unavailable(f"it lacks the piece at {cursor.offset}")
 
     def _send_frame(self, kind: Frame, payload: bytes = b"") -> None:
         self._connection.write(FRAME_HEAD.pack(kind, len(payload)) + payload)
