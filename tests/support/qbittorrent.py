@@ -15,6 +15,7 @@ Accepted=true
 Session\\DHTEnabled=false
 Session\\LSDEnabled=false
 Session\\PeXEnabled=false
+Session\\Port=6881
 Session\\Interface=lo
 Session\\InterfaceName=lo
 Session\\MultiConnectionsPerIp=true
@@ -23,7 +24,7 @@ PortForwardingEnabled=false
 [Preferences]
 WebUI\\Enabled=false
 """
-"""Peers come from the tracker only."""
+"""Peers come from the tracker only. A random port may be that of an outgoing connection."""
 _ONLY_INSTANCE = {"TMPDIR": "/run"}
 """qBittorrent passes torrents to a running instance whose socket is here (QDir::tempPath)."""
 
