@@ -15,7 +15,7 @@ STAMP := $(VENV)/stamp
 SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or install sudo)) --preserve-env=PATH
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
-BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard preheat control wave fast
+BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard preheat control wave fast models
 FUZZ_S ?= 10
 WORKERS ?= $(shell echo $$((2 * $$(nproc))))
 SIDE_BY_SIDE := --numprocesses=$(WORKERS) --dist=load
@@ -43,8 +43,10 @@ test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH 
 test-slow: $(STAMP) test-tools ## the tests that take minutes each
 	@.ci/apt-install chromium || echo "without a browser, its tests are skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
+	$(BIN)/python -m tests.support.model_clients
 	$(PYTEST) -m slow
 	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
+	$(BIN)/python -m tests.public_hub
 	@# Builds need the package index, which tests cannot reach.
 	$(MAKE) package package-twice
 
@@ -92,7 +94,7 @@ LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --pyth
 
 .PHONY: lock
 lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--upgrade)
-	for tools in .ci packaging tests/chart tests/fuzz; do \
+	for tools in .ci packaging tests/chart tests/fuzz tests/integration/models; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --extra postgresql --extra dev --constraints requirements.lock \

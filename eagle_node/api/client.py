@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from typing import Any, Self, TypeVar
@@ -131,12 +131,22 @@ class ApiClient:
         change = schema.SettingChange(key=key, value=value)
         return await self._post("/v1/settings", change, schema.Settings, waits=True)
 
-    async def preheat(self, image: str, *, nodes: str = "all", platform: str = "") -> PreheatJob:
+    async def preheat(
+        self,
+        image: str,
+        *,
+        nodes: str = "all",
+        platform: str = "",
+        include: Sequence[str] = (),
+        token: str = "",
+    ) -> PreheatJob:
         """Start a job that brings ``image`` to ``nodes``; returns before the job ends.
 
-        An empty ``platform`` means that of the node.
+        An empty ``platform`` means that of the node. ``include`` and ``token`` are for a model.
         """
-        request = schema.PreheatRequest(image=image, nodes=nodes, platform=platform)
+        request = schema.PreheatRequest(
+            image=image, nodes=nodes, platform=platform, include=tuple(include), token=token
+        )
         return await self._post("/v1/preheat", request, PreheatJob)
 
     async def preheat_jobs(self) -> schema.PreheatJobs:

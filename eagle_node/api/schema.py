@@ -211,10 +211,10 @@ class CacheStatus(Struct, frozen=True, kw_only=True):
     blobs: int
 
 
-class ContainerdStatus(Struct, frozen=True, kw_only=True):
-    """containerd's content store."""
+class StoreStatus(Struct, frozen=True, kw_only=True):
+    """A directory in which another program keeps blobs."""
 
-    path: Annotated[str, about("containerd's root, or its content store.")]
+    path: Annotated[str, about("containerd's root or content store, or a cache of models.")]
     error: Annotated[str, about("Why it cannot be read, and the remedy; empty when it can.")]
     blobs: Annotated[int, about("Verified blobs; they use no cache space.")]
     bytes: int
@@ -282,9 +282,10 @@ class Status(Struct, frozen=True, kw_only=True):
     traffic: TrafficStatus
     cache: CacheStatus
     registries: RegistriesStatus = RegistriesStatus()
-    containerd: Annotated[
-        ContainerdStatus | None, about("None: no blobs are offered from there.")
-    ] = None
+    containerd: Annotated[StoreStatus | None, about("None: no blobs are offered from there.")] = (
+        None
+    )
+    model_caches: Annotated[tuple[StoreStatus, ...], about("One for each `--model-cache`.")] = ()
     totals: Annotated[
         Totals | None, about("None: not kept, since the data directory cannot be written.")
     ] = None
@@ -388,13 +389,19 @@ class Transfers(Struct, frozen=True, kw_only=True):
 class PreheatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The image and the nodes of a new preheat job."""
 
-    image: Annotated[str, about("As `docker pull` takes it.")]
+    image: Annotated[
+        str, about("As `docker pull` takes it, or a model: `hf://ORG/NAME[@REVISION]`.")
+    ]
     nodes: Annotated[
         str, about("`all`, `seeders`, `zone=NAME`, `node=ID` (or IP address) or `N%` of all.")
     ] = "all"
     platform: Annotated[
         str, about("`os/arch[/variant]`, or `all`; default: that of the answering node.")
     ] = ""
+    include: Annotated[
+        tuple[str, ...], about("Of a model: only the files that match one of these patterns.")
+    ] = ()
+    token: Annotated[str, about("Of a model: the hub's token. It is never stored.")] = ""
 
 
 class PreheatTarget(Struct, frozen=True, kw_only=True):
@@ -427,6 +434,7 @@ class PreheatJob(Struct, frozen=True, kw_only=True):
     size_bytes: Annotated[int, about("Total size of the blobs.")]
     targets: tuple[PreheatTarget, ...]
     error: str = ""
+    include: Annotated[tuple[str, ...], about("The patterns that select a model's files.")] = ()
 
 
 class PreheatJobs(Struct, frozen=True, kw_only=True):
@@ -438,8 +446,13 @@ class PreheatJobs(Struct, frozen=True, kw_only=True):
 class ImageStatus(Struct, frozen=True, kw_only=True):
     """An image of which the node has blobs."""
 
-    image: Annotated[str, about("`registry/repository:tag`, or `registry/repository@digest`.")]
-    digest: Annotated[str, about("Of its manifest or index.")]
+    image: Annotated[
+        str,
+        about(
+            "`registry/repository:tag`, `registry/repository@digest`, or `hf://ORG/NAME[@REVISION]`."
+        ),
+    ]
+    digest: Annotated[str, about("Of its manifest or index; of a model, `sha1:` and its commit.")]
     layers: Annotated[int, about("Layers of the requested platforms.")]
     have_layers: Annotated[int, about("Completely cached layers.")]
     size: Annotated[int, about("Bytes of its layers and configs.")]

@@ -44,13 +44,13 @@ from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.lag import LagReporter
 from eagle_node.peer.paths import answer_check
 from eagle_node.peer.protocol import FetchCall, SeedCall
-from eagle_node.peer.remote_registry import FilesViaSeeder
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.server import CallServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
+from eagle_node.proxy.hub_files import FileSender, Mismatches
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls
@@ -272,6 +272,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
         fetch=parts.manager.fetch,
         cached_bytes=parts.cached_bytes,
         on_image=parts.images.record_manifest,
+        on_model=parts.images.record_model,
     )
     parts.announcer.on_preheat_tasks.append(worker.check_trackers)
     parts.work["preheat_tasks"] = worker.run
@@ -279,6 +280,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
         PreheatService(
             store=await parts.open(JobStore(parts.config.data_dir / "preheat.sqlite")),
             registry_client=parts.registry,
+            models=parts.models,
             tracker=parts.tracker,
             node=parts.own.info,
             config=parts.config,
@@ -298,9 +300,6 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
         authorizations=parts.authorizations,
     )
     parts.stack.push_async_callback(prefetch.aclose)
-    files_via_seeder = FilesViaSeeder(
-        parts.file_resolver, parts.seeder_client, parts.seeders_for, parts.forwarding
-    )
 
     def on_manifest(query: ManifestQuery, digest: Digest | None, named: ManifestContent) -> None:
         parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
@@ -312,6 +311,9 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)
     pulls = Pulls(parts.metrics, reports.publish)
+    mismatches = await parts.open(Mismatches(parts.files))
+    parts.downloads.on_start.append(mismatches.watch)
+    on_file = partial(parts.images.record_model, is_pull=True)
     await parts.open(
         Proxy(
             parts.config,
@@ -320,7 +322,8 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
                 parts.manager, parts.authorizations, parts.metrics, pulls, prefetch.blob_requested
             ),
             manifests=ManifestHandler(manifests, logins, parts.metrics, pulls, on_manifest),
-            resolver=ResolveHandler(files_via_seeder, parts.files),
+            resolver=ResolveHandler(parts.files_via_seeder, parts.files),
+            model_files=FileSender(parts.models, parts.manager, mismatches, pulls, on_file),
             registry_client=parts.registry,
             targets=parts.targets,
             tracer=parts.tracer,

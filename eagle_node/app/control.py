@@ -56,7 +56,7 @@ from eagle_node.tracker.messages import MAX_SUMMARY
 
 if TYPE_CHECKING:
     from eagle_node.cluster.cluster import Cluster
-    from eagle_node.runtimes.containerd_store import ContainerdStore
+    from eagle_node.runtimes.external_files import ExternalFiles
 
 
 log = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ class NodeControl:
             cache=cache,
             cluster=own.cluster,
             upstream=parts.registry,
-            containerd_store=parts.containerd_store,
+            external_files=parts.external_files,
             failed_pulls=reports.failed,
             trust=parts.trust,
             key_file=parts.key_file,
@@ -144,6 +144,7 @@ class NodeControl:
             name=parts.config.name,
             key_id=parts.key_file.keys.key_id() if parts.key_file else "",
         )
+        stores = parts.external_files.statuses() if parts.external_files else []
         return schema.Status(
             node=node,
             cluster=self._cluster.status(node) if self._cluster else self._static_cluster(node),
@@ -152,7 +153,8 @@ class NodeControl:
                 used_bytes=cache.used, limit_bytes=cache.limit, blobs=len(cache)
             ),
             registries=self._registries(),
-            containerd=parts.containerd_store.state if parts.containerd_store else None,
+            containerd=stores.pop(0) if parts.config.containerd_store else None,
+            model_caches=tuple(stores),
             totals=parts.saved.totals(),
             problems=self._problems.now(),
         )
@@ -266,7 +268,7 @@ class NodeControl:
         return f"evicted, {format_size(size)} freed"
 
     async def _verify(self, digest: Digest) -> str:
-        store = self._parts.containerd_store
+        store = self._parts.external_files
         if store is None or self._cache.has_own_copy(digest):
             if not await self._cache.verify(digest):
                 raise ApiError(
@@ -274,7 +276,7 @@ class NodeControl:
                     status=409,
                 )
         elif not await store.verify(digest):
-            raise ApiError(f"{digest} is damaged in containerd's store; it is not used", status=409)
+            raise ApiError(f"{digest} is damaged in its external file; it is not used", status=409)
         return "the digest matches"
 
     def _blob(self, digest: Digest, partial: BlobFile | None = None) -> schema.BlobStatus:
@@ -412,7 +414,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     cache: BlobCache
     cluster: Cluster | None
     upstream: RegistryClient
-    containerd_store: ContainerdStore | None
+    external_files: ExternalFiles | None
     failed_pulls: Callable[[], Mapping[str, str]]
     trust: Trust
     key_file: ClusterKeyFile | None
@@ -467,9 +469,8 @@ class Problems(Struct, frozen=True, kw_only=True):
                     "give the node an account with a higher limit (--docker-config); images that "
                     "are cached cost no pull",
                 )
-        if self.containerd_store is not None and self.containerd_store.state.error:
-            reason, _, advice = self.containerd_store.state.error.partition(": ")
-            yield warning("content store", f"no blobs are offered: {reason}", advice)
+        for store in self.external_files.problems() if self.external_files else ():
+            yield warning("content store", f"no blobs are offered: {store.reason}", store.remedy)
         for image, why in self.failed_pulls().items():
             remedy = (
                 "correct the image's name or tag, or give the node the credentials for it "

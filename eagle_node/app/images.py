@@ -23,7 +23,8 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
-from eagle_node.registry.images import BlobDescriptor, ManifestContent, parse_image
+from eagle_node.registry.hub import HubReference, model_digest, repository_of_file
+from eagle_node.registry.images import BlobDescriptor, ManifestContent, full_name
 from eagle_node.registry.names import BadName, BlobRef, Repository
 
 MAX_BLOBS = 16384
@@ -31,7 +32,7 @@ MAX_BLOBS = 16384
 MAX_NAMES = 8
 """Per blob."""
 MAX_IMAGES = 1024
-_MAX_DIGESTS_PER_IMAGE = 256
+_MAX_DIGESTS_PER_IMAGE = 1024
 _SAVE_S = 5.0
 """Save interval; a crash loses at most this much."""
 _MIN_COUNT_TTL_S = 1.0
@@ -47,9 +48,9 @@ class KnownImage(Struct, frozen=True, kw_only=True):
     """The parts of an image that clients have requested."""
 
     name: str
-    """``registry/repository:tag``, or ``registry/repository@digest``."""
+    """``registry/repository:tag``, ``registry/repository@digest``, or a `HubReference`."""
     manifests: tuple[Digest, ...]
-    """The top manifest or index, then the platform manifests."""
+    """The top manifest or index, then the platform manifests. A model has its `model_digest`."""
     blobs: tuple[BlobDescriptor, ...] = ()
     """Configs and layers of the requested platforms."""
     pulled_at: float = 0.0
@@ -80,7 +81,18 @@ class KnownImages:
 
     def record_blob(self, blob: BlobRef) -> None:
         """Record the repository from which a blob is requested."""
-        self._add_names(blob.digest, self._names_in(blob.digest, blob.repository))
+        if (model := repository_of_file(blob.url_path)) is None:
+            self._add_names(blob.digest, self._names_in(blob.digest, blob.repository))
+        elif not any(name.partition("@")[0] == str(model) for name in self.names(blob.digest)):
+            self._add_names(blob.digest, [str(model)])
+
+    def record_model(
+        self, model: HubReference, commit: str, *files: BlobDescriptor, is_pull: bool = False
+    ) -> None:
+        """Record files of a model. It consists of those that were asked for at its last commit."""
+        self._add_manifest(str(model), model_digest(commit), ManifestContent(files), is_pull)
+        for each in files:
+            self._add_names(each.digest, [str(model)])
 
     def record_manifest(
         self,
@@ -300,13 +312,13 @@ class CachedImages(Struct, frozen=True):
         Raises `UsageError` for a malformed name, and `ApiError` if the cache has no blob of it.
         """
         try:
-            name = str(parse_image(name, default_registry=self.default_registry))
+            name = full_name(name, default_registry=self.default_registry)
         except BadName as error:
             raise UsageError(str(error)) from error
         if (image := next((each for each in self._present() if each.name == name), None)) is None:
             raise ApiError(f"{name} is not in the cache of this node", status=404)
         if not (own := self._own_blobs(image)):
-            why = "is only in containerd's store, which containerd manages"
+            why = "is only in containerd's store or a --model-cache, which its own program manages"
             raise ApiError(f"{name} {why}", status=409)
         act = {"pin": self._pin, "unpin": self._unpin, "evict": self._evict}[action]
         return schema.ImageAction(image=name, action=action, text=await act(image, own))
@@ -332,7 +344,7 @@ class CachedImages(Struct, frozen=True):
         )
 
     def _own_blobs(self, image: KnownImage) -> list[Digest]:
-        """The image's blobs in the cache directory, without those only in containerd's store."""
+        """The image's blobs in the cache directory, without those only in external files."""
         return [blob.digest for blob in image.blobs if self.cache.has_own_copy(blob.digest)]
 
     def _is_pinned(self, image: KnownImage) -> bool:

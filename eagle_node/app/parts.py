@@ -30,6 +30,7 @@ from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager
+from eagle_node.download.models import Models
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.seeders import Peers
@@ -38,12 +39,13 @@ from eagle_node.peer.client import SeederClient
 from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.paths import Paths
 from eagle_node.peer.receiver import Receiver
-from eagle_node.peer.remote_registry import RegistryViaSeeder
+from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.registry.files import FileStore
+from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
@@ -56,7 +58,7 @@ if TYPE_CHECKING:
     from eagle_node.bittorrent.transport import BitTorrent
     from eagle_node.cluster.cluster import Cluster
     from eagle_node.common.otel import Tracer
-    from eagle_node.runtimes.containerd_store import ContainerdStore
+    from eagle_node.runtimes.external_files import ExternalFiles
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -126,8 +128,8 @@ class Parts:
         self.saved = await self.open(saved)
         self.work["saved state"] = self.saved.run
         self.cache = await self.open(BlobCache(config, config.data_dir / "cache", self.metrics))
-        has_store = config.containerd_store is not None
-        self.containerd_store = await self._open_containerd_store() if has_store else None
+        has_store = config.containerd_store is not None or config.model_cache
+        self.external_files = await self._open_external_files() if has_store else None
 
     async def _build_origins(self) -> None:
         """The clients that ask origins directly, and the stores of their answers."""
@@ -143,9 +145,8 @@ class Parts:
         self.manifests = ManifestStore(config.data_dir / "manifests.sqlite", max_bytes=max_bytes)
         self.manifests.on_size.append(self.cache.set_manifest_bytes)
         self.files = FileStore(config.data_dir / "files.sqlite")
-        if self.runs(Role.PROXY) or self.runs(Role.SEEDER):
-            await self.open(self.manifests)
-            await self.open(self.files)
+        await self.open(self.manifests)
+        await self.open(self.files)
         self.gateway = self._new_gateway()
         """Sends registry requests for other nodes."""
 
@@ -221,6 +222,16 @@ class Parts:
             self.authorizations,
             self.files,
             retries=config.registry_retries,
+        )
+        self.files_via_seeder = FilesViaSeeder(
+            self.file_resolver, self.seeder_client, self.seeders_for, self.forwarding
+        )
+        self.models = Models(
+            self.registry,
+            self._hub_documents(self.authorizations),
+            self.authorizations,
+            self.files_via_seeder,
+            self.files,
         )
 
     async def _join_hosts(self) -> Set[str]:
@@ -298,9 +309,14 @@ class Parts:
     def _new_gateway(self) -> RegistryGateway:
         for_others = AuthorizationCache(self.upstreams, self.config, self._permissions)
         manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=self.config.tag_ttl)
+        documents = self._hub_documents(for_others)
         return RegistryGateway(
-            self.registry.endpoints, for_others, manifests, self.images.record_manifest
+            self.registry.endpoints, for_others, manifests, documents, self.images.record_manifest
         )
+
+    def _hub_documents(self, authorizations: AuthorizationCache) -> HubDocuments:
+        ttl_s = self.config.tag_ttl
+        return HubDocuments(self.registry, authorizations, self.manifests, tag_ttl_s=ttl_s)
 
     async def _open_bittorrent(self) -> BitTorrent:
         try:
@@ -360,13 +376,19 @@ class Parts:
         self.cache.on_commit.append(store.upload)
         return store
 
-    async def _open_containerd_store(self) -> ContainerdStore:
-        from eagle_node.runtimes.containerd_store import ContainerdStore
+    async def _open_external_files(self) -> ExternalFiles:
+        from eagle_node.runtimes.external_files import ExternalFiles
+        from eagle_node.runtimes.model_caches import configured_stores
 
-        index = self.config.data_dir / "containerd-store.sqlite"
-        store = ContainerdStore(self.config, cache=self.cache, metrics=self.metrics, index=index)
-        self.work["containerd store"] = store.run
-        return await self.open(store)
+        files = ExternalFiles(
+            configured_stores(self.config),
+            cache=self.cache,
+            metrics=self.metrics,
+            index=self.config.data_dir / "containerd-store.sqlite",
+            verify_rate=self.config.containerd_verify_rate,
+        )
+        self.work["external files"] = files.run
+        return await self.open(files)
 
     def cached_bytes(self, digest: Digest) -> int:
         """Bytes of a blob that are here."""

@@ -7,7 +7,7 @@
 ``systemd``         readiness, watchdog, and the proxy's socket across restarts
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``
 ``images``          ``images`` and ``preheat``
-``get``             ``get``; ``download_image`` does the work
+``get``             ``get``; ``download_image`` and ``download_model`` do the work
 ``keys``            ``keys`` and ``ca``; ``rotate`` is ``keys rotate``
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host

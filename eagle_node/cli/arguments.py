@@ -251,7 +251,7 @@ def _tui(parser: Parser) -> None:
 
 
 def _get(parser: Parser) -> None:
-    parser.add("what", "IMAGE|URL", "An image, as for docker pull, or the URL of a file")
+    parser.add("what", "IMAGE|URL", "An image, as for docker pull; hf://ORG/NAME; or a file's URL")
     parser.add("-o --output", "PATH", "File or directory to write; - is standard output")
     help_text = (
         "For images: an OCI layout, an archive for docker load, or only the node's cache "
@@ -260,6 +260,7 @@ def _get(parser: Parser) -> None:
     parser.add("--format", None, help_text, choices=("oci", "docker", "cache"))
     help_text = "Platform of the image, or all (default: that of this host)"
     parser.add("--platform", "OS/ARCH", help_text, default="")
+    _add_include(parser)
     parser.add_switch("--blob", "Download a single blob: REPOSITORY@DIGEST")
     help_text = "For files: expected digest (default: that of the first download)"
     parser.add("--digest", "SHA256", help_text)
@@ -271,6 +272,11 @@ def _get(parser: Parser) -> None:
     help_text = f"Proxy of the node (also {PROXY_VARIABLE})"
     parser.add("--proxy", "URL", help_text)
     _add_api(parser)
+
+
+def _add_include(parser: Parser) -> None:
+    help_text = "For models: only the files that match, such as '*.safetensors'; repeatable"
+    parser.add("--include", "PATTERN", help_text, action="append")
 
 
 def _images(parser: Parser) -> None:
@@ -291,11 +297,12 @@ def _images(parser: Parser) -> None:
 
 
 def _preheat(parser: Parser) -> None:
-    parser.add("image", "IMAGE", "An image, as for docker pull", nargs="?")
+    parser.add("image", "IMAGE", "An image, as for docker pull, or hf://ORG/NAME[@REV]", nargs="?")
     help_text = "Target nodes: all, seeders, zone=NAME, node=NAME or N%% (default: all)"
     parser.add("--nodes", "WHICH", help_text, default="all")
     help_text = "Platform of the image, or all (default: that of the node)"
     parser.add("--platform", "OS/ARCH", help_text, default="")
+    _add_include(parser)
     parser.add_switch("--detach", "Start the job and do not wait")
     parser.add_switch("--list", "List the jobs")
     job = _between(int, 0, sys.maxsize, "a job; see eagle-node preheat --list")

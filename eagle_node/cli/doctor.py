@@ -6,7 +6,7 @@ import argparse
 import asyncio
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -21,18 +21,20 @@ from eagle_node.cli.doctor_host import (
     check_host,
     has_pem_files,
 )
+from eagle_node.cli.download_model import hub_home
 from eagle_node.cli.node_api import RunningNode, own_client, own_url, running_node
 from eagle_node.cli.output import Exit, report
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text
+from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import Role
 from eagle_node.registry.endpoints import RegistryEndpoint
+from eagle_node.registry.hub import MIRROR_PATH
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
@@ -50,6 +52,7 @@ def doctor(arguments: argparse.Namespace) -> Exit:
     logging.getLogger("eagle_node").addHandler(logging.NullHandler())
     findings = [ok("configuration", f"{file} is read")] if file else []
     findings += asyncio.run(_check_all(config, runtimes=not arguments.no_runtimes))
+    findings += check_hub_endpoint(config, os.environ)
     return report(findings, as_json=arguments.json)
 
 
@@ -143,6 +146,31 @@ def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
     return f"if its CA is a private one: ca-file in the [[registry]] table of {endpoint.name}"
 
 
+def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[Finding]:
+    """Whether this user's clients of Hugging Face use the node. Nothing, if there are none."""
+    own = URL(own_url(config, "proxy") + MIRROR_PATH)
+    remedy = f"export HF_ENDPOINT={own}"
+    if not (endpoint := environment.get("HF_ENDPOINT", "")):
+        if not (hub_home(environment) / "hub").is_dir():
+            return []
+        return [warning("models", "HF_ENDPOINT is not set: models come past the node", remedy)]
+    try:
+        url = URL(endpoint.rstrip("/"))
+        is_here = (
+            url.host == own.host or is_host_local(url.host or "") or is_of_this_host(url.host or "")
+        )
+        is_node = is_here and (url.scheme, url.port) == (own.scheme, own.port)
+    except ValueError:
+        return [error("models", f"HF_ENDPOINT={endpoint[:200]!r} is not a URL", remedy)]
+    if is_node and url.path == own.path:
+        return [ok("models", f"HF_ENDPOINT leads through the node to {config.hub_url}")]
+    if is_node:
+        return [error("models", f"HF_ENDPOINT={endpoint} lacks the path {MIRROR_PATH}", remedy)]
+    if str(url) != config.hub_url:
+        remedy += "; if the old value is a hub of your own, give it to the node as --hub-url"
+    return [warning("models", "HF_ENDPOINT is not this node: models come past it", remedy)]
+
+
 async def check_nodes(config: Config) -> list[Finding]:
     """Whether static seeders and trackers accept connections."""
     trackers = [Address(url.host or "", url.port or 0) for url in map(URL, config.tracker)]
@@ -188,12 +216,14 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
         else:
             text = text.removeprefix(f"{subject}: ").removeprefix(f"{subject} ")
             yield warning(subject, text, problem.remedy)
-    if (store := status.containerd) and not store.error:
+    for store in (status.containerd, *status.model_caches):
+        if store is None or store.error:
+            continue
         text = f"{store.blobs} blobs, {format_size(store.bytes)}, are offered from {store.path}"
         yield ok("content store", f"{text}; {store.unverified} are not verified yet")
         if store.corrupt:
             text = f"{store.corrupt} files in {store.path} do not match their digests"
-            yield warning("content store", text, "the node's log names them: ctr content rm")
+            yield warning("content store", text, "the node's log names them, and the remedy")
     if (alive := sum(member.state == "alive" for member in status.cluster.members)) > 1:
         yield ok("cluster", f"{alive} nodes are alive")
     for member in status.cluster.members:

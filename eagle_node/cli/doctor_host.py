@@ -22,7 +22,8 @@ from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
-from eagle_node.runtimes.containerd_store import StoreUnreadable, configured_root, list_store
+from eagle_node.runtimes.external_files import StoreUnreadable
+from eagle_node.runtimes.model_caches import configured_stores
 from eagle_node.security.cluster_key import SERVICE_USER, load_key_file
 from eagle_node.security.trust import GET_A_KEY, Trust
 
@@ -247,16 +248,17 @@ def _check_free_space(config: Config, usage: os.statvfs_result) -> Iterator[Find
 
 
 def _check_content_store(config: Config) -> Iterator[Finding]:
-    if (path := config.containerd_store) is None:
-        return
-    try:
-        found = list_store(configured_root() if path == "auto" else path, None, full_scan=True)
-    except StoreUnreadable as failure:
-        yield warning("content store", f"no blobs are offered: {failure.reason}", failure.remedy)
-        return
-    total = format_size(sum(identity.size for identity in found.files.values()))
-    text = f"user {os.geteuid()} reads {found.directory}: {len(found.files)} blobs, {total}"
-    yield ok("content store", text)
+    for store in configured_stores(config):
+        try:
+            files = store.scan(None, full_scan=True).files
+        except StoreUnreadable as failure:
+            yield warning(
+                "content store", f"no blobs are offered: {failure.reason}", failure.remedy
+            )
+            continue
+        total = format_size(sum(each.size for each in files.values()))
+        text = f"user {os.geteuid()} reads {store.path}: {len(files)} blobs, {total}"
+        yield ok("content store", text)
 
 
 def _check_file_limit(pid: int | None) -> Finding:

@@ -19,7 +19,9 @@ from typing import Any, BinaryIO, TypeVar
 import aiohttp
 from msgspec import Struct
 from rich import progress
+from rich.markup import escape
 from rich.text import Text
+from yarl import URL
 
 from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
@@ -27,8 +29,9 @@ from eagle_node.common.files import write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest
+from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest, short_digest
 from eagle_node.registry import images
+from eagle_node.registry.files import GitBlob
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import ImageReference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
@@ -43,7 +46,8 @@ _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=120.0)
 _CHUNK = 1 << 20
 _ATTEMPTS = 3
 """Each attempt resumes the previous one."""
-_MAX_PARALLEL_BLOBS = 4
+MAX_PARALLEL_BLOBS = 4
+_MAX_LABEL = 32
 _REF_NAME = "org.opencontainers.image.ref.name"
 _FULL_NAME = "io.containerd.image.name"
 """containerd, docker and podman read the image name from this annotation."""
@@ -78,7 +82,10 @@ class ProgressBars(progress.Progress):
     @contextmanager
     def bar(self, name: str, size: int | None) -> Iterator[Advance]:
         """A bar for one blob, while the block lasts."""
-        task = self.add_task(name.removeprefix("sha256:")[:12], total=size, sources="")
+        label = (
+            short_digest(Digest(name)) if name.startswith("sha256:") else escape(name[-_MAX_LABEL:])
+        )
+        task = self.add_task(label, total=size, sources="")
 
         def advance(count: int) -> None:
             self.advance(task, count)
@@ -105,6 +112,16 @@ class Source(Struct, frozen=True):
     query: Mapping[str, str]
     digest: Digest
     size: int | None
+    git_blob: GitBlob | None = None
+    """If there is one, `digest` is ``sha1:`` and its id."""
+
+    def new_hash(self) -> hashlib._Hash:
+        """The hash function of `digest`."""
+        return self.git_blob.new_hash() if self.git_blob else hashlib.sha256()
+
+    def hash_of(self, file: io.BufferedIOBase) -> hashlib._Hash:
+        """The hash of the rest of ``file``; blocks."""
+        return hashlib.file_digest(file, self.new_hash)
 
 
 def blob_source(repository: Repository, digest: Digest, size: int | None = None) -> Source:
@@ -149,6 +166,11 @@ class Fetcher:
             raise DigestMismatch(f"asked for {image} and got {digest}")
         return VerifiedManifest(digest, response.content_type, body)
 
+    async def document(self, path: str) -> tuple[bytes, list[str]]:
+        """The body at a percent-encoded path and query, and the values of ``Link``."""
+        async with self._request("GET", path, {}, {}) as response:
+            return await response.read(), response.headers.getall("Link", [])
+
     async def resolve(self, url: str, advance: Advance, *, trust_new: bool) -> tuple[Source, str]:
         """The file at ``url``, and whether its digest is the ``first``, ``recorded`` or ``new``.
 
@@ -175,7 +197,7 @@ class Fetcher:
         """Write ``source`` and return its size. `DigestMismatch` comes after the last byte."""
         if isinstance(out, Path):
             return await self._to_file(source, out, advance)
-        digest = hashlib.sha256()
+        digest = source.new_hash()
         size = 0
         async with self._request("GET", source.path, source.query, {}) as response:
             async for chunk in response.content.iter_chunked(_CHUNK):
@@ -190,7 +212,7 @@ class Fetcher:
     async def _to_file(self, source: Source, path: Path, advance: Advance) -> int:
         """The file is ``.NAME.part`` until it is verified. A later call resumes that."""
         part = path.with_name(f".{path.name}.part")
-        with _writing(part), part.open("a+b") as file:
+        with writing(part), part.open("a+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
@@ -211,7 +233,7 @@ class Fetcher:
     async def _resume(self, source: Source, file: io.BufferedRandom, advance: Advance) -> str:
         """Append what ``file`` lacks. Returns the hex digest of all its bytes."""
         file.seek(0)
-        digest = await asyncio.to_thread(hashlib.file_digest, file, "sha256")
+        digest = await asyncio.to_thread(source.hash_of, file)
         advance(file.tell())
         for attempt in range(1, _ATTEMPTS + 1):
             size = file.tell()
@@ -225,7 +247,7 @@ class Fetcher:
                     if response.status == 200:  # the body starts at the first byte
                         file.truncate(file.seek(0))
                         advance(-size)
-                        digest = hashlib.sha256()
+                        digest = source.new_hash()
                     async for chunk in response.content.iter_chunked(_CHUNK):
                         file.write(chunk)
                         digest.update(chunk)
@@ -242,7 +264,7 @@ class Fetcher:
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """A successful response. Errors while the block reads it are translated too."""
         accepted = (200, 206, 416) if "Range" in headers else (200,)
-        url = self._proxy + path
+        url = URL(self._proxy + path, encoded=True)
         try:
             async with self._session.request(method, url, params=query, headers=headers) as reply:
                 if reply.status not in accepted:
@@ -258,20 +280,23 @@ class Fetcher:
 
 
 def _verify(source: Source, found: str) -> None:
-    if f"sha256:{found}" != source.digest:
-        raise DigestMismatch(f"asked for {source.digest} and got sha256:{found}; discarded")
+    algorithm, _, expected = source.digest.partition(":")
+    if found != expected:
+        raise DigestMismatch(f"asked for {source.digest} and got {algorithm}:{found}; discarded")
 
 
 def _message(body: bytes) -> str:
-    """The message of an OCI error answer, or its beginning."""
+    """The message of an error of a registry or a hub, or its beginning."""
     try:
-        return str(json.loads(body)["errors"][0]["message"])
-    except (ValueError, LookupError, TypeError):
+        document = json.loads(body)
+        return str(document.get("error") or document["errors"][0]["message"])
+    except (ValueError, LookupError, TypeError, AttributeError):
         return repr(body[:200])
 
 
 @contextmanager
-def _writing(path: Path) -> Iterator[None]:
+def writing(path: Path) -> Iterator[None]:
+    """Translate an `OSError` to an `EagleError` that names ``path``."""
     try:
         yield
     except OSError as error:
@@ -304,7 +329,7 @@ class RemoteImage(Struct, frozen=True):
 
     async def download_blobs(self, directory: Path | None, bars: ProgressBars) -> None:
         """Write the blobs that ``directory`` lacks. Without one, only the node keeps them."""
-        slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
+        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
 
         async def download(blob: BlobDescriptor) -> None:
             source = blob_source(self.name.repository, blob.digest, blob.size)
@@ -326,7 +351,7 @@ class RemoteImage(Struct, frozen=True):
         """
         blobs = directory / "blobs" / "sha256"
         index = directory / "index.json"
-        with _writing(directory):
+        with writing(directory):
             _create_layout(directory)
             await self.download_blobs(blobs, bars)
             for each in (*self.indexes, *self.manifests):
@@ -346,7 +371,7 @@ class RemoteImage(Struct, frozen=True):
                 await asyncio.to_thread(_pack, await self._for_docker(Path(temporary), bars), out)
             return
         parts = out.with_name(f".{out.name}.parts")
-        with _writing(out):
+        with writing(out):
             parts.mkdir(exist_ok=True)
             layout = await self._for_docker(parts, bars)
             packed = parts / "image.tar"

@@ -1,4 +1,4 @@
-"""``get``: downloads an image, a blob or a file through the node's proxy."""
+"""``get``: downloads an image, a blob, a model or a file through the node's proxy."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from eagle_node.cli.download_image import (
     file_source,
     resolve_image,
 )
+from eagle_node.cli.download_model import hub_token, resolve_model
 from eagle_node.cli.node_api import api_client, proxy_url
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
@@ -27,6 +28,7 @@ from eagle_node.common.errors import BadDigest, EagleError, Unavailable, UsageEr
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
+from eagle_node.registry.hub import HubReference, is_model, model_digest, parse_model
 from eagle_node.registry.images import parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName, ImageReference
 
@@ -37,13 +39,24 @@ _TRUST_NOTICES = {
     "first": "First download of this URL: its digest is recorded, and later downloads must match.",
     "new": "The new digest replaces the recorded one.",
 }
+_Wanted = ImageReference | HubReference | Source | str
+"""A string is the URL of a file whose digest is unknown."""
 
 
 def get(arguments: argparse.Namespace) -> Exit:
     """Validate the arguments, then download. Raises `UsageError` for invalid ones."""
     authorization = _authorization(arguments.header or [])
-    is_url = arguments.what.startswith(("http://", "https://"))
-    wanted, out = _file(arguments) if is_url else _image_or_blob(arguments)
+    wanted: _Wanted
+    if is_model(arguments.what):
+        wanted, out = _model(arguments)
+        if authorization is None and (token := hub_token()):
+            authorization = f"Bearer {token}"
+    elif arguments.include:
+        raise UsageError("--include is for models: hf://ORG/NAME")
+    elif arguments.what.startswith(("http://", "https://")):
+        wanted, out = _file(arguments)
+    else:
+        wanted, out = _image_or_blob(arguments)
     proxy = proxy_url(arguments)
     work = _GetCommand(arguments, out).run(wanted, proxy, authorization)
     return asyncio.run(until_signal(work, on_sigterm=Exit.INTERRUPTED))
@@ -99,6 +112,20 @@ def _image_or_blob(arguments: argparse.Namespace) -> tuple[ImageReference | Sour
     return image, arguments.output or (name if is_layout else f"{name}.tar")
 
 
+def _model(arguments: argparse.Namespace) -> tuple[HubReference, str]:
+    """The model, and its directory."""
+    try:
+        model = parse_model(arguments.what)
+    except BadName as error:
+        raise UsageError(str(error)) from error
+    _reject_image_options(arguments)
+    if arguments.digest or arguments.trust_new or arguments.blob:
+        raise UsageError("--digest, --trust-new and --blob are not for models; write hf://…@COMMIT")
+    if arguments.output == _STDOUT:
+        raise UsageError("a model is a directory; it cannot go to standard output")
+    return model, arguments.output or model.repository.name.rpartition("/")[2]
+
+
 def _reject_image_options(arguments: argparse.Namespace) -> None:
     if arguments.format not in (None, "cache"):
         raise UsageError(f"--format {arguments.format} is for images")
@@ -115,9 +142,7 @@ class _GetCommand:
         self._baseline: dict[str, int] | None = dict.fromkeys(_SOURCES, 0)
         """The node's counters when `run` began; None if its control API did not answer."""
 
-    async def run(
-        self, wanted: ImageReference | Source | str, proxy: str, authorization: str | None
-    ) -> None:
+    async def run(self, wanted: _Wanted, proxy: str, authorization: str | None) -> None:
         started = time.monotonic()
         self._baseline = await self._served()
         trust = "given" if self._arguments.digest else None
@@ -126,6 +151,8 @@ class _GetCommand:
                 wanted, trust = await self._resolve_file(fetcher, wanted)
             if isinstance(wanted, ImageReference):
                 digest, size = await self._get_image(fetcher, wanted)
+            elif isinstance(wanted, HubReference):
+                digest, size = await self._get_model(fetcher, wanted)
             else:
                 digest = wanted.digest
                 async with self._progress(wanted.size) as bars:
@@ -149,6 +176,12 @@ class _GetCommand:
             else:
                 await image.download_blobs(None, bars)
         return image.top.digest, size
+
+    async def _get_model(self, fetcher: Fetcher, name: HubReference) -> tuple[Digest, int]:
+        model = await resolve_model(fetcher, name, self._arguments.include or ())
+        async with self._progress(model.size) as bars:
+            await model.download(Path(self._out) if self._out else None, bars)
+        return model_digest(model.commit.revision), model.size
 
     def _destination(self) -> Destination:
         if self._out is None:

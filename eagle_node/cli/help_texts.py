@@ -151,10 +151,11 @@ Let each runtime pull a tiny image that only the node has. Exits with 1 if a
 runtime does not pull through the node, and says what to do. Warns of each
 registry of this host's images and logins whose pulls bypass the node.
 """,
-    "get": """Download an image, a blob or a file through the node
-Download an image, a blob or a file (HTTPS) through the node on this host, from
-other nodes if they have it. All data is verified. Interrupted downloads resume
-when you run the command again; files get their final name when complete.
+    "get": """Download an image, a model or a file through the node
+Download an image, a blob, a model or a file (HTTPS) through this host's node,
+from other nodes if they have it. All data is verified. Interrupted downloads
+resume when you run the command again; files get their final name when complete.
+A gated model needs HF_TOKEN, or the token of hf auth login.
 
 Without --digest, a file is pinned to the digest of its first download (trust on
 first use). If the file changes later, the download fails until you accept the
@@ -165,12 +166,13 @@ examples:
   eagle-node get nginx --format docker -o - | docker load
   eagle-node get nginx --format cache           Only into the node's cache
   eagle-node get --blob ghcr.io/team/app@sha256:0123… -o layer.tar.gz
+  eagle-node get hf://Qwen/Qwen3-32B --include '*.safetensors' -o qwen
   eagle-node get https://example.com/model.bin
   eagle-node get https://example.com/model.bin --digest sha256:0123…
 """,
-    "images": """List the images in the cache, or pin and evict them
-List the images in the node's cache. The table shows cached and total layers,
-and the number of nodes that offer the whole image.
+    "images": """List the cached images and models, or pin and evict them
+List the images and models in the node's cache. The table shows cached and total
+layers or files, and the number of nodes that offer the whole image.
 [options]
 examples:
   eagle-node images
@@ -179,9 +181,10 @@ examples:
   eagle-node images nginx:1.27 --pin --all-nodes
 To send an image to nodes: eagle-node preheat.
 """,
-    "preheat": """Send an image to nodes before they pull it
-Send an image to nodes before they pull it, and wait until all of them have it.
+    "preheat": """Send an image or a model to nodes before they pull it
+Send an image or a model to nodes, and wait until all of them have it.
 The node runs the job: it continues after Ctrl-C and when the node restarts.
+A gated model needs HF_TOKEN, or the token of hf auth login.
 [options]
 examples:
   eagle-node preheat ghcr.io/team/app:1.2
@@ -189,6 +192,7 @@ examples:
   eagle-node preheat nginx --nodes seeders --platform linux/arm64
   eagle-node preheat nginx --nodes 10% --detach
   eagle-node preheat nginx --nodes node=host-b
+  eagle-node preheat hf://Qwen/Qwen3-32B --include '*.safetensors'
   eagle-node preheat --list
 """,
     "keys": """Rotate the cluster key, or edit a key file

@@ -17,6 +17,7 @@ from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.text import format_size
+from eagle_node.registry.hub import is_model
 from eagle_node.registry.images import split_image
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ async def _accepted(request: Awaitable[T]) -> T:
     try:
         return await request
     except ApiRefused as error:
-        dashes = "--" if error.detail.startswith(("nodes:", "platform:")) else ""
+        dashes = "--" if error.detail.startswith(("nodes:", "platform:", "include:")) else ""
         if error.status == 400:
             raise UsageError(dashes + error.detail) from error
         raise EagleError(dashes + error.detail) from error
@@ -127,7 +128,13 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
-        request = api.preheat(arguments.image, nodes=nodes, platform=arguments.platform)
+        request = api.preheat(
+            arguments.image,
+            nodes=nodes,
+            platform=arguments.platform,
+            include=arguments.include or (),
+            token=_token_for(arguments.image),
+        )
         job = await _accepted(request)
         try:
             if not arguments.detach:
@@ -138,6 +145,12 @@ async def _start(arguments: argparse.Namespace) -> Exit:
             raise
     _print_job(job, names, as_json=arguments.json)
     return Exit.OK if arguments.detach or job.state == "succeeded" else Exit.FAILURE
+
+
+def _token_for(name: str) -> str:
+    from eagle_node.cli.download_model import hub_token
+
+    return hub_token() if is_model(name) else ""
 
 
 async def _follow(

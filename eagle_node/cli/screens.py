@@ -106,13 +106,17 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
     yield "sent", f"{format_size(traffic.peer_upload_bytes)} to peers"
     limit = f" of {format_size(cache.limit_bytes)}" if cache.limit_bytes else ", no limit"
     yield "cache", f"{format_size(cache.used_bytes)}{limit}, {count(cache.blobs, 'blob')}"
-    if (store := status.containerd) and not store.error:
-        text = f"{format_size(store.bytes)} in its store, {count(store.blobs, 'blob')}"
+    stores = [("containerd", status.containerd), *(("models", s) for s in status.model_caches)]
+    for label, store in stores:
+        if store is None or store.error:
+            continue
+        place = "its store" if store is status.containerd else store.path
+        text = f"{format_size(store.bytes)} in {place}, {count(store.blobs, 'blob')}"
         if store.unverified:
             text += f"; {store.unverified} to be verified"
         if store.corrupt:
             text += f"; {store.corrupt} damaged"
-        yield "containerd", text
+        yield label, text
     for quota in status.registries.quotas:
         window = f"in {quota.window_s / 3600:g} hours"
         yield "pulls left", f"{quota.remaining} of {quota.limit} at {quota.registry}, {window}"

@@ -15,6 +15,7 @@ from eagle_node.config import values
 from eagle_node.config.values import Role, ValueType
 
 ENVIRONMENT_PREFIX = "EAGLE_NODE_"
+PUBLIC_HUB = "https://huggingface.co"
 REPLACED_OPTIONS = {
     "gossip-port": "peer-port",
     "raft-port": "peer-port",
@@ -177,6 +178,12 @@ class Config:
     default_registry: str = option(
         values.REGISTRY_NAME, "Registry for requests that name none", default="docker.io"
     )
+    hub_url: str = option(
+        values.REGISTRY_URL,
+        "Hugging Face hub that the proxy mirrors at /hf; a [[registry]] table with its URL gives "
+        "it a CA or a proxy",
+        default=PUBLIC_HUB,
+    )
     only_configured_registries: bool = option(
         values.SWITCH, "Refuse registries that are not configured with --registry", default="false"
     )
@@ -301,6 +308,13 @@ class Config:
         "With --containerd-store: delete a cached blob once containerd has it",
         default="false",
     )
+    model_cache: tuple[Path, ...] = option(
+        values.PATH,
+        "Share the files in a cache of huggingface_hub, llama.cpp or ollama, and keep no second "
+        "copy of them; repeatable",
+        many=True,
+        example='["/srv/huggingface/hub", "/usr/share/ollama/.ollama/models"]',
+    )
     upload_limit: int = option(
         values.SIZE, "Maximum upload rate to other hosts; 0 = unlimited", default="0"
     )
@@ -378,7 +392,8 @@ class Config:
     )
     containerd_verify_rate: int = option(
         values.SIZE,
-        "Read rate for verifying blobs in containerd's content store; 0 = unlimited",
+        "Read rate for verifying blobs in containerd's content store and in --model-cache; "
+        "0 = unlimited",
         default="100MiB",
     )
     registry_timeout: float = option(

@@ -188,7 +188,10 @@ class DownloadManager:
 
         Raises `NoSpace` if the cache cannot keep it, and `DigestMismatch`.
         """
-        if self.cache.is_whole(blob.digest):
+        is_usable = not blob.url_path or self.cache.came_from(
+            blob.digest, self.upstreams.origins(blob)
+        )
+        if self.cache.is_whole(blob.digest) and is_usable:
             return
         with await self.open(await self.request(blob, credentials)) as opened:
             await opened.wait_whole()

@@ -39,28 +39,39 @@ Write = Callable[[memoryview, Source], None]
 class BlobReader:
     """One client's blob; a context manager."""
 
-    def __init__(self, manager: DownloadManager, blob: OpenBlob, keepalive_s: float) -> None:
+    def __init__(
+        self, manager: DownloadManager, blob: OpenBlob, keepalive_s: float, *, is_strict: bool
+    ) -> None:
+        self._is_strict = is_strict
         self._manager = manager
         self._blob = blob
         self.size = blob.file.size
         self.digest = blob.file.digest
         self._keepalive_s = keepalive_s
         self._is_hit = blob.file.is_verified and not blob.file.is_windowed
-        self._first_bytes = b""
+        self._from_origin = (0, b"")
+        """An offset, and the origin's bytes from there on, for a client that waits."""
         self._writing = threading.Lock()
         """A thread holds it while it writes. So one that hangs at the disk can be replaced."""
 
     @classmethod
     async def open(
-        cls, manager: DownloadManager, request: BlobRequest, *, keepalive_s: float = KEEPALIVE_S
+        cls,
+        manager: DownloadManager,
+        request: BlobRequest,
+        *,
+        keepalive_s: float = KEEPALIVE_S,
+        is_strict: bool = False,
     ) -> Self:
         """Raises `Denied` or `Unavailable`; `Unverifiable` if the origin must answer itself.
 
         A small blob is verified first, so that a failure can still be an error status.
+        ``is_strict`` is for a client that checks no digest. If it resumes a whole blob, the last
+        byte waits for the digest even if a window has to fetch the start again.
         """
         with ExitStack() as on_failure:
             blob = on_failure.enter_context(await manager.open(request))
-            reader = cls(manager, blob, keepalive_s)
+            reader = cls(manager, blob, keepalive_s, is_strict=is_strict)
             if not request.is_whole and not blob.file.is_trusted:
                 raise Unverifiable(f"no digest proves a range of {request.blob} yet")
             if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
@@ -115,7 +126,7 @@ class BlobReader:
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file
-            can_verify = offset < file.layout.piece_size or not file.is_windowed
+            can_verify = self._is_strict or offset < file.layout.piece_size or not file.is_windowed
             is_whole = self._blob.request.is_whole and can_verify
             cursor = file.cursor(Reading.CLIENT, ByteRange(offset, wanted.stop), is_whole=is_whole)
             try:
@@ -124,7 +135,8 @@ class BlobReader:
                 return
             except EagleError as error:
                 offset = await start_thread(self._final_offset, cursor)
-                await self._blob.reopen(error, has_served=offset > wanted.start)
+                has_served = offset > (0 if self._is_strict else wanted.start)
+                await self._blob.reopen(error, has_served=has_served)
                 self._is_hit = False
 
     async def _send_from(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
@@ -166,21 +178,27 @@ class BlobReader:
             return cursor.offset
 
     async def _keep_alive(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
-        stop = min(_KEEPALIVE_BYTES, self.size - 1)
-        if cursor.offset < stop:
-            self._first_bytes = self._first_bytes or await self._read_origin(stop)
-            if data := memoryview(self._first_bytes)[cursor.offset : cursor.offset + 1]:
-                await start_thread(self._write, file, cursor, write, data, "registry")
+        start, known = self._from_origin
+        if not known:
+            start = cursor.offset
+            stop = min(start + _KEEPALIVE_BYTES, cursor.stop, self.size - 1)
+            known = await self._read_origin(RequestedRange(start, stop)) if start < stop else b""
+            self._from_origin = start, known
+        if cursor.offset >= start and (data := memoryview(known)[cursor.offset - start :][:1]):
+            await start_thread(self._write, file, cursor, write, data, "registry")
 
-    async def _read_origin(self, stop: int) -> bytes:
+    async def _read_origin(self, wanted: RequestedRange) -> bytes:
+        length = wanted.stop_in(self.size) - wanted.start
         request = self._blob.request
         source = self._manager.upstreams.source(request.blob, request.credentials)
         data = b""
         try:
-            async with source(RequestedRange(0, stop)) as stream:
+            async with source(wanted) as stream:
+                if stream.ignores_range and wanted.start:
+                    return b""
                 async for chunk in chunks_of(stream.read_into):
-                    if len(data := data + chunk) >= stop:
+                    if len(data := data + chunk) >= length:
                         break
         except EagleError as error:
-            log.debug("%s: no first bytes for a waiting client: %s", self.digest, error)
-        return data[:stop]
+            log.debug("%s: no bytes for a waiting client: %s", self.digest, error)
+        return data[:length]

@@ -36,6 +36,7 @@ from eagle_node.peer.protocol import (
     Error,
     Header,
     Heartbeat,
+    HubCall,
     ManifestCall,
     ManifestReply,
     Permission,
@@ -48,6 +49,7 @@ from eagle_node.peer.protocol import (
 from eagle_node.peer.refusals import Refusals
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
+from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
@@ -157,6 +159,12 @@ class SeederClient:
         reply = await self._ask(seeder, call, query.credentials, ManifestReply)
         found = Manifest(**asdict(reply), source="peers")
         return replace(found, warnings=registry_warnings(found.warnings))
+
+    async def hub_document(self, seeder: Address, query: HubQuery) -> Manifest:
+        """Fetch a document of a hub through a seeder."""
+        call = HubCall(registry=query.registry, prefix=query.prefix, path=query.path)
+        reply = await self._ask(seeder, call, query.credentials, ManifestReply)
+        return Manifest(**asdict(reply), source="peers")
 
     async def check_blob(
         self, seeder: Address, blob: BlobRef, credentials: Credentials

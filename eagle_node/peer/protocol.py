@@ -10,6 +10,7 @@ last line. Unknown fields and unknown replies are skipped.
     FetchCall     Header, then Roots until all are sent; or a Referral
     PrefetchCall  nothing, so that it does not reveal what is cached
     ManifestCall  ManifestReply
+    HubCall       ManifestReply
     CheckCall     Permission
     ResolveCall   Resolved
     SeedCall      nothing, once the torrent runs
@@ -52,6 +53,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, NodeId, digest_hex
 from eagle_node.registry.connections import MAX_FIELD
+from eagle_node.registry.files import GitBlob
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -176,6 +178,15 @@ class ManifestCall(Call, frozen=True, kw_only=True):
     no_cache: bool = False
 
 
+class HubCall(Call, frozen=True, kw_only=True):
+    """Asks for a document of a Hugging Face hub, which the seeder fetches once for all nodes."""
+
+    PATH = "/v1/seeder/hub"
+    registry: RegistryName
+    prefix: UrlPath = ""
+    path: UrlPath
+
+
 class CheckCall(Call, frozen=True, kw_only=True):
     """Asks whether the origin lets the client read a blob."""
 
@@ -189,6 +200,8 @@ class ResolveCall(Call, frozen=True, kw_only=True):
     PATH = "/v1/seeder/resolve"
     registry: RegistryName
     url_path: UrlPath
+    git_blob: GitBlob | None = None
+    """What the content must be. The reply then says nothing about the client's permission."""
 
 
 class SeedCall(Call, frozen=True, kw_only=True):

@@ -40,6 +40,7 @@ from eagle_node.registry.credentials import (
     forwarded_credentials,
 )
 from eagle_node.registry.files import FileDigest, FileRef
+from eagle_node.registry.hub import HubQuery, repository_of_file
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
@@ -143,7 +144,8 @@ class RegistryViaSeeder(Struct, frozen=True):
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
         direct = partial(self.upstreams.check_blob, blob, credentials)
-        if blob.url_path or not self.seeder_client.trust.believes_nodes:
+        may_be_signed = blob.url_path and repository_of_file(blob.url_path) is None
+        if may_be_signed or not self.seeder_client.trust.believes_nodes:
             return await direct()
         question = Question(blob.registry, str(blob), credentials)
         request = _Request(blob.repository, question, ask, direct)
@@ -163,6 +165,22 @@ class RegistryViaSeeder(Struct, frozen=True):
         question = Question(query.registry, f"{query.method} {query}", query.credentials)
         seeders = self._seeders(query.repository) if self.tags or query.is_digest else iter(())
         return await self._request(_Request(query.repository, question, ask, direct), seeders)
+
+    async def hub_document(self, query: HubQuery) -> Manifest:
+        """A document of a hub. Nothing proves it, so untrusted seeders are not asked."""
+
+        async def ask(seeder: Address, sent: Credentials) -> Manifest:
+            forwarded = replace(query, credentials=sent)
+            if self.forwarding.is_own(seeder):
+                return await self.gateway.hub_document(forwarded)
+            return await self.seeder_client.hub_document(seeder, forwarded)
+
+        direct = partial(self.upstreams.hub_document, query)
+        if not self.seeder_client.trust.believes_nodes or not self.tags:
+            return await direct()
+        question = Question(query.registry, str(query), query.credentials)
+        request = _Request(query.repository, question, ask, direct)
+        return await self._request(request, self._seeders(query.repository))
 
     async def _manifest_from(self, seeder: Address, query: ManifestQuery) -> Manifest:
         if self.forwarding.is_own(seeder):
@@ -323,7 +341,7 @@ class FilesViaSeeder(Struct, frozen=True):
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
-        call = ResolveCall(registry=file.registry, url_path=file.url_path)
+        call = ResolveCall(registry=file.registry, url_path=file.url_path, git_blob=file.git_blob)
         refusals = self.seeder_client.refusals
         forwarded = forwarded_credentials(authorization_of(credentials))
         question = Question(file.registry, file.url_path, forwarded)

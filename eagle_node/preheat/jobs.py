@@ -1,4 +1,4 @@
-"""Preheat jobs. Each resolves an image, queues a task at the trackers and polls its progress.
+"""Preheat jobs. Each resolves an image or a model, queues a task at the trackers, and polls.
 
 Jobs are stored in SQLite, so they survive a restart.
 """
@@ -19,15 +19,24 @@ from msgspec.structs import replace
 from eagle_node.api.events import wall_clock
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget, decode
 from eagle_node.api.server import ApiError
+from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
+from eagle_node.download.models import HubClient, Models
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, authorization_of
-from eagle_node.registry.images import parse_image, parse_platform, resolve_image
+from eagle_node.registry.credentials import (
+    NODE_CREDENTIALS,
+    ClientCredentials,
+    Credentials,
+    authorization_of,
+    forwarded_credentials,
+)
+from eagle_node.registry.hub import is_model, model_digest, parse_model
+from eagle_node.registry.images import full_name, parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
@@ -95,6 +104,16 @@ def parse_selection(text: str) -> Selection:
     raise UsageError(
         f"nodes: {text[:80]!r} is none of all, seeders, zone=NAME, node=NAME and N% (1% to 100%)"
     )
+
+
+def _check_options(request: PreheatRequest) -> None:
+    """Raise `UsageError` for an option that is not for this kind of name."""
+    if is_model(request.image) and request.platform:
+        raise UsageError("platform: it is for images; a model's files are chosen with include")
+    if not is_model(request.image) and (request.include or request.token):
+        raise UsageError("include: it is for models, hf://ORG/NAME, and so is a token")
+    if not (request.token.isascii() and request.token.isprintable()):
+        raise UsageError("the hub's token has characters that no token has")
 
 
 class JobStore(TableStore):
@@ -200,6 +219,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     store: JobStore
     registry_client: RegistryClient
+    models: Models
     tracker: TrackerClient
     node: Callable[[], NodeInfo]
     config: Config
@@ -241,15 +261,18 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     ) -> PreheatJob:
         """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
         try:
-            image = str(parse_image(request.image, default_registry=self.config.default_registry))
+            image = full_name(request.image, default_registry=self.config.default_registry)
         except BadName as error:
             raise UsageError(str(error)) from error
         nodes = parse_selection(request.nodes).text
-        platform = parse_platform(request.platform)
+        _check_options(request)
+        platform = "" if is_model(image) else parse_platform(request.platform)
+        if request.token:
+            credentials = ClientCredentials(f"Bearer {request.token}")
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            if same and not (just_pushed and job.digest):
+            if same and job.include == request.include and not (just_pushed and job.digest):
                 return job
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(
@@ -270,6 +293,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             blobs=0,
             size_bytes=0,
             targets=(),
+            include=request.include,
         )
         await self._save(job)
         self._spawn(job.id, _JobOptions(credentials, just_pushed, strict=bool(request.platform)))
@@ -317,6 +341,27 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _prepare(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         """Resolve the image and select the targets. A resumed job keeps its earlier selection."""
+        resolve = self._resolve_model if is_model(job.image) else self._resolve_image
+        task = await resolve(job, options)
+        hosts = {each.node: each.address for each in job.targets}
+        if not hosts:
+            hosts = await self._select(job)
+        await self._update(
+            job.id,
+            digest=task.manifest,
+            blobs=len(task.blobs),
+            size_bytes=sum(blob.size for blob in task.blobs),
+            targets=tuple(
+                PreheatTarget(node=node, address=host, state="pending", blobs=0, have_bytes=0)
+                for node, host in hosts.items()
+            ),
+        )
+        authorization = (
+            authorization_of(options.credentials) if self.config.cluster_key_file else ""
+        )
+        return replace(task, targets=tuple(map(NodeId, hosts)), authorization=authorization)
+
+    async def _resolve_image(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         image = parse_image(job.image, default_registry=self.config.default_registry)
         resolved = await resolve_image(
             self.registry_client,
@@ -326,20 +371,6 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             just_pushed=options.just_pushed,
             strict=options.strict,
         )
-        hosts = {each.node: each.address for each in job.targets}
-        if not hosts:
-            hosts = await self._select(job)
-        await self._update(
-            job.id,
-            digest=resolved.digest,
-            blobs=len(resolved.blobs),
-            size_bytes=sum(blob.size for blob in resolved.blobs),
-            targets=tuple(
-                PreheatTarget(node=node, address=host, state="pending", blobs=0, have_bytes=0)
-                for node, host in hosts.items()
-            ),
-        )
-        authorization = authorization_of(options.credentials)
         return PreheatTask(
             id=self._task_id(job.id),
             registry=image.repository.registry,
@@ -348,10 +379,33 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 TaskBlob(digest=each.digest, size=each.size, is_config=each.is_config)
                 for each in resolved.blobs
             ),
-            targets=tuple(map(NodeId, hosts)),
+            targets=(),
             reference=image.reference,
             manifest=resolved.digest,
-            authorization=authorization if self.config.cluster_key_file else "",
+        )
+
+    async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
+        credentials = forwarded_credentials(authorization_of(options.credentials))
+        client = HubClient(credentials, NamedBy.ANOTHER_HOST)
+        files = await self.models.select(parse_model(job.image), job.include, client)
+        blobs = [
+            TaskBlob(
+                digest=(await self.models.blob(each)).digest,
+                size=each.file.size,
+                url_path=each.url.url_path,
+                git_oid=each.file.etag if each.file.git_blob else "",
+            )
+            for each in files
+        ]
+        commit = files[0].commit.revision
+        return PreheatTask(
+            id=self._task_id(job.id),
+            registry=self.models.hub.registry,
+            repository=job.image,
+            blobs=tuple(blobs),
+            targets=(),
+            reference=commit,
+            manifest=model_digest(commit),
         )
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:

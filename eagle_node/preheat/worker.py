@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from msgspec import Struct, field
-from msgspec.structs import asdict
 
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
+from eagle_node.registry.files import FileRef, GitBlob
+from eagle_node.registry.hub import (
+    HubReference,
+    hub_blob,
+    is_model,
+    parse_model,
+    repository_of_file,
+)
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import (
+    BadName,
     BlobRef,
     Repository,
     parse_reference,
@@ -23,7 +31,7 @@ from eagle_node.registry.names import (
 )
 from eagle_node.security.trust import Trust
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import PreheatTask, TaskReport
+from eagle_node.tracker.messages import PreheatTask, TaskBlob, TaskReport
 from eagle_node.tracker.preheat_tasks import owner_of
 
 log = logging.getLogger(__name__)
@@ -61,6 +69,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     cached_bytes: Callable[[Digest], int]
     on_image: Callable[[Repository, str, Digest, ManifestContent], None]
     """Called for each image with repository, reference, digest and descriptors."""
+    on_model: Callable[[HubReference, str, BlobDescriptor], None]
+    """Called for each file of a model, with the commit."""
     _started: BoundedDict[str, _RunningTask] = field(
         default_factory=lambda: BoundedDict(_MAX_REMEMBERED)
     )
@@ -153,29 +163,48 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     async def _work(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials
     ) -> None:
-        left = iter(task.blobs)
-
-        async def fetch_blobs(repository: Repository) -> None:
-            for blob in left:
+        async def fetch_blobs(left: Iterator[tuple[BlobRef, TaskBlob]]) -> None:
+            for name, blob in left:
                 running.current.add(blob.digest)
-                await self.fetch(BlobRef(repository, blob.digest), credentials)
+                await self.fetch(name, credentials)
                 running.current.discard(blob.digest)
                 running.verified += 1
                 running.verified_bytes += blob.size
 
         try:
-            name = parse_repository_name(task.repository)
-            repository = Repository(parse_registry(task.registry), name)
-            if task.reference:
-                reference = parse_reference(task.reference)
-                digest = parse_digest(task.manifest)
-                blobs = [BlobDescriptor(**asdict(blob)) for blob in task.blobs]
-                self.on_image(repository, reference, digest, ManifestContent(blobs=blobs))
+            names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
+            left = zip(names, task.blobs, strict=True)
             async with self._download_lock, asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
-                    group.create_task(fetch_blobs(repository), name=f"preheat-{task.id}")
+                    group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
         except* EagleError as errors:
             running.error = str(errors.exceptions[0])[:_MAX_ERROR]
             log.warning("preheat task for %s failed: %s", task.repository, errors.exceptions[0])
         running.ended = True
         self._woken.set()
+
+    def _layers_of(self, task: PreheatTask) -> list[BlobRef]:
+        repository = Repository(
+            parse_registry(task.registry), parse_repository_name(task.repository)
+        )
+        if task.reference:
+            reference = parse_reference(task.reference)
+            content = ManifestContent(blobs=list(map(_descriptor, task.blobs)))
+            self.on_image(repository, reference, parse_digest(task.manifest), content)
+        return [BlobRef(repository, blob.digest) for blob in task.blobs]
+
+    def _files_of(self, task: PreheatTask) -> list[BlobRef]:
+        names = []
+        for blob in task.blobs:
+            is_path = blob.url_path.startswith("/") and blob.url_path.isascii()
+            if not is_path or repository_of_file(blob.url_path) is None:
+                raise BadName(f"{blob.url_path[:200]!r} is not a file of a hub")
+            git_blob = GitBlob(blob.git_oid, blob.size) if blob.git_oid else None
+            file = FileRef(parse_registry(task.registry), blob.url_path, git_blob=git_blob)
+            names.append(hub_blob(file, blob.digest))
+            self.on_model(parse_model(task.repository), task.reference, _descriptor(blob))
+        return names
+
+
+def _descriptor(blob: TaskBlob) -> BlobDescriptor:
+    return BlobDescriptor(digest=blob.digest, size=blob.size, is_config=blob.is_config)

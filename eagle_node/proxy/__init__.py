@@ -9,6 +9,8 @@
 ``tls_intercept``  HTTPS: intercepted with the local CA, or tunnelled
 ``tunnel``         a client's connection after ``CONNECT``; tunnels
 ``files``          files of web servers, by URL
+``hub``            the mirror of a Hugging Face hub; ``hub_files`` and ``xet`` send its files
+``tickets``        stand for a client's rights in requests without its credentials
 ``pulls``          one log line for each pull
 
 The pull of a blob runs through ``server`` and ``blobs``; ``pulls`` only counts its bytes.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from aiohttp import hdrs, web
-from msgspec import Struct
+from msgspec import Struct, field
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
@@ -32,6 +32,7 @@ from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.reader import BlobReader
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
+from eagle_node.proxy.tickets import Tickets
 from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.names import BlobRef, oci_error
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 API_VERSION = {"Docker-Distribution-Api-Version": "registry/2.0"}
 LOGIN = web.RequestKey[Credentials]("login")
 """What the request's token stands for, if this node has issued it (`proxy.logins`)."""
+_TICKET = "ticket"
+_TICKET_S = 600.0
 Forward = Callable[[], Awaitable[web.StreamResponse]]
 """Forwards the current request to its server."""
 Body = Sequence[bytes | ByteRange]
@@ -55,6 +58,9 @@ class BlobHandler(Struct, frozen=True):
     pulls: Pulls
     on_request: Callable[[BlobRef, Credentials, bool], None]
     """Called for each GET, with whether it is for the whole blob."""
+    _tickets: Tickets[tuple[BlobRef, Credentials]] = field(
+        default_factory=lambda: Tickets(_TICKET_S)
+    )
 
     async def head(
         self, request: web.BaseRequest, blob: BlobRef, registry: RegistryApi | None = None
@@ -80,7 +86,7 @@ class BlobHandler(Struct, frozen=True):
         note(blob.attributes)
         with self.pulls.blob(request, blob) as progress:
             started = time.monotonic()
-            credentials = credentials_of(request)
+            credentials = self._credentials_for(request, blob)
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
                 return web.Response(status=304, headers=_headers(blob))
@@ -104,9 +110,25 @@ class BlobHandler(Struct, frozen=True):
                 except TooManyRanges:
                     why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
                     raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
+                if ranges is None and _is_ollama(request):
+                    response.headers[hdrs.LOCATION] = self._location(request, blob, credentials)
                 async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
                     self.metrics.first_byte_seconds.observe(time.monotonic() - started)
                     return await _send_blob(request, response, reader, body, progress)
+
+    def _location(self, request: web.BaseRequest, blob: BlobRef, credentials: Credentials) -> str:
+        """Where ollama gets its ranges. It needs that even with a 200, and sends no credentials."""
+        return str(
+            request.rel_url.update_query({_TICKET: self._tickets.issue((blob, credentials))})
+        )
+
+    def _credentials_for(self, request: web.BaseRequest, blob: BlobRef) -> Credentials:
+        named, credentials = self._tickets.use(request.query.get(_TICKET, "")) or (None, None)
+        return credentials if named == blob and credentials else credentials_of(request)
+
+
+def _is_ollama(request: web.BaseRequest) -> bool:
+    return request.headers.get(hdrs.USER_AGENT, "").startswith("ollama/")
 
 
 async def _send_blob(
@@ -135,13 +157,18 @@ async def _send_blob(
                 else:
                     await reader.send(part, write)
     except EagleError as error:
-        log.warning(
-            "blob %s: closed the client's connection before the end: %s", reader.digest, error
-        )
-        progress.error = str(error)
-        if request.transport is not None:
-            request.transport.close()
+        break_off(request, reader, progress, error)
     return response
+
+
+def break_off(
+    request: web.BaseRequest, reader: BlobReader, progress: ResponseProgress, error: EagleError
+) -> None:
+    """Close the client's connection before the end of the body."""
+    log.warning("blob %s: closed the client's connection before the end: %s", reader.digest, error)
+    progress.error = str(error)
+    if request.transport is not None:
+        request.transport.close()
 
 
 def client_location(request: web.BaseRequest) -> NamedBy:

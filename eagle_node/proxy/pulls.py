@@ -1,4 +1,4 @@
-"""One log line and one event for each image that a client pulls through this node.
+"""One log line and one event for each image or model that a client pulls through this node.
 
 A pull consists of many requests: manifests by tag and by digest, then the missing blobs. Requests
 are grouped by client and by the digests in the manifests. A pull ends when all of its blobs were
@@ -59,6 +59,7 @@ class _Pull(Struct, eq=False):
     """Number of responses with a manifest body."""
     blobs: int = 0
     """Number of responses with blob data."""
+    is_model: bool = False
     timer: asyncio.TimerHandle | None = None
 
 
@@ -125,7 +126,9 @@ class Pulls:
         client = _client(request)
         repository = image.repository
         reference = image.reference
-        pull = self._find(client, repository, reference) or self._begin(client, image)
+        pull = self._find(client, repository, reference) or self._begin(
+            client, str(image), repository
+        )
         pull.known.add(reference)
         with self._track(pull, reference) as progress:
             yield progress
@@ -142,7 +145,7 @@ class Pulls:
         pull = (
             self._find(client, blob.repository, blob.digest)
             or self._find(client, blob.repository)
-            or self._begin(client, blob)
+            or self._begin(client, str(blob), blob.repository)
         )
         with self._track(pull, blob.digest) as progress:
             yield progress
@@ -151,6 +154,16 @@ class Pulls:
             left = pull.missing.pop(blob.digest, 0) - progress.size
             if left > 0:
                 pull.missing[blob.digest] = left
+
+    @contextmanager
+    def model(self, request: web.BaseRequest, name: str) -> Iterator[ResponseProgress]:
+        """Track a request for a file of a model. Nothing tells which files will follow."""
+        client = _client(request)
+        repository = Repository("", name)
+        pull = self._find(client, repository) or self._begin(client, name, repository)
+        pull.is_model = True
+        with self._track(pull, request.path) as progress:
+            yield progress
 
     def _find(
         self, client: tuple[str, str], repository: Repository, reference: str | None = None
@@ -162,10 +175,10 @@ class Pulls:
                 return pull
         return None
 
-    def _begin(self, client: tuple[str, str], name: ImageReference | BlobRef) -> _Pull:
+    def _begin(self, client: tuple[str, str], name: str, repository: Repository) -> _Pull:
         if len(self._pulls) >= _MAX_PULLS:
             self._end(self._pulls[0])
-        self._pulls.append(_Pull(str(name), name.repository, client))
+        self._pulls.append(_Pull(name, repository, client))
         return self._pulls[-1]
 
     @contextmanager
@@ -225,7 +238,7 @@ class Pulls:
             served_from=ServedFrom(**pull.sent),
             error=next(iter(pull.errors.values()), error),
         )
-        if pull.manifests or ended.error not in ("", CLIENT_GONE):
+        if pull.manifests or pull.is_model or ended.error not in ("", CLIENT_GONE):
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)
             self._on_pull(ended)

@@ -9,11 +9,12 @@ So it sends none, and its 401 says what to do instead.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 
 from aiohttp import hdrs, web
 from msgspec import Struct
+from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import Denied, Unavailable
@@ -27,6 +28,7 @@ from eagle_node.registry.transport import Reply
 
 _UPLOAD_TIMEOUT_S = 300.0
 """Read timeout of an upload. It is long because the client may be compressing a layer."""
+Rewrite = Callable[[Mapping[str, str]], CIMultiDict[str]]
 
 
 class ReverseProxy(Struct, frozen=True):
@@ -59,20 +61,23 @@ class ReverseProxy(Struct, frozen=True):
             return await self._send(request, received)
 
     async def to_url(
-        self, request: web.BaseRequest, url: URL, intercepted: InterceptedHost | None = None
+        self, request: web.BaseRequest, url: URL, rewrite: Rewrite = CIMultiDict
     ) -> web.StreamResponse:
-        """Forward a request to ``url``. An ``intercepted`` host is reached at its base URL."""
-        if intercepted is not None:
-            url = URL(to_registry(intercepted.base, url.raw_path_qs), encoded=True)
+        """Forward a request to ``url``, and ``rewrite`` the headers of the response."""
         body = await _body(request)
         async with self.registry_client.forward_url(
             request.method, url, request.headers, body, named_by=client_location(request)
         ) as received:
-            if intercepted is not None:
-                base = intercepted.base
-                origin = intercepted.origin
-                received.headers = with_moved_links(received.headers, base=base, to=origin)
+            received.headers = rewrite(received.headers)
             return await self._send(request, received)
+
+    async def to_intercepted(
+        self, request: web.BaseRequest, url: URL, host: InterceptedHost
+    ) -> web.StreamResponse:
+        """Forward a request for ``url`` to the base URL of its intercepted host."""
+        moved = URL(to_registry(host.base, url.raw_path_qs), encoded=True)
+        rewrite = partial(with_moved_links, base=host.base, to=host.origin)
+        return await self.to_url(request, moved, rewrite)
 
     async def _send(self, request: web.BaseRequest, received: Reply) -> web.StreamResponse:
         """Pass a response on. If it breaks off, the client's connection is closed."""

@@ -36,7 +36,7 @@ from eagle_node.common.tracing import (
 )
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
-from eagle_node.proxy import files
+from eagle_node.proxy import files, hub
 from eagle_node.proxy.blobs import (
     API_VERSION,
     BlobHandler,
@@ -48,6 +48,7 @@ from eagle_node.proxy.blobs import (
 )
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import UrlRules, requested_url
+from eagle_node.proxy.hub_files import FileSender
 from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
@@ -93,6 +94,7 @@ class Proxy:
         blobs: BlobHandler,
         manifests: ManifestHandler,
         resolver: ResolveHandler,
+        model_files: FileSender,
         registry_client: RegistryClient,
         targets: DialPolicy,
         tracer: Tracer | None = None,
@@ -109,6 +111,7 @@ class Proxy:
         self._metrics = blobs.metrics
         self._pulls = blobs.pulls
         self._reverse_proxy = ReverseProxy(registry_client, self._metrics)
+        self._hub = hub.HubHandler(model_files, self._reverse_proxy)
         self._logins = manifests.logins
         self._rules = UrlRules(config)
         self._check_image = CheckImageHandler()
@@ -134,6 +137,7 @@ class Proxy:
             backlog=_BACKLOG,
         )
         self._resources.callback(self._pulls.close)
+        self._resources.push_async_callback(self._hub.aclose)
         self._resources.push_async_callback(self._http.shutdown, _SHUTDOWN_S)
         self._resources.push_async_callback(self._connect.aclose)
         self._resources.push_async_callback(self._stop_listening, listening)
@@ -210,6 +214,8 @@ class Proxy:
             path == files.RESOLVE_PATH and method == hdrs.METH_POST
         ):
             return "file", self._file(request)
+        if hub.is_hub_path(path):
+            return "hub", self._hub.handle(request)
         if path.startswith(TOKEN_PATH) and client_location(request) is NamedBy.THIS_HOST:
             return "other", self._logins.token(request, request.rel_url)
         route = parse_route(
@@ -246,7 +252,9 @@ class Proxy:
     ) -> web.StreamResponse:
         """Serve blobs and manifests like the mirror, and forward all other requests unchanged."""
         url = requested_url(request, intercepted)
-        forward = partial(self._reverse_proxy.to_url, request, url, intercepted)
+        forward = partial(self._reverse_proxy.to_url, request, url)
+        if intercepted is not None:
+            forward = partial(self._reverse_proxy.to_intercepted, request, url, intercepted)
         registry = self._rules.registry_at(url) if intercepted is None else intercepted.registry
         if registry is None:
             return await forward()
@@ -388,7 +396,8 @@ class _Protocol(web.RequestHandler):
 
 
 def _error_response(request: web.BaseRequest, error: EagleError, identifier: str) -> web.Response:
-    status, headers, body = oci_error(error)
+    is_for_hub = hub.is_hub_path(request.raw_path.partition("?")[0])
+    status, headers, body = hub.error_response(error) if is_for_hub else oci_error(error)
     headers[REQUEST_ID_HEADER] = identifier
     is_head = request.method == hdrs.METH_HEAD
     return web.Response(status=status, headers=headers, body=None if is_head else body)

@@ -14,6 +14,8 @@
 ``authorization``  who may read what, in memory and over restarts
 ``manifests``      the cache of manifests and tags
 ``files``          files of web servers, and their digests
+``hub``            names, URLs and documents of a Hugging Face hub
+``hub_documents``  the cache of these documents
 
 Errors: `Denied` when the registry refuses, `Unavailable` when it is unreachable, `DigestMismatch`
 when it sends other bytes than the digest promises, `BadName` and `BadDigest` when the client's

@@ -87,7 +87,8 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
     """The challenge to answer in a header value (several header lines: joined with commas).
 
     Bearer is preferred to Basic, because a token does not reveal the password. Unknown schemes and
-    Bearer challenges without a realm are skipped. Parsing stops at a syntax error.
+    Bearer challenges whose realm is no URL are skipped: RFC 6750 allows any text there, and Hugging
+    Face denies with one. Parsing stops at a syntax error.
     """
     found: list[tuple[str, dict[str, str]]] = []
     position = 0
@@ -103,7 +104,7 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
             break
         position = match.end()
     for scheme, fields in found:
-        if scheme == "bearer" and (realm := fields.get("realm")):
+        if scheme == "bearer" and "/" in (realm := fields.get("realm", "")):
             service = fields.get("service", "")
             scope = fields.get("scope", "")
             return BearerChallenge(realm=realm, service=service, scope=scope, named_by=sender)

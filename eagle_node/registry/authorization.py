@@ -41,6 +41,7 @@ from eagle_node.registry.credentials import (
     Credentials,
     identity_of,
 )
+from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
@@ -80,6 +81,10 @@ class RegistryApi(Protocol):
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """Fetch a manifest. Raises `Denied` or `Unavailable`."""
+
+    async def hub_document(self, query: HubQuery) -> Manifest:
+        """Fetch a document of a hub. Raises `Denied`, `Unavailable` or `Unverifiable`."""
+        raise Unavailable(f"{query}: no hub is asked here")
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""

@@ -184,7 +184,7 @@ class RegistryClient(RegistryApi):
         subject = f"manifest {query}"
         resource = Resource(query.repository, query.path, subject, query.credentials)
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
-        async with self._read(query.method, resource, accept) as reply:
+        async with self.read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)
             if reply.status != 200:
                 await self._raise_for_status(reply, resource, "MANIFEST_UNKNOWN")
@@ -300,7 +300,7 @@ class RegistryClient(RegistryApi):
 
     async def state(self, resource: Resource) -> FileState:
         """Size and validator from a HEAD, or from a one-byte GET if only a GET is allowed."""
-        async with self._read("HEAD", resource, {}) as reply:
+        async with self.read("HEAD", resource, {}) as reply:
             if 200 <= reply.status < 300:
                 size = None if content_coding(reply.headers) else content_length(reply.headers)
                 self._refuse_web_page(resource, reply, size)
@@ -309,7 +309,7 @@ class RegistryClient(RegistryApi):
             if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
                 await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
         first_byte = RequestedRange(0, 1)
-        async with self._read("GET", resource, first_byte.headers()) as reply:
+        async with self.read("GET", resource, first_byte.headers()) as reply:
             size = await self._checked_size(resource, first_byte, reply)
             return FileState(size=size, validator=validator_of(reply.headers))
 
@@ -354,7 +354,7 @@ class RegistryClient(RegistryApi):
             with closing(reply):
                 yield reply
             return
-        async with self._read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
+        async with self.read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
             if reply.was_redirected and reply.status in (200, 206):
                 self._redirects[resource] = reply.request, self._clock() + _REDIRECT_TTL_S
             yield reply
@@ -395,14 +395,16 @@ class RegistryClient(RegistryApi):
         if size is None or self._sizes.get(resource.digest) != size:
             check_content_type(reply, resource.subject)
 
-    def _read(
+    def read(
         self,
         method: str,
         resource: Resource,
         headers: Mapping[str, str],
         *,
         is_for_thread: bool = False,
+        follows: bool = True,
     ) -> AbstractAsyncContextManager[Reply]:
+        """The response to a GET or HEAD, whatever its status. It ``follows`` redirects."""
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
         url = endpoint.url(resource.path)
@@ -413,6 +415,7 @@ class RegistryClient(RegistryApi):
             url,
             headers,
             named_by=repository.named_by,
+            follow=follows,
             is_for_thread=is_for_thread,
         )
         return self._send(request, resource.credentials, protection_space=repository.name)

@@ -36,15 +36,17 @@ from eagle_node.common.dial import (
 from eagle_node.common.errors import Denied, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host, parse_url
 from eagle_node.common.text import register_secret
-from eagle_node.config.config import Config
+from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import NO_PROXY, RegistryConfig
 from eagle_node.registry.credentials import basic
+from eagle_node.registry.hub import Hub
 from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, parse_registry
 
 log = logging.getLogger(__name__)
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
 _LINK_TARGET = re.compile(r"<([^<>]*)>")
 """RFC 8288 section 3. A URI contains neither bracket, so the search takes linear time."""
+_NEXT_LINK = re.compile(r'<([^<>]*)>[^<]*?\brel="?next\b')
 _MAX_LINKS_LENGTH = 16 << 10
 """Characters of all ``Link`` lines together; registries send one link, to the next page."""
 _MAX_HEAD = 16 << 10
@@ -101,6 +103,10 @@ class Endpoints:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.configured = {each.name: each for each in map(_endpoint, config.registry)}
+        self.hub = hub_of(config)
+        if config.hub_url != PUBLIC_HUB:  # it is configured like a registry
+            hub = RegistryConfig(name=self.hub.registry, url=str(self.hub.url.origin()))
+            self.configured.setdefault(hub.name, _endpoint(hub))
         self._by_scheme = {"https": config.https_proxy, "http": config.http_proxy}
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
@@ -191,6 +197,16 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
             "write https://host[:port][/path] or http://host[:port][/path]"
         )
     return RegistryEndpoint(name, base, config)
+
+
+def hub_of(config: Config) -> Hub:
+    """The hub. It has the name of its server, so all nodes mean the same one by it."""
+    url = URL(config.hub_url)
+    named = registries_by_origin(config.registry).get(url.origin())
+    try:
+        return Hub(url, parse_registry(named or authority_of(url)))
+    except BadName as error:
+        raise UsageError(f"--hub-url: {error}") from error
 
 
 def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]:
@@ -289,6 +305,25 @@ def with_moved_links(headers: Mapping[str, str], *, base: URL, to: URL) -> CIMul
         return path if target.startswith("/") else f"{to.origin()}{path}"
 
     return _with_links(CIMultiDict(headers), rewrite)
+
+
+def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMultiDict[str]:
+    """A response's headers, with links to the ``hub`` rewritten to its ``mirror``."""
+    prefix = hub.raw_path.rstrip("/")
+
+    def rewrite(target: str) -> str:
+        path = target.removeprefix(str(hub.origin()))
+        if not path.startswith(f"{prefix}/") or path.startswith("//"):
+            return target
+        return (mirror.raw_path if path == target else str(mirror)) + path.removeprefix(prefix)
+
+    return _with_links(CIMultiDict(headers), rewrite)
+
+
+def next_link(links: Iterable[str]) -> str | None:
+    """The target of ``rel="next"`` in the values of ``Link``."""
+    found = _NEXT_LINK.search(", ".join(links)[:_MAX_LINKS_LENGTH])
+    return found[1] if found else None
 
 
 def _with_links(headers: CIMultiDict[str], rewrite: Callable[[str], str]) -> CIMultiDict[str]:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 import sqlite3
 from dataclasses import dataclass, field
-from typing import Any
+from pathlib import Path
+from typing import Annotated, Any
 
-from msgspec import Struct, convert
+from msgspec import Meta, Struct, convert
 from msgspec.structs import asdict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.sqlite import TableStore, tables
+from eagle_node.common.layout import MAX_SIZE
+from eagle_node.common.sqlite import OptionalStore, TableStore, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
@@ -23,6 +26,18 @@ _CREATE = (
     "CREATE TABLE trusted (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
     " at TEXT NOT NULL) WITHOUT ROWID",
 )
+_CREATE_WRONG = ("CREATE TABLE IF NOT EXISTS wrong (digest TEXT PRIMARY KEY)",)
+
+
+class GitBlob(Struct, frozen=True):
+    """A file as git names it."""
+
+    oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{40}\Z")]
+    size: Annotated[int, Meta(ge=0, le=MAX_SIZE)]
+
+    def new_hash(self) -> hashlib._Hash:
+        """A hash that has `oid` once it has taken in the file (gitformat-pack(5))."""
+        return hashlib.sha1(b"blob %d\0" % self.size, usedforsecurity=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +50,8 @@ class FileRef:
     """Path and query. The query may be signed, so it is never stored or logged."""
     named_by: NamedBy = field(default=NamedBy.ANOTHER_HOST, compare=False, repr=False)
     """Where the requesting client runs. It limits the addresses of unconfigured servers."""
+    git_blob: GitBlob | None = None
+    """What its content must be, if a hub has told that."""
 
     @property
     def path(self) -> str:
@@ -48,7 +65,12 @@ class FileRef:
 
     @property
     def name(self) -> str:
-        """The file's identifier, which is the same for all of its signed URLs: see `file_name`."""
+        """The file's identifier, which is the same for all of its signed URLs: see `file_name`.
+
+        That of a git blob is the same for all commits.
+        """
+        if self.git_blob is not None:
+            return f"{self.registry}@{self.git_blob.oid}"
         return file_name(self.registry, self.url_path)
 
     def blob(self, digest: Digest) -> BlobRef:
@@ -61,7 +83,7 @@ class FileRef:
         return cls(registry, url.raw_path_qs, named_by)
 
     def __str__(self) -> str:
-        return self.name
+        return file_name(self.registry, self.url_path)
 
 
 class FileState(Struct, frozen=True, kw_only=True):
@@ -92,7 +114,11 @@ class TrustedDigest(FileDigest, frozen=True, kw_only=True):
 class FileStore(TableStore):
     """The last fetched and the trusted digest of each file. Database errors raise `Unavailable`."""
 
-    MIGRATIONS = (_CREATE,)
+    MIGRATIONS = (_CREATE, _CREATE_WRONG)
+
+    def __init__(self, path: Path | None) -> None:
+        super().__init__(path)
+        self._attempt = OptionalStore("the digests of a hub's files").attempt
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
@@ -117,6 +143,25 @@ class FileStore(TableStore):
             seen.delete_where("rowid <= (SELECT max(rowid) FROM seen) - ?", [_MAX_SEEN])
 
         await self.write(record)
+
+    async def git_blob(self, file: FileRef) -> FileDigest | None:
+        """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
+        return await self._attempt(self.last_fetch(file.name))
+
+    async def record_git_blob(self, file: FileRef, found: FileDigest) -> None:
+        """Record the digest of a verified `FileRef.git_blob`, if the database works."""
+        await self._attempt(self.record_fetch(file.name, found, ""))
+
+    async def was_wrong(self, digest: Digest) -> bool:
+        """Whether `record_wrong` has recorded the blob. An error counts as no."""
+        row = await self._attempt(self._row("SELECT 1 FROM wrong WHERE digest = ?", digest))
+        return row is not None
+
+    async def record_wrong(self, digest: Digest) -> None:
+        """Record that clients may have got wrong bytes of a blob, if the database works."""
+        trim = "DELETE FROM wrong WHERE rowid <= (SELECT max(rowid) FROM wrong) - ?"
+        insert = "INSERT OR REPLACE INTO wrong VALUES (?)"
+        await self._attempt(self._execute((insert, [(digest,)]), (trim, [(_MAX_SEEN,)])))
 
     async def trusted(self, name: str) -> TrustedDigest | None:
         """The trusted digest, or None if the file was never resolved."""

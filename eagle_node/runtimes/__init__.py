@@ -1,4 +1,4 @@
-"""Configures container runtimes to pull through the node, and shares containerd's blobs.
+"""Configures container runtimes to pull through the node, and shares the blobs that they keep.
 
 ``mirrors``          install, uninstall and show, over all runtimes
 ``containerd``, ``docker``, ``registries_conf``, ``rancher``  edit the files of one runtime
@@ -10,8 +10,8 @@
 ``node_tables``      copies a runtime's registry settings into the node's ``[[registry]]`` tables
 ``system_files``     a system's files, the planned changes and the backup
 ``check``            tests the configuration with a real pull
-``containerd_store``    offers the blobs that containerd has to other nodes
-``verification_queue``  which of containerd's files is verified next (no IO)
+``external_files``      serves the blobs in ``containerd_store`` and in ``model_caches``
+``verification_queue``  which of these files is verified next (no IO)
 
 Every edit is parsed again, to verify that it only adds the mirror. Other lines are kept byte for
 byte. The registry stays the fallback, so pulls work while the node is down. Only the HTTPS proxy

@@ -1,4 +1,4 @@
-"""Decides which of containerd's files is verified next, and which are offered. No I/O.
+"""Decides which external file is verified next, and which are offered. No I/O.
 
 Files that a client waits for come first, then those that are also cached, then the newest. A
 corrupt file is ignored until it changes.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 
 from msgspec import Struct
 
@@ -39,7 +39,7 @@ class _File(Struct):
 
 
 class VerificationQueue:
-    """The files of one content store; call `next` after every change.
+    """The files of all stores; call `next` after every change.
 
     Invariants: at most `MAX_PARALLEL` files are being read; ``_urgent`` holds only files that were
     found and are not decided.
@@ -86,9 +86,10 @@ class VerificationQueue:
                 offered.add(digest)
         return withdrawn, offered
 
-    def clear(self) -> Set[Digest]:
-        """The store has become unreadable. Returns the blobs to withdraw."""
-        offered = {d: file.identity for d, file in list(self._files.items()) if self.remove(d)}
+    def set_aside(self, digests: Iterable[Digest]) -> Set[Digest]:
+        """The store of these blobs has become unreadable. Returns those to withdraw."""
+        files = {digest: self._files[digest] for digest in digests if digest in self._files}
+        offered = {digest: file.identity for digest, file in files.items() if self.remove(digest)}
         self._remembered |= offered
         return offered.keys()
 

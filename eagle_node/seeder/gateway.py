@@ -2,7 +2,7 @@
 
 A file's digest is known only after the download. So the file is downloaded into temporary files,
 hashed, and added to the cache as a blob. It is not downloaded again while its `FileState.validator`
-is unchanged.
+is unchanged. A git blob never changes, and must have its SHA-1.
 """
 
 from __future__ import annotations
@@ -18,7 +18,14 @@ from typing import Self
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobFiles
-from eagle_node.common.errors import Denied, DiskFailure, EagleError, NoSpace, Unavailable
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    DiskFailure,
+    EagleError,
+    NoSpace,
+    Unavailable,
+)
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
 from eagle_node.common.values import Digest, Origin
@@ -28,6 +35,8 @@ from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery,
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
+from eagle_node.registry.hub import HubQuery
+from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.images import ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
@@ -50,6 +59,7 @@ class RegistryGateway(RegistryApi):
     endpoints: Endpoints
     authorizations: AuthorizationCache
     manifests: ManifestCache
+    documents: HubDocuments
     on_image: Callable[[Repository, str, Digest | None, ManifestContent], None]
     """Called for each public manifest with repository, reference, digest and descriptors."""
 
@@ -66,6 +76,11 @@ class RegistryGateway(RegistryApi):
             content = manifest_content(found.body)
             self.on_image(query.repository, query.reference, found.digest, content)
         return found
+
+    async def hub_document(self, query: HubQuery) -> Manifest:
+        """A hub's document for another node's client. Raises as `HubDocuments.get` does."""
+        self._require_served(query.repository)
+        return await self.documents.get(query)
 
     def _require_served(self, repository: Repository) -> None:
         """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
@@ -108,7 +123,14 @@ class FileResolver:
             yield resolving.result()
 
     async def digest_of(self, file: FileRef, credentials: Credentials) -> FileDigest:
-        """The file's digest. While its server is down, the last one, given a stale permission."""
+        """The file's digest. While its server is down, the last one, given a stale permission.
+
+        That of a git blob needs no permission. Raises `DigestMismatch` if its bytes are wrong.
+        """
+        if (git_blob := file.git_blob) is not None:
+            state = FileState(size=git_blob.size, validator=git_blob.oid)
+            known = await self._store.git_blob(file)
+            return known or await self._fetch_shared(file, credentials, state)
         try:
             state = await self._upstreams.of(file).resolve(file, credentials)
         except Unavailable:
@@ -155,16 +177,20 @@ class FileResolver:
             raise Unavailable(
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
+        if file.git_blob and (known := await self._store.git_blob(file)):
+            return known  # an equal download has ended since the caller looked
         async with _Spool(self._cache, file, state.size) as spool:
             try:
                 digest = await self._read(file, credentials, state.size, spool)
             except DiskFailure:
                 digest = await self._read(file, credentials, state.size, spool)
-            if await self._upstreams.of(file).resolve(file, credentials) != state:
+            if file.git_blob is not None:
+                self._authorizations.put_allowed(file.blob(digest), credentials, size=state.size)
+            elif await self._upstreams.of(file).resolve(file, credentials) != state:
                 raise Unavailable(f"file {file} changed while it was read; ask again")
             found = FileDigest(digest=digest, size=state.size)
             await run_to_end(self._keep(file, state, found, spool), name="keep file")
-        log.info("file %s is %s", file, digest)
+        log.log(logging.DEBUG if file.git_blob else logging.INFO, "file %s is %s", file, digest)
         return found
 
     async def _read(
@@ -172,6 +198,13 @@ class FileResolver:
     ) -> Digest:
         """Download and hash the file."""
         hashed = hashlib.sha256()
+        git_hash = file.git_blob.new_hash() if file.git_blob else None
+
+        def take_in(data: memoryview) -> None:
+            hashed.update(data)
+            if git_hash is not None:
+                git_hash.update(data)
+
         source = self._upstreams.source(file, credentials)
         stream = ResumingStream(
             source, RequestedRange(), size=size, retries=self._retries, subject=f"file {file}"
@@ -179,10 +212,15 @@ class FileResolver:
         try:
             async with stream:
                 while stream.offset < size:
-                    await spool.copy_from(stream, hashed.update)
+                    await spool.copy_from(stream, take_in)
                     self._received[file.name] = stream.offset
         finally:
             self._received.pop(file.name, None)
+        if file.git_blob and git_hash and git_hash.hexdigest() != file.git_blob.oid:
+            raise DigestMismatch(
+                f"file {file} should be git's {file.git_blob.oid}, but the bytes are "
+                f"{git_hash.hexdigest()}; discarded"
+            )
         return Digest(f"sha256:{hashed.hexdigest()}")
 
     async def _keep(
@@ -192,7 +230,10 @@ class FileResolver:
         await self._cache.add_origin(found.digest, origin)
         if found.digest not in self._cache:
             await spool.add_to_cache(found.digest, origin)
-        await self._store.record_fetch(file.name, found, state.validator)
+        if file.git_blob is not None:
+            await self._store.record_git_blob(file, found)
+        else:
+            await self._store.record_fetch(file.name, found, state.validator)
 
 
 class _Spool:

@@ -10,6 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
+from dataclasses import replace
 from itertools import islice
 
 from msgspec import Struct
@@ -32,6 +33,7 @@ from eagle_node.peer.protocol import (
     FetchCall,
     Header,
     Heartbeat,
+    HubCall,
     ManifestCall,
     ManifestReply,
     Permission,
@@ -47,7 +49,9 @@ from eagle_node.peer.protocol import (
 from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.peer.server import Caller, CallServer, Replies
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
+from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
+from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress, address_of
 
@@ -68,6 +72,7 @@ class SeederService(Struct, frozen=True):
         """Answer these calls at ``server``."""
         server.add(PrefetchCall, self._prefetch)
         server.add(ManifestCall, self._manifest)
+        server.add(HubCall, self._hub_document)
         server.add(CheckCall, self._check)
         server.add(ResolveCall, self._resolve)
 
@@ -88,17 +93,11 @@ class SeederService(Struct, frozen=True):
             credentials=caller.credentials,
             no_cache=call.no_cache,
         )
-        found = await self.registries.manifest(query)
-        yield ManifestReply(
-            digest=found.digest,
-            media_type=found.media_type,
-            body=b"" if call.is_head else found.body,
-            warnings=found.warnings,
-            size=found.size,
-            age_s=age_on_wire(found.age_s),
-            stale=found.stale,
-            rate_limited=found.rate_limited,
-        )
+        yield _manifest_reply(await self.registries.manifest(query), is_head=call.is_head)
+
+    async def _hub_document(self, call: HubCall, caller: Caller) -> Replies:
+        query = HubQuery(caller.registry(call.registry), call.prefix, call.path, caller.credentials)
+        yield _manifest_reply(await self.registries.hub_document(query), is_head=False)
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:
         found = await self.registries.check_blob(caller.blob(call.blob), caller.credentials)
@@ -110,13 +109,26 @@ class SeederService(Struct, frozen=True):
         )
 
     async def _resolve(self, call: ResolveCall, caller: Caller) -> Replies:
-        file = caller.file(call.registry, call.url_path)
+        file = replace(caller.file(call.registry, call.url_path), git_blob=call.git_blob)
         async with aclosing(self.files.resolve(file, caller.credentials)) as replies:
             async for reply in replies:
                 if isinstance(reply, Heartbeat):
                     yield reply
                 else:
                     yield Resolved(digest=reply.digest, size=reply.size)
+
+
+def _manifest_reply(found: Manifest, *, is_head: bool) -> ManifestReply:
+    return ManifestReply(
+        digest=found.digest,
+        media_type=found.media_type,
+        body=b"" if is_head else found.body,
+        warnings=found.warnings,
+        size=found.size,
+        age_s=age_on_wire(found.age_s),
+        stale=found.stale,
+        rate_limited=found.rate_limited,
+    )
 
 
 class RootService:

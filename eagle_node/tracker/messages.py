@@ -275,6 +275,10 @@ class TaskBlob(Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest: CheckedDigest
     size: Size
     is_config: bool = False
+    url_path: Annotated[str, Meta(max_length=4 << 10)] = ""
+    """Of a model's file."""
+    git_oid: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{40})?\Z")] = ""
+    """Of such a file, if it is not in LFS."""
 
 
 class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -284,6 +288,7 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The id of the job's node, a dash and a number."""
     registry: Text
     repository: Text
+    """Or a model, as ``hf://ORG/NAME[@REVISION]``; `reference` is then its commit."""
     blobs: Annotated[tuple[TaskBlob, ...], Meta(max_length=4096)]
     targets: Annotated[tuple[CheckedNodeId, ...], Meta(max_length=65536)]
     reference: Text = ""

@@ -2,6 +2,7 @@
 
 ``interface``  what a kind of origin does
 ``oci``        registries
+``hub``        Hugging Face hubs
 ``web``        web servers
 ``upstreams``  chooses the kind for a name; a new kind is one more file, and one more line there
 

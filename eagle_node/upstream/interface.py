@@ -62,7 +62,10 @@ class Upstream(Protocol):
     def open(
         self, name: Name, credentials: Credentials, wanted: RequestedRange
     ) -> AbstractAsyncContextManager[ByteStream]:
-        """Request a range. Entering the context waits for the response's head."""
+        """Request a range. Entering the context waits for the response's head.
+
+        The stream may end before the range does. The reader then asks for the rest.
+        """
 
     def origin(self, blob: BlobRef, server: str) -> Origin:
         """Whose permission opens a cached copy. ``server`` is an alias of the blob's own.

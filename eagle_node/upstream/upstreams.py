@@ -10,8 +10,10 @@ from eagle_node.common.values import Origin
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
+from eagle_node.upstream.hub import HubUpstream
 from eagle_node.upstream.interface import ByteSource, Name, Upstream
 from eagle_node.upstream.oci import OciUpstream
 from eagle_node.upstream.web import WebUpstream
@@ -24,8 +26,9 @@ class Upstreams(RegistryApi):
 
     def __init__(self, client: RegistryClient) -> None:
         self._client = client
-        self._kinds: list[Upstream] = [OciUpstream(client), WebUpstream(client)]
-        """The first that serves a name is used. Put a new kind first: these serve all names."""
+        self._hub = HubUpstream(client)
+        self._kinds: list[Upstream] = [self._hub, OciUpstream(client), WebUpstream(client)]
+        """The first that serves a name is used. Put a new kind first: the last two serve all."""
 
     def of(self, name: Name) -> Upstream:
         """The kind of ``name``."""
@@ -48,6 +51,10 @@ class Upstreams(RegistryApi):
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """Only registries have manifests."""
         return await self._client.manifest(query)
+
+    async def hub_document(self, query: HubQuery) -> Manifest:
+        """See `HubUpstream.document`."""
+        return await self._hub.document(query)
 
     async def fresh_or_stale(
         self,

@@ -110,7 +110,11 @@ class Node:
 
     async def holders(self, digest: str) -> Any:
         """The holders of a blob that the node's tracker knows."""
-        url, options = f"{self.tracker_url}/v1/holders/{digest}", {}
+        return await self.tracker(f"/v1/holders/{digest}")
+
+    async def tracker(self, path: str) -> Any:
+        """The document at a path of the node's tracker."""
+        url, options = self.tracker_url + path, {}
         if _KEY in self.argv:
             keys = ClusterKeyFile(Path(self.argv[self.argv.index(_KEY) + 1])).keys
             url = url.replace("http:", "https:")

@@ -417,7 +417,7 @@ class LocalNode:
         *,
         who: Credentials = RIGHT,
         into: bytearray | None = None,
-        **options: float,
+        **options: Any,
     ) -> bytes:
         """A range or the whole blob, as the proxy sends it. ``into`` gets each byte at once."""
         body = bytearray() if into is None else into

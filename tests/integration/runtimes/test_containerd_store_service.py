@@ -16,6 +16,7 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd_store import STORE, ContainerdStore
+from eagle_node.runtimes.external_files import ExternalFiles
 from tests.support.waiting import until
 from tests.unit.cache.builders import content, ingest, make_cache, opened, read_back, read_now
 
@@ -38,12 +39,13 @@ def blob_path(directory: Path, digest: Digest) -> Path:
 @asynccontextmanager
 async def running_store(
     directory: Path, **options: Any
-) -> AsyncIterator[tuple[ContainerdStore, BlobCache]]:
+) -> AsyncIterator[tuple[ExternalFiles, BlobCache]]:
     metrics = options.pop("metrics", Metrics())
     config = Config(containerd_store=directory / "root", **options)
     async with make_cache(directory / "cache") as cache:
-        store = ContainerdStore(
-            config,
+        store = ExternalFiles(
+            [ContainerdStore(config)],
+            verify_rate=config.containerd_verify_rate,
             cache=cache,
             metrics=metrics,
             index=directory / "containerd-store.sqlite",
@@ -64,11 +66,11 @@ async def test_a_missing_store_is_reported_once_and_recovers(
 ) -> None:
     caplog.set_level("INFO")
     async with running_store(tmp_path) as (store, cache):
-        error = await until(lambda: store.state.error)
+        error = await until(lambda: store.statuses()[0].error)
         assert "does not exist: start containerd, or give its root" in error
         digests = [put(tmp_path, data) for data in DATA]
         await until_offered(cache, *digests)
-        assert (store.state.error, store.state.bytes) == ("", 6 << 20)
+        assert (store.statuses()[0].error, store.statuses()[0].bytes) == ("", 6 << 20)
         aside = (tmp_path / "root").rename(tmp_path / "aside")
         await until_offered(cache)
         assert all(digest not in cache for digest in digests)
@@ -97,11 +99,11 @@ async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -
     right, wrong = put(tmp_path, DATA[0]), put(tmp_path, DATA[1], name=digest_of(DATA[2]))
     metrics = Metrics()
     async with running_store(tmp_path, containerd_verify_rate=1, metrics=metrics) as (store, cache):
-        await until(lambda: store.state.unverified == 2)
+        await until(lambda: store.statuses()[0].unverified == 2)
         for digest in (right, wrong):
             await cache.look_outside(digest)
         assert (right in cache, wrong in cache) == (True, False)
-        assert store.state.corrupt == total(metrics.digest_mismatches) == 1
+        assert store.statuses()[0].corrupt == total(metrics.digest_mismatches) == 1
 
 
 async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
@@ -112,7 +114,7 @@ async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
         blob_path(tmp_path, digest).write_bytes(DATA[1])
         assert await cache.open(digest) is None
         await until_offered(cache)
-        await until(lambda: store.state.corrupt == 1)
+        await until(lambda: store.statuses()[0].corrupt == 1)
         put(tmp_path, DATA[0])
         await until_offered(cache, digest)
 

@@ -15,6 +15,7 @@ from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import BlobRef, Repository
 from tests.integration.registry.builders import CONTENT, at, client_for, push_blob
 from tests.support import http
+from tests.support.hub import running_hub
 from tests.support.origin import NAME
 from tests.support.registry import Credentials, docker_registry
 
@@ -70,7 +71,23 @@ async def web_server(directory: Path) -> AsyncIterator[Server]:
         )
 
 
+@asynccontextmanager
+async def hub(_: Path) -> AsyncIterator[Server]:
+    """The tests' own Hugging Face hub, with a gated model."""
+    async with running_hub() as running:
+        running.readers.add(OWNER.header)
+        commit = running.commit("team/model", {"model.bin": CONTENT}, access="gated")
+        file = FileRef(NAME, f"/team/model/resolve/{commit}/model.bin")
+        yield Server(
+            config=RegistryConfig(name=NAME, url=running.url),
+            blob=file.blob(DIGEST),
+            file=file,
+            absent=FileRef(NAME, f"/team/model/resolve/{commit}/absent.bin"),
+        )
+
+
 KINDS: dict[str, Callable[[Path], AbstractAsyncContextManager[Server]]] = {
+    "hub": hub,
     "oci": registry,
     "web": web_server,
 }

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.console import RenderableType
 
 from eagle_node.api import schema
-from eagle_node.api.schema import ContainerdStatus, NodeProblem, Readiness, ServedFrom, Status
+from eagle_node.api.schema import NodeProblem, Readiness, ServedFrom, Status, StoreStatus
 from eagle_node.cli.images import table
 from eagle_node.cli.output import new_console
 from eagle_node.cli.screens import screen, with_stale_notice
@@ -103,7 +103,7 @@ def test_a_long_problem_wraps(status: Status) -> None:
 
 
 def test_the_containerd_store_has_its_own_row(status: Status) -> None:
-    store = ContainerdStatus(path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1)
+    store = StoreStatus(path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1)
     output = printed(replace(status, containerd=store))
     assert "1.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in output
 

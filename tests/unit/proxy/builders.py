@@ -21,9 +21,11 @@ from eagle_node.common.errors import EagleError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
+from eagle_node.download.models import Models
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
+from eagle_node.proxy.hub_files import FileSender, Mismatches
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
@@ -31,6 +33,7 @@ from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
+from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
 from tests.integration.download.builders import LocalNode, local_nodes
 from tests.integration.registry.builders import at, client_for
@@ -139,8 +142,12 @@ async def proxying(
         pulls = Pulls(metrics, pulled.append, idle_s=3600)
         resolver = ScriptedResolver()
         authorizations = AuthorizationCache(client, config)
-        manifests = ManifestCache(authorizations, await enter(ManifestStore(None)))
+        store = await enter(ManifestStore(None))
+        manifests = ManifestCache(authorizations, store)
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
+        files = await enter(FileStore(None))
+        documents = HubDocuments(client, authorizations, store, tag_ttl_s=0)
+        models = Models(client, documents, authorizations, resolver, files)
         proxy = Proxy(
             config,
             listener,
@@ -148,7 +155,8 @@ async def proxying(
             manifests=ManifestHandler(
                 manifests, Logins(client, authorizations), metrics, pulls, lambda *_: None
             ),
-            resolver=ResolveHandler(resolver, await enter(FileStore(None))),
+            resolver=ResolveHandler(resolver, files),
+            model_files=FileSender(models, node.manager, Mismatches(files), pulls, lambda *_: None),
             registry_client=client,
             targets=DialPolicy(),
         )

@@ -8,15 +8,16 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.values import Digest, digest_of
+from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd import CONFIG
 from eagle_node.runtimes.containerd_store import (
     ROOT,
     STORE,
-    StoreUnreadable,
+    ContainerdStore,
     blobs_directory,
     configured_root,
-    list_store,
 )
+from eagle_node.runtimes.external_files import Listing, StoreUnreadable
 from tests.unit.runtimes.files import MemoryFiles, as_nobody
 
 
@@ -25,6 +26,10 @@ def root(tmp_path: Path) -> Path:
     """containerd's root, with an empty store."""
     (tmp_path / STORE / "blobs" / "sha256").mkdir(parents=True)
     return tmp_path
+
+
+def list_store(root: Path, before: Listing | None, *, full_scan: bool) -> Listing:
+    return ContainerdStore(Config(containerd_store=root)).scan(before, full_scan=full_scan)
 
 
 def put(root: Path, data: bytes) -> Digest:
@@ -70,7 +75,7 @@ def test_a_directory_that_has_not_changed_is_not_listed_again(root: Path) -> Non
     put(root, b"one")
     first = list_store(root, None, full_scan=False)
     second = list_store(root, first, full_scan=False)
-    assert (first.settled, second.settled) == (False, True)
+    assert (first.is_settled, second.is_settled) == (False, True)
     assert list_store(root, second, full_scan=False) is second
     put(root, b"two")
     third = list_store(root, second, full_scan=False)
@@ -81,7 +86,7 @@ def test_only_a_full_scan_stats_known_files(root: Path) -> None:
     """A replaced file has a new inode and is found at once."""
     digest = put(root, b"one")
     first = list_store(root, None, full_scan=False)
-    path = first.directory / digest.removeprefix("sha256:")
+    path = first.files[digest].path
     path.write_bytes(b"other")
     assert list_store(root, first, full_scan=False).files[digest] == first.files[digest]
     full_scan = list_store(root, first, full_scan=True)

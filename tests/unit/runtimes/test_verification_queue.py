@@ -110,5 +110,5 @@ def test_files_verified_by_an_earlier_process_are_not_read_again() -> None:
 
 def test_a_store_that_comes_back_is_not_read_again(queue: VerificationQueue) -> None:
     queue.verified(A, is_valid=True)
-    assert (queue.clear(), queue.state(A)) == ({A}, None)
+    assert (queue.set_aside([A]), queue.state(A)) == ({A}, None)
     assert queue.listed({A: file(1)}) == (set(), {A})

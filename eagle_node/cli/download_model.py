@@ -1,0 +1,111 @@
+"""Downloads a model into a directory, through the node's mirror of the hub."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+from yarl import URL
+
+from eagle_node.cli.download_image import (
+    MAX_PARALLEL_BLOBS,
+    Fetcher,
+    ProgressBars,
+    Source,
+    gather_or_cancel,
+    writing,
+)
+from eagle_node.common.errors import EagleError
+from eagle_node.common.values import Digest
+from eagle_node.registry.endpoints import next_link
+from eagle_node.registry.hub import MIRROR_PATH, HubFile, HubReference, parse_revision, parse_tree
+
+
+def hub_token(environment: Mapping[str, str] = os.environ) -> str:
+    """The token that huggingface_hub would send; empty if there is none."""
+    if token := environment.get("HF_TOKEN", "").strip():
+        return token
+    with suppress(OSError, UnicodeError):
+        return (
+            Path(environment.get("HF_TOKEN_PATH") or hub_home(environment) / "token")
+            .read_text()
+            .strip()
+        )
+    return ""
+
+
+def hub_home(environment: Mapping[str, str] = os.environ) -> Path:
+    """The directory of huggingface_hub's token and cache."""
+    caches = environment.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return Path(environment.get("HF_HOME") or Path(caches, "huggingface"))
+
+
+class Model(Struct, frozen=True):
+    """Some files of one commit."""
+
+    fetcher: Fetcher
+    commit: HubReference
+    files: Sequence[HubFile]
+
+    @property
+    def size(self) -> int:
+        """Bytes of all files."""
+        return sum(each.size for each in self.files)
+
+    async def download(self, directory: Path | None, bars: ProgressBars) -> None:
+        """Write the files that ``directory`` lacks; None keeps them only in the node's cache."""
+        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
+
+        async def download_file(file: HubFile) -> None:
+            source = self._source(file)
+            out = None if directory is None else directory / file.path
+            async with slots:
+                with bars.bar(file.path, file.size) as advance:
+                    if out is not None and await asyncio.to_thread(_prepare, out, source):
+                        advance(file.size)
+                    else:
+                        await self.fetcher.download(source, out, advance)
+
+        await gather_or_cancel(map(download_file, self.files))
+
+    def _source(self, file: HubFile) -> Source:
+        path = MIRROR_PATH + self.commit.file_path(file.path)
+        return Source(
+            path, {}, file.digest or Digest(f"sha1:{file.etag}"), file.size, file.git_blob
+        )
+
+
+def _prepare(path: Path, source: Source) -> bool:
+    """Make the file's directory. Returns whether the right file is there already; blocks."""
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if not path.is_file() or path.stat().st_size != source.size:
+            return False
+        with path.open("rb") as file:
+            return source.digest.endswith(f":{source.hash_of(file).hexdigest()}")
+
+
+async def resolve_model(
+    fetcher: Fetcher, reference: HubReference, patterns: Sequence[str]
+) -> Model:
+    """The files that match, as `Tree.matching` says. Raises `EagleError`."""
+    body, _ = await fetcher.document(MIRROR_PATH + reference.revision_path)
+    commit = HubReference(reference.repository, parse_revision(body).sha)
+    files = []
+    page: str | None = MIRROR_PATH + commit.tree_path
+    while page is not None:
+        body, links = await fetcher.document(URL(page, encoded=True).raw_path_qs)
+        tree = parse_tree(body)
+        for path in tree.matching(patterns):
+            if (file := tree.files[path]) is None:
+                remedy = "ask for access on its page, and set HF_TOKEN"
+                raise EagleError(f"the hub hides {path} of {reference}: {remedy}")
+            files.append(file)
+        page = next_link(links)
+    if not files:
+        raise EagleError(f"no file of {reference} matches {' '.join(patterns) or '*'}")
+    return Model(fetcher, commit, files)

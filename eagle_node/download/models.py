@@ -1,0 +1,206 @@
+"""From a hub's revision and path to a blob that the client may read.
+
+The tree of a commit has name, size and hash of each file. So the hub is asked for the revision, for
+the tree, and for one permission; and through the seeders, once for all nodes. Only a gated
+repository needs a permission for each file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+from msgspec import Struct
+
+from eagle_node.common.dial import NamedBy
+from eagle_node.common.errors import Denied, Unavailable, Unverifiable
+from eagle_node.common.values import BoundedDict, Digest, digest_of
+from eagle_node.peer.remote_registry import FileResolverApi
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.files import FileDigest, FileRef, FileStore
+from eagle_node.registry.hub import (
+    MAX_FILES,
+    HubFile,
+    HubReference,
+    HubRepository,
+    Tree,
+    hub_blob,
+    parse_revision,
+    parse_tree,
+)
+from eagle_node.registry.hub_documents import STALE_AFTER_S, HubDocuments
+from eagle_node.registry.names import BlobRef
+from eagle_node.registry.responses import BlobPermission
+from eagle_node.upstream.hub import HubUpstream
+
+_MAX_TREES = 8
+_MAX_NAMES = 1024
+
+
+class HubClient(Struct, frozen=True):
+    """Who asks. A client without a token is anonymous: the node has no login at a hub."""
+
+    credentials: Credentials
+    named_by: NamedBy
+
+
+class Snapshot(Struct, frozen=True):
+    """A repository at one commit."""
+
+    commit: HubReference
+    tree: Tree
+    sample: HubFile | None
+    """The file whose permission counts for all. None if the repository may be gated."""
+
+
+class ModelFile(Struct, frozen=True):
+    """A file that its client may read."""
+
+    commit: HubReference
+    file: HubFile
+    url: FileRef
+    client: HubClient
+    permission: BlobPermission
+
+
+class EntryNotFound(Denied):
+    """A commit has no such file. Clients remember that for good."""
+
+    def __init__(self, commit: HubReference, path: str) -> None:
+        super().__init__(f"{commit} has no file {path}", status=404, code="EntryNotFound")
+        self.commit = commit.revision
+
+
+class Models:
+    """The repositories of the node's hub. All methods raise `Denied` or `Unavailable`."""
+
+    def __init__(
+        self,
+        registry_client: RegistryClient,
+        documents: HubDocuments,
+        authorizations: AuthorizationCache,
+        resolver: FileResolverApi,
+        store: FileStore,
+    ) -> None:
+        self.hub = registry_client.endpoints.hub
+        self._documents = documents
+        self._registry_client = registry_client
+        self._authorizations = authorizations
+        self._resolver = resolver
+        self._store = store
+        self._trees = BoundedDict[Digest, Tree](_MAX_TREES)
+        self._names = BoundedDict[HubReference, HubReference](_MAX_NAMES)
+        """The branch or tag that has last led to each commit."""
+
+    async def document(self, path: str, client: HubClient) -> bytes:
+        """A document of the hub's API. Also raises `Unverifiable` if it is too large."""
+        query = self.hub.query(path, client.credentials, client.named_by)
+        body = (await self._documents.get(query)).body
+        reference = query.route.reference
+        if path == reference.revision_path and not reference.is_commit:
+            self._names[HubReference(reference.repository, parse_revision(body).sha)] = reference
+        return body
+
+    def changed(self, repository: HubRepository, client: HubClient) -> None:
+        """A client of this node has written to ``repository``."""
+        query = self.hub.query(repository.api_path, client.credentials, client.named_by)
+        self._documents.invalidate(query)
+
+    def name_of(self, commit: HubReference) -> HubReference:
+        """What people call a commit."""
+        return self._names.get(commit, commit)
+
+    async def snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
+        """None if the repository is too large, or if the hub has no such API."""
+        try:
+            revision = parse_revision(await self.document(reference.revision_path, client))
+            if len(revision.siblings or ()) > MAX_FILES:
+                return None
+            commit = HubReference(reference.repository, revision.sha)
+            body = await self.document(commit.tree_path, client)
+        except Unverifiable:
+            return None
+        except Denied as error:
+            if error.status != 404 or not error.code.isupper():  # the hub's own are in CamelCase
+                raise
+            return None
+        if (tree := self._trees.get(digest_of(body))) is None:
+            tree = self._trees[digest_of(body)] = parse_tree(body)
+        files = filter(None, tree.files.values()) if revision.gated is False else ()
+        return Snapshot(commit, tree, max(files, key=lambda each: each.size, default=None))
+
+    async def find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
+        """A file at any revision. Nothing is downloaded."""
+        snapshot = await self.snapshot(reference, client)
+        if snapshot is None:
+            return await self._ask_hub(reference, path, client)
+        if path not in snapshot.tree.files:
+            raise EntryNotFound(snapshot.commit, path)
+        if (file := snapshot.tree.files[path]) is None:
+            return await self._ask_hub(snapshot.commit, path, client)
+        permission = await self._check(snapshot.commit, snapshot.sample or file, client)
+        return self._model_file(snapshot.commit, file, client, permission)
+
+    async def blob(self, found: ModelFile) -> BlobRef:
+        """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
+        file = found.file
+        credentials = found.client.credentials
+        digest = file.digest or await self._digest_of(found.url, credentials)
+        blob = hub_blob(found.url, digest)
+        self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
+        return blob
+
+    async def select(
+        self, reference: HubReference, patterns: Sequence[str], client: HubClient
+    ) -> list[ModelFile]:
+        """The files that match, as `Tree.matching` says, but for empty ones. There is one."""
+        if (snapshot := await self.snapshot(reference, client)) is None:
+            raise Unavailable(f"the hub has no list of at most {MAX_FILES} files for {reference}")
+        paths = snapshot.tree.matching(patterns)
+        found = [await self.find(snapshot.commit, path, client) for path in paths]
+        if not (found := [each for each in found if each.file.size]):
+            raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
+        return found
+
+    async def _ask_hub(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
+        url = self.hub.file(reference, path, client.named_by)
+        commit, file = await HubUpstream(self._registry_client).head(url, client.credentials)
+        pinned = HubReference(reference.repository, commit)
+        if not reference.is_commit:
+            self._names[pinned] = reference
+        file = msgspec.structs.replace(file, path=path)
+        return self._model_file(pinned, file, client, BlobPermission())
+
+    def _model_file(
+        self, commit: HubReference, file: HubFile, client: HubClient, permission: BlobPermission
+    ) -> ModelFile:
+        url = replace(self.hub.file(commit, file.path, client.named_by), git_blob=file.git_blob)
+        return ModelFile(commit, file, url, client, permission)
+
+    async def _check(
+        self, commit: HubReference, file: HubFile, client: HubClient
+    ) -> BlobPermission:
+        """The permission is about the URL. So any digest serves for a file that has none yet."""
+        url = self.hub.file(commit, file.path, client.named_by)
+        blob = url.blob(file.digest or digest_of(b""))
+        return await self._registry_client.fresh_or_stale(
+            blob.repository,
+            self._authorizations.check(blob, client.credentials),
+            partial(self._authorizations.get_stale, blob, client.credentials),
+            STALE_AFTER_S,
+        )
+
+    async def _digest_of(self, file: FileRef, credentials: Credentials) -> Digest:
+        if (known := await self._store.git_blob(file)) is not None:
+            return known.digest
+        async with aclosing(self._resolver.resolve(file, credentials)) as replies:
+            async for reply in replies:
+                if isinstance(reply, FileDigest):
+                    await self._store.record_git_blob(file, reply)
+                    return reply.digest
+        raise Unavailable(f"file {file} has no digest")

@@ -1,0 +1,216 @@
+"""Sends a hub's files to clients that check no hash, hardly retry, and wait ten seconds.
+
+- A file is complete only after its digest is right, also if the client resumes it.
+- A body never pauses: its last bytes so far are held back, and sent one by one while nothing comes.
+- A client that may have got wrong bytes is not resumed. It gets a 200, and starts again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Self
+
+from aiohttp import hdrs, web
+from msgspec import Struct
+from msgspec.structs import replace
+
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unverifiable
+from eagle_node.common.http_server import BodyWriter
+from eagle_node.common.metrics import Source
+from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
+from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
+from eagle_node.common.threads import start_thread
+from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.download.download import Download
+from eagle_node.download.manager import DownloadManager
+from eagle_node.download.models import ModelFile, Models
+from eagle_node.download.reader import BlobReader
+from eagle_node.proxy.blobs import break_off
+from eagle_node.proxy.pulls import Pulls, ResponseProgress
+from eagle_node.registry.files import FileStore
+from eagle_node.registry.hub import HubReference, repository_of_file
+from eagle_node.registry.images import BlobDescriptor
+from eagle_node.registry.names import BlobRef
+
+_PAUSE_S = 2.0
+"""A client gets a byte after one or two of these intervals without any."""
+_HELD_BYTES = 8 << 10
+"""They last for more than four hours."""
+_RESUMED = re.compile(r"\s*bytes=[0-9]+-\s*", re.IGNORECASE)
+_REFUSE_S = 30.0
+"""A file that was wrong again is refused for so long. huggingface_hub 2.8 would retry for ever."""
+_MAX_MISMATCHES = 1024
+Write = Callable[[memoryview], None]
+"""Sends bytes towards the client; blocks."""
+
+
+class _Mismatch(Struct, frozen=True):
+    count: int
+    at: float
+    text: str
+
+
+class Mismatches:
+    """The files of which this node has got wrong bytes; an async context manager."""
+
+    def __init__(self, store: FileStore, clock: Clock = monotonic) -> None:
+        self._store = store
+        self._clock = clock
+        self._recent = BoundedDict[Digest, _Mismatch](_MAX_MISMATCHES)
+        self._tasks = TaskSet()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel()
+
+    def watch(self, download: Download) -> None:
+        """Record how a download ends, also if its clients have left."""
+        if repository_of_file(download.first.blob.url_path) is not None:
+            download.finished.add_done_callback(lambda _: self._finished(download))
+
+    def count(self, digest: Digest) -> int:
+        """The wrong downloads of a file since this process has started."""
+        return self._recent[digest].count if digest in self._recent else 0
+
+    async def has_any(self, digest: Digest) -> bool:
+        """Whether there has ever been one. Clients keep incomplete files."""
+        return digest in self._recent or await self._store.was_wrong(digest)
+
+    def check(self, found: ModelFile, digest: Digest) -> None:
+        """Raise `DigestMismatch` if the file has just been wrong again."""
+        last = self._recent.get(digest)
+        if last is not None and last.count > 1 and self._clock() - last.at < _REFUSE_S:
+            what = f"{found.file.path} of {found.commit}"
+            raise DigestMismatch(f"the hub keeps sending wrong bytes for {what}: {last.text}")
+
+    def _finished(self, download: Download) -> None:
+        digest = download.digest
+        if isinstance(error := download.finished.exception(), DigestMismatch):
+            self._recent[digest] = _Mismatch(self.count(digest) + 1, self._clock(), str(error))
+            self._tasks.spawn(self._store.record_wrong(digest), name="wrong file")
+
+
+class FileSender(Struct, frozen=True):
+    """Answers the GET of a file."""
+
+    models: Models
+    manager: DownloadManager
+    mismatches: Mismatches
+    pulls: Pulls
+    on_file: Callable[[HubReference, str, BlobDescriptor], None]
+    """Called with model, commit and blob of each file that a client asks for."""
+
+    async def blob(self, found: ModelFile) -> BlobRef:
+        """The blob of a file that a client asks for. Raises `EagleError`."""
+        blob = await self.models.blob(found)
+        described = BlobDescriptor(digest=blob.digest, size=found.file.size)
+        self.on_file(self.models.name_of(found.commit), found.commit.revision, described)
+        return blob
+
+    async def get(
+        self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]
+    ) -> web.StreamResponse:
+        """Serve the file, or one range. A range with an end is fetched alone, and not verified."""
+        size = found.file.size
+        if not size:
+            return web.Response(headers=headers)
+        with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
+            blob = await self.blob(found)
+            header = request.headers.get(hdrs.RANGE)
+            is_resumed = _RESUMED.fullmatch(header or "") is not None
+            if is_resumed and await self.mismatches.has_any(blob.digest):
+                header = None
+            try:
+                part = resolve_range(header, size)
+            except Unsatisfiable:
+                text = f"{found.file.path} has {size} bytes, none in this range"
+                raise Denied(text, status=416, code="RANGE_INVALID") from None
+            response = web.StreamResponse(status=206 if part else 200, headers=headers)
+            wanted = part or ByteRange(0, size)
+            response.content_length = wanted.length
+            if part is not None:
+                response.headers[hdrs.CONTENT_RANGE] = content_range(part, size)
+            is_whole = is_resumed or wanted.length == size
+            with await self.open(found, blob, is_whole=is_whole) as reader:
+                async with reader.fetching([wanted]):
+                    return await send(request, response, reader, wanted, progress)
+
+    async def open(self, found: ModelFile, blob: BlobRef, *, is_whole: bool) -> BlobReader:
+        """A reader for a client that checks nothing. Raises `EagleError`."""
+        self.mismatches.check(found, blob.digest)
+        wish = await self.manager.request(blob, found.client.credentials, is_whole=is_whole)
+        try:
+            return await BlobReader.open(self.manager, wish, keepalive_s=_PAUSE_S, is_strict=True)
+        except Unverifiable:
+            wish = replace(wish, is_whole=True)
+            return await BlobReader.open(self.manager, wish, keepalive_s=_PAUSE_S, is_strict=True)
+
+
+async def send(
+    request: web.BaseRequest,
+    response: web.StreamResponse,
+    reader: BlobReader,
+    wanted: ByteRange,
+    progress: ResponseProgress,
+    encoded: Callable[[Write], Write] = lambda write: write,
+) -> web.StreamResponse:
+    """Send the headers of ``response``, then the ``wanted`` bytes. An error cuts the body."""
+    await response.prepare(request)
+    try:
+        async with BodyWriter(request, response) as client:
+            body = _SteadyBody(encoded(client.write))
+
+            def write(data: memoryview, source: Source) -> None:
+                body.write(data)
+                progress.served(source, len(data))
+
+            async with background(body.fill_pauses(), name="steady body"):
+                await reader.send(wanted, write)
+            await start_thread(body.flush)
+    except EagleError as error:
+        break_off(request, reader, progress, error)
+    return response
+
+
+class _SteadyBody:
+    """Holds the last bytes back, and fills pauses with them. Its plain methods block."""
+
+    def __init__(self, write: Write) -> None:
+        self._write = write
+        self._lock = threading.Lock()
+        self._held = b""
+        self._has_written = False
+
+    def write(self, data: memoryview) -> None:
+        with self._lock:
+            if len(data) < _HELD_BYTES:
+                data = memoryview(self._held + data)
+            elif self._held:
+                self._send(memoryview(self._held))
+            self._held = bytes(data[-_HELD_BYTES:])
+            self._send(data[:-_HELD_BYTES])
+
+    def flush(self, count: int = _HELD_BYTES) -> None:
+        with self._lock:
+            data = self._held[:count]
+            self._held = self._held[count:]
+            self._send(memoryview(data))
+
+    async def fill_pauses(self) -> None:
+        with suppress(OSError):  # the next write fails too
+            while True:
+                self._has_written = False
+                await asyncio.sleep(_PAUSE_S)
+                if not self._has_written:
+                    await start_thread(self.flush, 1)
+
+    def _send(self, data: memoryview) -> None:
+        if data:
+            self._write(data)
+            self._has_written = True

@@ -1,0 +1,1 @@
+"""Real clients of models, through real nodes."""

@@ -1,0 +1,42 @@
+"""One copy on disk: nodes serve each other from their clients' caches."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from eagle_node.common.values import digest_of
+from tests.integration.models.builders import FILES, MODEL, READER, VERSIONS, WEIGHTS, ask, mirrors
+from tests.support import MIB
+from tests.support.hub import TOKEN
+from tests.support.model_clients import HuggingFace
+from tests.support.node import cluster_key
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_a_model_that_was_downloaded_directly_is_shared_and_stays_gated(
+    tmp_path: Path, version: str
+) -> None:
+    """The second host's node drops its own copy."""
+    async with mirrors(tmp_path, 1, *cluster_key(tmp_path / "key")) as here:
+        hub, seeder = here.hub, here.nodes[0]
+        hub.repositories[MODEL].access = "gated"
+        env = {"HF_TOKEN": TOKEN, "HF_HUB_DISABLE_XET": "1"}
+        client = HuggingFace(tmp_path / "old" / "hf", hub.url, version, env=env)
+        await client.snapshot(MODEL)
+        old = await here.add("old", f"--model-cache={client.home / 'hub'}")
+        new = await here.add("new", f"--model-cache={tmp_path / 'new' / 'hf'}")
+        await seeder.until_holders(digest_of(FILES[WEIGHTS]), 1)
+
+        before = hub.sent
+        client = replace(here.client(new, version), env={"HF_TOKEN": TOKEN})
+        assert (await client.snapshot(MODEL) / WEIGHTS).read_bytes() == FILES[WEIGHTS]
+        assert hub.sent - before < MIB
+        status = await new.until_status(lambda status: status["cache"]["used_bytes"] < MIB)
+        assert status["model_caches"][0]["bytes"] > len(FILES[WEIGHTS])
+        for node in (old, new):
+            assert (await ask(node, f"main/{WEIGHTS}")).status == 401
+            assert (await ask(node, f"main/{WEIGHTS}", headers=READER)).body == FILES[WEIGHTS]
+        assert hub.sent - before < MIB

@@ -1,0 +1,62 @@
+"""``preheat``, ``get``, ``images`` and ``doctor`` know models."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.integration.models.builders import FILES, MODEL, READER, WEIGHTS, ask, mirrors
+from tests.support.hub import TOKEN
+from tests.support.model_clients import files_in
+from tests.support.node import EAGLE_NODE, Node, cluster_key
+from tests.support.process import CommandFailed, run
+from tests.support.waiting import until_value
+
+NAME = f"hf://{MODEL}"
+
+
+async def command(node: Node, *arguments: str, token: str = TOKEN) -> str:
+    env = {"HF_TOKEN": token, "EAGLE_NODE_PROXY": node.proxy_url}
+    return (await run([*EAGLE_NODE, *arguments, "--api", node.api_url], env=env)).stdout
+
+
+async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2, *cluster_key(tmp_path / "key")) as here:
+        hub, (seeder, node) = here.hub, here.nodes
+        hub.repositories[MODEL].access = "gated"
+        await until_value(lambda: seeder.tracker("/v1/nodes"), lambda nodes: len(nodes) == 2)
+        patterns = ("--include", "*.safetensors", "--include", "*.json")
+        with pytest.raises(CommandFailed, match="is restricted"):
+            await command(seeder, "preheat", NAME, *patterns, token="")
+        with pytest.raises(CommandFailed, match=r"no file of .* matches \*.pt"):
+            await command(seeder, "preheat", NAME, "--include", "*.pt")
+        assert "on 2/2 nodes (3 blobs" in await command(seeder, "preheat", NAME, *patterns)
+        wanted = (WEIGHTS, "config.json", "tokenizer.json")
+        for path in wanted:
+            assert (await ask(node, f"main/{path}", headers=READER)).body == FILES[path]
+        assert hub.sent == sum(len(FILES[path]) for path in wanted)
+
+        assert (await command(node, "images")).splitlines()[1].split()[:3] == [NAME, "main", "3/3"]
+        await command(node, "images", f"{NAME}@main", "--pin")
+        assert json.loads(await command(node, "images", "--json"))[0]["pinned"]
+        await command(node, "images", NAME, "--unpin")
+        assert "evicted, 6.3 MiB freed" in await command(node, "images", NAME, "--evict")
+        assert TOKEN not in seeder.log() + node.log() + json.dumps(await seeder.api("/v1/preheat"))
+
+
+async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> None:
+    out = tmp_path / "model"
+    async with mirrors(tmp_path, 1) as here:
+        node = here.nodes[0]
+        await command(node, "get", NAME, "-o", str(out), "--include", "onnx/")
+        assert [*files_in(out)] == ["onnx/small model+é.bin"]
+        (out / "config.json").write_bytes(FILES["config.json"].upper())
+        result = json.loads(await command(node, "get", NAME, "-o", str(out), "--json"))
+        assert files_in(out) == FILES
+        assert result["from"]["cache"] < len(FILES["onnx/small model+é.bin"]) + len(
+            FILES["tokenizer.json"]
+        )
+        with pytest.raises(CommandFailed, match="404 Not Found: Invalid rev id: v9"):
+            await command(node, "get", f"{NAME}@v9", "-o", str(out))

@@ -1,0 +1,155 @@
+"""The clients of a hub check no hash, hardly retry, and wait ten seconds."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from eagle_node.common.tasks import background
+from tests.integration.models.builders import FILES, MODEL, OLD, VERSIONS, WEIGHTS, ask, mirrors
+from tests.support import MIB
+from tests.support.hub import running_hub
+from tests.support.layers import random_bytes
+from tests.support.model_clients import HubError, HuggingFace, files_in
+from tests.support.node import PATIENT, UNMEASURED, Node, eagle_node
+from tests.support.pulls import traffic
+from tests.support.waiting import until
+
+LARGE = random_bytes(36 * MIB, "large")
+"""huggingface_hub writes, and so resumes, in steps of 10 MiB."""
+SLOW = pytest.param("newest", marks=pytest.mark.slow)
+
+
+async def until_served(node: Node, count: int) -> None:
+    await node.until_status(lambda status: status["traffic"]["served_bytes"] >= count, timeout=90)
+
+
+def whole_files(client: HuggingFace) -> list[Path]:
+    return [each for each in client.home.glob("hub/*/blobs/*") if each.suffix != ".incomplete"]
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_a_client_that_has_got_wrong_bytes_is_never_resumed(
+    tmp_path: Path, version: str
+) -> None:
+    """2.8 tries again at once. 0.36 fails, and would resume at its next start."""
+    async with mirrors(tmp_path, 2) as here:
+        hub, (_, node) = here.hub, here.nodes
+        hub.commit(MODEL, {WEIGHTS: LARGE})
+        hub.wrong[WEIGHTS] = 1
+        if version == "0.36":
+            with pytest.raises(HubError, match="IncompleteRead"):
+                await here.client(node, version).content(MODEL, WEIGHTS)
+            await node.restart()
+        assert await here.client(node, version).content(MODEL, WEIGHTS) == LARGE
+
+
+@pytest.mark.slow
+async def test_a_hub_that_keeps_sending_wrong_bytes_fails_the_client(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        here.hub.commit(MODEL, {WEIGHTS: LARGE})
+        here.hub.wrong[WEIGHTS] = 100
+        client = here.client(here.nodes[1])
+        with pytest.raises(HubError, match=f"keeps sending wrong bytes for {WEIGHTS}"):
+            await client.content(MODEL, WEIGHTS)
+        assert not whole_files(client)
+
+
+async def test_a_small_file_with_wrong_bytes_is_an_error_status(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        for path, word in (("config.json", "git's"), ("onnx/small model+é.bin", "sha256")):
+            here.hub.wrong[path] = 100
+            got = await ask(here.nodes[1], f"main/{path}")
+            assert (got.status, word in got.headers["X-Error-Message"]) == (502, True)
+        here.hub.wrong.clear()
+        assert (await ask(here.nodes[1], "main/config.json")).body == FILES["config.json"]
+
+
+@pytest.mark.parametrize("cache", ["1GiB", pytest.param("16MiB", marks=pytest.mark.slow)])
+async def test_a_resumed_file_ends_only_after_its_digest(tmp_path: Path, cache: str) -> None:
+    """The wrong byte lies before the range."""
+    async with mirrors(tmp_path, 1, f"--cache-size={cache}") as here:
+        here.hub.commit(MODEL, {WEIGHTS: LARGE, "right.bin": LARGE[1:]})
+        here.hub.wrong[WEIGHTS] = 100
+        rest = {"Range": f"bytes={30 * MIB}-"}
+        right = await ask(here.nodes[0], "main/right.bin", headers=rest)
+        assert (right.status, right.body == LARGE[30 * MIB + 1 :]) == (206, True)
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await ask(here.nodes[0], f"main/{WEIGHTS}", headers=rest)
+
+
+@pytest.mark.parametrize("version", [SLOW, OLD])
+async def test_a_long_pause_of_the_hub_does_not_reach_the_client(
+    tmp_path: Path, version: str
+) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        hub, (_, node) = here.hub, here.nodes
+        hub.commit(MODEL, {WEIGHTS: LARGE})
+        hub.pause_at = 16 * MIB
+        async with background(
+            here.client(node, version).content(MODEL, WEIGHTS), name="client"
+        ) as client:
+            await until_served(node, 8 * MIB)
+            await asyncio.sleep(25)
+            hub.pause_at = None
+            assert await client == LARGE
+        assert (await traffic(node))["served_bytes"] == len(LARGE), "it has asked once"
+
+
+@pytest.mark.parametrize("version", [SLOW, OLD])
+@pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGSTOP], ids=lambda each: each.name)
+async def test_the_seeder_and_then_the_parent_die_in_the_middle_of_a_file(
+    tmp_path: Path, version: str, ending: signal.Signals
+) -> None:
+    async with mirrors(tmp_path, 1, "--source-timeout=3") as here:
+        hub, seeder = here.hub, here.nodes[0]
+        second = await here.add("second", "--role=proxy,peer,seeder", "--exclude-role=tracker")
+        flags = ("--seeder", second.seeder_address)
+        parent, child = await here.add("parent", *flags), await here.add("child", *flags)
+        hub.commit(MODEL, {WEIGHTS: LARGE})
+        hub.pause_at = 12 * MIB
+        async with background(ask(parent, f"main/{WEIGHTS}"), name="parent's client"):
+            await until_served(parent, 4 * MIB)
+            async with background(
+                here.client(child, version).content(MODEL, WEIGHTS), name="client"
+            ) as client:
+                await until_served(child, 4 * MIB)
+                assert (await traffic(parent))["peer_upload_bytes"]
+                fetching = seeder if (await traffic(seeder))["registry_bytes"] > MIB else second
+                fetching.process.signal(ending)
+                hub.pause_at = 24 * MIB
+                await until_served(child, 16 * MIB)
+                parent.process.signal(ending)
+                hub.pause_at = None
+                assert await client == LARGE
+        assert (await traffic(child))["served_bytes"] == len(LARGE), "it has asked once"
+        await asyncio.gather(fetching.kill(), parent.kill())
+
+
+@pytest.mark.slow
+async def test_nodes_without_a_key_share_large_files_and_keep_the_client_waiting(
+    tmp_path: Path,
+) -> None:
+    """The client gets no byte of another node before the digest, which takes 15 s here."""
+    async with running_hub() as hub:
+        hub.commit(MODEL, FILES | {WEIGHTS: LARGE})
+        flags = (*hub.flags, PATIENT, UNMEASURED, "--role=auto")
+        async with eagle_node(tmp_path / "a", *flags, "--join=127.0.0.1:1") as seeder:
+            await seeder.until_status(lambda status: "seeder" in status["node"]["roles"])
+            more = (f"--join={seeder.seeder_address}", "--exclude-role=seeder")
+            async with eagle_node(tmp_path / "b", *flags, *more) as node:
+                hub.pause_at = 16 * MIB
+                client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
+                async with background(client.snapshot(MODEL), name="client") as snapshot:
+                    await until(lambda: hub.sent >= 16 * MIB)
+                    await asyncio.sleep(15)
+                    hub.pause_at = None
+                    assert files_in(await snapshot) == FILES | {WEIGHTS: LARGE}
+                moved = await traffic(node)
+                assert moved["peer_download_bytes"] >= len(LARGE)
+                assert moved["served_bytes"] < len(LARGE) + MIB
+                assert "the connection was closed" not in node.log()

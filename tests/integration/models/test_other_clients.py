@@ -1,0 +1,131 @@
+"""ollama, llama.cpp and oras."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+from yarl import URL
+
+from eagle_node.common.values import Digest, digest_hex
+from eagle_node.registry.responses import DOCKER_MANIFEST, OCI_MANIFEST
+from tests.integration.models.builders import mirrors
+from tests.support import MIB, http
+from tests.support.images import random_image
+from tests.support.layers import random_bytes
+from tests.support.model_clients import conda_program, sha256_of
+from tests.support.origin import NAME, Origin
+from tests.support.process import CommandFailed, run, running
+from tests.support.pulls import blob_url
+from tests.support.registry import Credentials
+from tests.support.site import scripted_site, site
+
+OLLAMA, LLAMA, ORAS = (str(conda_program(name)) for name in ("ollama", "llama-cli", "oras"))
+FROM_CONDA = pytest.mark.skipif(not Path(OLLAMA).exists(), reason="make test-slow installs it")
+
+
+def add_artifact(origin: Origin, kind: str, layer_type: str, size: int) -> Digest:
+    """Add a manifest of one file as ``v1``. Returns the digest of the file."""
+    layer = origin.add_random(size)
+    config = b'{"model_format":"gguf"}'
+    title = {"org.opencontainers.image.title": "model.gguf"}
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": kind,
+        "config": {
+            "mediaType": "application/json",
+            "digest": origin.add(config),
+            "size": len(config),
+        },
+        "layers": [{"mediaType": layer_type, "digest": layer, "size": size, "annotations": title}],
+    }
+    body = json.dumps(manifest).encode()
+    origin.add_manifest(origin.add_manifest("v1", body), body)
+    return layer
+
+
+@asynccontextmanager
+async def ollama(home: Path, port: int) -> AsyncIterator[Callable[[str], Awaitable[object]]]:
+    """A server. Yields the function that pulls a name."""
+    env = {"HOME": str(home), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+    url = f"http://127.0.0.1:{port}/"
+    async with running(
+        [OLLAMA, "serve"], log=home / "log", env=env, ready=lambda: http.answers(url)
+    ):
+        yield lambda name: run([OLLAMA, "pull", "--insecure", name], env=env)
+
+
+async def test_the_location_of_a_private_blob_opens_that_blob_alone(tmp_path: Path) -> None:
+    """ollama asks for its ranges there, without credentials."""
+    owner = Credentials(user="owner", password="secret")
+    image = random_image(tmp_path / "image", [4096, 8192])
+    wanted, other = (each.digest for each in image.layers)
+    async with site(tmp_path, image=image, auth=owner) as here:
+        node = await here.node("a")
+        url = URL(blob_url(node, wanted))
+        first = await http.get(
+            url, headers={"Authorization": owner.header, "User-Agent": "ollama/0.24"}
+        )
+        location = url.join(URL(first.headers["Location"]))
+        assert (await http.get(location, headers={"Range": "bytes=1-9"})).body == first.body[1:10]
+        assert (await http.get(URL(blob_url(node, other)).with_query(location.query))).status == 401
+        assert (await http.get(url.update_query(ticket="0" * 32))).status == 401
+
+
+@pytest.mark.slow
+@FROM_CONDA
+async def test_ollama_pulls_through_a_node_and_from_another_ones_directory(tmp_path: Path) -> None:
+    """The blob is large enough for parallel ranges."""
+    size = 210 * MIB
+    async with scripted_site(tmp_path, f"--default-registry={NAME}") as here:
+        layer = add_artifact(
+            here.registry, DOCKER_MANIFEST, "application/vnd.ollama.image.model", size
+        )
+        seeder = await here.node("seeder")
+        for number in (1, 2):
+            home = tmp_path / f"home-{number}"
+            models = home / ".ollama" / "models"
+            node = await here.node(f"host-{number}", *seeder.pins, f"--model-cache={models}")
+            async with ollama(home, 11500 + number) as pull:
+                await pull(f"{node.proxy_address}/team/model:v1")
+            assert sha256_of(models / "blobs" / layer.replace(":", "-")) == digest_hex(layer)
+            await node.until_status(lambda status: status["cache"]["used_bytes"] < MIB, timeout=60)
+            await http.request("POST", f"{seeder.api_url}/v1/blobs/{layer}/evict", json={})
+            await seeder.until_status(lambda status: status["cache"]["used_bytes"] < MIB)
+        assert here.registry.sent(layer) < 1.1 * size
+
+
+@pytest.mark.slow
+@FROM_CONDA
+async def test_oras_pulls_an_artifact_that_is_larger_than_the_caches(tmp_path: Path) -> None:
+    size = 200 * MIB
+    async with scripted_site(tmp_path, "--cache-size=64MiB") as here:
+        layer = add_artifact(
+            here.registry, OCI_MANIFEST, "application/vnd.cncf.model.weight.v1.raw", size
+        )
+        _, node = await here.nodes("seeder", "host")
+        name = f"{node.proxy_address}/{NAME}/team/model:v1"
+        await run([ORAS, "pull", "--plain-http", "-o", str(tmp_path / "out"), name])
+        assert sha256_of(tmp_path / "out" / "model.gguf") == digest_hex(layer)
+        assert here.registry.sent(layer) < 1.1 * size
+
+
+@pytest.mark.slow
+@FROM_CONDA
+async def test_llama_cpp_finds_a_file_on_the_second_page_of_the_tree(tmp_path: Path) -> None:
+    """It then fails to load the random bytes."""
+    weights = random_bytes(20 * MIB, "gguf")
+    async with mirrors(tmp_path, 2) as here:
+        notes = {f"note-{number}": b"x" for number in range(10)}
+        here.hub.commit("Team/Tiny-GGUF", notes | {"tiny-Q4_K_M.gguf": weights})
+        for node in here.nodes:
+            home = node.directory / "hf"
+            env = {"HF_ENDPOINT": f"{node.proxy_url}/hf", "HF_HOME": str(home)}
+            with suppress(CommandFailed):
+                await run([LLAMA, "-hf", "Team/Tiny-GGUF", "-p", "x", "-n", "1"], env=env)
+            (found,) = home.glob("hub/*/snapshots/*/tiny-Q4_K_M.gguf")
+            assert found.read_bytes() == weights
+        assert here.hub.sent == len(weights)

@@ -1,0 +1,85 @@
+"""hf_xet downloads plain files from a node. That rests on it checking no names."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from eagle_node.common.tasks import background
+from tests.integration.models.builders import FILES, MODEL, OLD, WEIGHTS, mirrors
+from tests.support import MIB, http
+from tests.support.hub import TOKEN, Repeated
+from tests.support.layers import random_bytes
+from tests.support.model_clients import HubError, HuggingFace, files_in
+from tests.support.pulls import traffic
+from tests.support.waiting import until
+
+LARGE = random_bytes(44 * MIB + 12_345, "large")
+WHOLE = FILES | {WEIGHTS: LARGE}
+
+
+async def with_tree_of_the_hub(client: HuggingFace, hub_url: str) -> HuggingFace:
+    """The client after a direct download of one small file. It keeps the tree, with Xet hashes."""
+    await replace(client, endpoint=hub_url).snapshot(MODEL, allow_patterns="config.json")
+    assert any("xet" in each.read_text() for each in client.home.glob("hub/*/trees/*.json"))
+    return client
+
+
+@pytest.mark.parametrize("cache", ["1GiB", pytest.param("16MiB", marks=pytest.mark.slow)])
+async def test_a_host_that_has_used_the_hub_directly_shares_too(tmp_path: Path, cache: str) -> None:
+    """The model is gated, and hf_xet asks for its terms without a token."""
+    async with mirrors(tmp_path, 1, "--log-level=debug") as here:
+        hub, node = here.hub, await here.add("host", f"--cache-size={cache}")
+        hub.commit(MODEL, {WEIGHTS: LARGE}, access="gated")
+        client = await with_tree_of_the_hub(here.client(node, HF_TOKEN=TOKEN), hub.url)
+        assert files_in(await client.snapshot(MODEL)) == WHOLE
+        assert "/xet/terms/" in node.log()
+        assert hub.sent < 1.5 * len(LARGE)
+
+        token = await http.get_json(f"{node.proxy_url}/hf/api/models/{MODEL}/xet-read-token/main")
+        file = hub.repositories[MODEL].commits[hub.repositories[MODEL].branches["main"]][WEIGHTS]
+        url = f"{token['casUrl']}/v2/reconstructions/{file.xet_hash}"
+        for secret in (token["accessToken"], "guessed"):
+            assert (
+                await http.get(url, headers={"Authorization": f"Bearer {secret}"})
+            ).status == 401
+
+
+@pytest.mark.slow
+async def test_wrong_bytes_in_an_early_term_leave_no_file(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        here.hub.commit(MODEL, {WEIGHTS: LARGE})
+        client = await with_tree_of_the_hub(here.client(here.nodes[1]), here.hub.url)
+        here.hub.wrong[WEIGHTS] = 1
+        with pytest.raises(HubError):
+            await client.snapshot(MODEL)
+        assert files_in(await client.snapshot(MODEL)) == WHOLE
+
+
+@pytest.mark.parametrize("version", [pytest.param("newest", marks=pytest.mark.slow), OLD])
+@pytest.mark.parametrize("has_xet", [True, False], ids=["hub with Xet", "hub without"])
+async def test_a_file_above_50_gb_begins(tmp_path: Path, version: str, has_xet: bool) -> None:
+    """Storage refuses one GET of all of it. The first 600 MiB pass through caches of 256."""
+    huge = Repeated(60 * 10**9, stated_sha256="5" * 64)
+    async with mirrors(tmp_path, 2, "--cache-size=256MiB") as here:
+        here.hub.has_xet = has_xet
+        here.hub.commit(MODEL, {WEIGHTS: huge})
+        client = here.client(here.nodes[1], version)
+        last = slice(599 * MIB, 600 * MIB)
+
+        def has_arrived() -> bool:
+            for path in client.home.rglob("*.incomplete"):
+                with path.open("rb") as file:
+                    file.seek(last.start)
+                    if file.read(MIB) == huge[last]:
+                        return True
+            return False
+
+        async with background(client.snapshot(MODEL), name="client") as snapshot:
+            await until(lambda: snapshot.done() or has_arrived(), timeout=150)
+            assert not snapshot.done(), snapshot.result()
+        moved = await traffic(here.nodes[1])
+        assert moved["registry_bytes"] < MIB
+        assert here.hub.sent < moved["served_bytes"] + 512 * MIB

@@ -1,0 +1,323 @@
+"""A Hugging Face hub of the tests' own, and its storage on another port.
+
+It answers as the public one does: a file in LFS is a 302 to signed storage, any other a relative
+307; trees have pages and Xet hashes; a gated repository shows its README and hides its hashes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import re
+from base64 import b64decode
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal
+from urllib.parse import quote, unquote
+
+from aiohttp import web
+
+from tests.support import MIB, http
+from tests.support.layers import random_bytes
+from tests.support.netns import Host
+
+TOKEN = "hf_reader"
+Access = Literal["public", "gated", "private"]
+_LFS = (".safetensors", ".bin", ".gguf", ".parquet")
+_PAGE = 5
+_CHUNK = 256 << 10
+_MAX_GET = 50_000_000_000
+_FILE = re.compile(r"(?:/api/resolve-cache)?/(?P<name>.+?)/resolve/(?P<rev>[^/]+)/(?P<path>.+)")
+_API = re.compile(
+    r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)(?:/(?P<what>[^/]+)(?:/(?P<rev>[^/]+))?)?"
+)
+_CHALLENGE = 'Bearer realm="Authentication required", charset="UTF-8"'
+
+
+@dataclass(frozen=True)
+class Repeated:
+    """A file that is too large for memory: one random MiB, repeated, each with its number."""
+
+    size: int
+    stated_sha256: str = ""
+    """Instead of the true one, for a file that no test reads to its end."""
+
+    def __len__(self) -> int:
+        return self.size
+
+    def __getitem__(self, part: slice) -> bytes:
+        first = part.start // MIB
+        numbers = range(first, -(-min(part.stop, self.size) // MIB))
+        data = b"".join(number.to_bytes(8) + self._block for number in numbers)
+        return data[part.start - first * MIB : min(part.stop, self.size) - first * MIB]
+
+    @cached_property
+    def _block(self) -> bytes:
+        return random_bytes(MIB - 8, self.size)
+
+
+@dataclass(frozen=True)
+class File:
+    """A file of a commit."""
+
+    path: str
+    content: bytes | Repeated
+
+    @property
+    def is_lfs(self) -> bool:
+        return self.path.endswith(_LFS)
+
+    @cached_property
+    def etag(self) -> str:
+        size = len(self.content)
+        hashed = hashlib.sha256() if self.is_lfs else hashlib.sha1(b"blob %d\0" % size)
+        if isinstance(self.content, Repeated) and self.content.stated_sha256:
+            return self.content.stated_sha256
+        for start in range(0, size, MIB):
+            hashed.update(self.content[start : start + MIB])
+        return hashed.hexdigest()
+
+    @property
+    def xet_hash(self) -> str:
+        return hashlib.sha256(self.etag.encode()).hexdigest()
+
+    def entry(self, *, is_hidden: bool, has_xet: bool) -> dict[str, Any]:
+        size = len(self.content)
+        entry = {"type": "file", "oid": self.etag[:40], "size": size, "path": self.path}
+        if self.is_lfs:
+            oid = "*" * 64 if is_hidden else self.etag
+            entry["lfs"] = {"oid": oid, "size": size, "pointerSize": 134}
+            entry |= {"xetHash": self.xet_hash} if has_xet and not is_hidden else {}
+        return entry
+
+
+@dataclass
+class Repository:
+    """Its name begins with ``datasets/`` unless it is a model."""
+
+    access: Access = "public"
+    commits: dict[str, dict[str, File]] = field(default_factory=dict)
+    branches: dict[str, str] = field(default_factory=dict)
+
+
+class Hub:
+    """The repositories, what was asked, and how the servers misbehave."""
+
+    def __init__(self, prefix: str) -> None:
+        self.url = self.storage_url = ""
+        self.prefix = prefix
+        self.repositories: dict[str, Repository] = {}
+        self.readers = {f"Bearer {TOKEN}"}
+        """The values of ``Authorization`` that may read everything."""
+        self.requests: list[str] = []
+        """Method and path of each request to the API or to ``resolve``."""
+        self.sent = 0
+        """Bytes of files."""
+        self.status = 0
+        """If it is not 0, every request gets it."""
+        self.has_xet = True
+        self.wrong: dict[str, int] = {}
+        """For how many more GETs a file has a wrong first byte, by its path."""
+        self.answering = asyncio.Event()
+        self.answering.set()
+        self.pause_at: int | None = None
+        """Storage sends nothing from this offset on, for as long as it is set."""
+
+    @property
+    def flags(self) -> tuple[str, str]:
+        """Those of a node that mirrors this hub."""
+        return "--hub-url", self.url
+
+    def commit(
+        self,
+        name: str,
+        files: Mapping[str, bytes | Repeated],
+        *,
+        branch: str = "main",
+        access: Access | None = None,
+    ) -> str:
+        """Add files to a branch, and return the commit."""
+        repository = self.repositories.setdefault(name, Repository())
+        repository.access = access or repository.access
+        tree = dict(repository.commits.get(repository.branches.get(branch, ""), {}))
+        tree |= {path: File(path, content) for path, content in files.items()}
+        commit = hashlib.sha1(repr([(f.path, f.etag) for f in tree.values()]).encode()).hexdigest()
+        repository.commits[commit] = tree
+        repository.branches[branch] = commit
+        return commit
+
+    async def serve(self, request: web.Request) -> web.StreamResponse:
+        path = request.raw_path.partition("?")[0].removeprefix(self.prefix)
+        is_ping = path == "/v2/"
+        if not is_ping and not path.startswith(("/api/resolve-cache/", "/api/agent-harnesses")):
+            self.requests.append(f"{request.method} {path}")
+        await self.answering.wait()
+        if self.status:
+            return web.Response(status=self.status)
+        if found := _FILE.fullmatch(path):
+            return await self._resolve(request, found, is_cache=path.startswith("/api/"))
+        if found := _API.fullmatch(path):
+            return await self._api(request, found)
+        return web.Response(status=404)
+
+    async def serve_storage(self, request: web.Request) -> web.StreamResponse:
+        if self.status or "Authorization" in request.headers or "signature" not in request.query:
+            return web.Response(status=self.status or 400)
+        trees = (tree for each in self.repositories.values() for tree in each.commits.values())
+        files = (file for tree in trees for file in tree.values())
+        file = next(each for each in files if each.etag == request.match_info["etag"])
+        return await self._send(request, file, {"ETag": '"of-the-storage"'})
+
+    def _open(self, request: web.Request, name: str, revision: str) -> tuple[Repository, str]:
+        repository = self.repositories.get(name)
+        token = request.headers.get("Authorization")
+        if repository is None or (repository.access == "private" and token not in self.readers):
+            if token in self.readers:
+                raise _error(web.HTTPNotFound, "RepoNotFound", "Repository not found")
+            raise _error(web.HTTPUnauthorized, "RepoNotFound", "Invalid username or password.")
+        commit = repository.branches.get(revision, revision)
+        if commit not in repository.commits:
+            raise _error(web.HTTPNotFound, "RevisionNotFound", f"Invalid rev id: {revision}")
+        return repository, commit
+
+    def _is_gated(self, request: web.Request, repository: Repository) -> bool:
+        token = request.headers.get("Authorization")
+        return repository.access == "gated" and token not in self.readers
+
+    async def _api(self, request: web.Request, found: re.Match[str]) -> web.StreamResponse:
+        name = found["name"] if found["kind"] == "models" else f"datasets/{found['name']}"
+        revision = unquote(found["rev"] or "main")
+        repository, commit = self._open(request, name, revision)
+        files = list(repository.commits[commit].values())
+        match found["what"]:
+            case None | "revision":
+                gated = "manual" if repository.access == "gated" else False
+                siblings = [{"rfilename": each.path} for each in files]
+                about = {"id": found["name"], "sha": commit, "gated": gated, "siblings": siblings}
+                return web.json_response(about | {"private": repository.access == "private"})
+            case "refs":
+                branches = [
+                    {"name": branch, "ref": f"refs/heads/{branch}", "targetCommit": target}
+                    for branch, target in repository.branches.items()
+                ]
+                return web.json_response({"branches": branches, "tags": [], "converts": []})
+            case "tree":
+                return self._tree(request, files, is_hidden=self._is_gated(request, repository))
+            case "preupload":
+                named = (await request.json())["files"]
+                modes = [{**each, "uploadMode": "regular", "shouldIgnore": False} for each in named]
+                return web.json_response({"files": modes})
+            case "commit" if request.headers.get("Authorization") in self.readers:
+                return await self._commit(request, name, revision)
+        return web.Response(status=404)
+
+    def _tree(self, request: web.Request, files: list[File], *, is_hidden: bool) -> web.Response:
+        directories = {each.path.rpartition("/")[0] for each in files} - {""}
+        entries = [
+            {"type": "directory", "oid": "0" * 40, "size": 0, "path": d} for d in directories
+        ]
+        entries += [each.entry(is_hidden=is_hidden, has_xet=self.has_xet) for each in files]
+        size = max(_PAGE, len(entries) // 2 + 1)
+        first = int(request.query.get("cursor", 0))
+        more = f'<{request.url.update_query(cursor=first + size)}>; rel="next"'
+        links = {"Link": more} if first + size < len(entries) else {}
+        return web.json_response(entries[first : first + size], headers=links)
+
+    async def _commit(self, request: web.Request, name: str, branch: str) -> web.Response:
+        lines = map(json.loads, (await request.read()).splitlines())
+        added = [line["value"] for line in lines if line["key"] == "file"]
+        commit = self.commit(
+            name, {f["path"]: b64decode(f["content"]) for f in added}, branch=branch
+        )
+        url = f"https://huggingface.co/{name}/commit/{commit}"
+        return web.json_response({"commitOid": commit, "commitUrl": url})
+
+    async def _resolve(
+        self, request: web.Request, found: re.Match[str], *, is_cache: bool
+    ) -> web.StreamResponse:
+        name, path = found["name"], unquote(found["path"])
+        repository, commit = self._open(request, name, unquote(found["rev"]))
+        if self._is_gated(request, repository) and path != "README.md":
+            has_token = "Authorization" in request.headers
+            kind = web.HTTPForbidden if has_token else web.HTTPUnauthorized
+            raise _error(kind, "GatedRepo", f"Access to model {name} is restricted.")
+        headers = {"X-Repo-Commit": commit}
+        if (file := repository.commits[commit].get(path)) is None:
+            raise _error(web.HTTPNotFound, "EntryNotFound", "Entry not found", headers)
+        if is_cache:
+            return await self._send(request, file, headers | {"ETag": f'"{file.etag}"'})
+        headers["X-Linked-Etag"] = f'"{file.etag}"'
+        if not file.is_lfs:
+            target = f"{self.prefix}/api/resolve-cache/{name}/resolve/{commit}/{quote(path)}"
+            return web.Response(status=307, headers=headers | {"Location": target})
+        headers["X-Linked-Size"] = str(len(file.content))
+        headers["Location"] = f"{self.storage_url}/{file.etag}?signature=1"
+        if self.has_xet:
+            headers["X-Xet-Hash"] = file.xet_hash
+            headers["Link"] = (
+                f'<{self.url}/api/models/{name}/xet-read-token/{commit}>; rel="xet-auth"'
+            )
+        return web.Response(status=302, headers=headers)
+
+    async def _send(
+        self, request: web.Request, file: File, headers: Mapping[str, str]
+    ) -> web.StreamResponse:
+        size = len(file.content)
+        first, stop, _ = request.http_range.indices(size)
+        if stop - first > _MAX_GET and request.method == "GET":
+            return web.Response(status=400)
+        response = web.StreamResponse(headers=headers)
+        if "Range" in request.headers:
+            response.set_status(206)
+            response.headers["Content-Range"] = f"bytes {first}-{stop - 1}/{size}"
+        response.content_length = stop - first
+        await response.prepare(request)
+        if request.method == "GET":
+            try:
+                await self._write(response, file, first, stop)
+            except ConnectionError:
+                response.force_close()
+        return response
+
+    async def _write(self, response: web.StreamResponse, file: File, first: int, stop: int) -> None:
+        step = MIB if isinstance(file.content, Repeated) else _CHUNK
+        for start in range(first, stop, step):
+            while file.is_lfs and self.pause_at is not None and start >= self.pause_at:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            chunk = file.content[start : min(stop, start + step)]
+            if start == 0 and self.wrong.get(file.path):
+                self.wrong[file.path] -= 1
+                chunk = bytes([chunk[0] ^ 1]) + chunk[1:]
+            await response.write(chunk)
+            self.sent += len(chunk)
+
+
+def _error(
+    kind: type[web.HTTPClientError], code: str, text: str, more: Mapping[str, str] | None = None
+) -> web.HTTPClientError:
+    headers = {"X-Error-Code": code, "X-Error-Message": text, **(more or {})}
+    if kind is web.HTTPUnauthorized:
+        headers["WWW-Authenticate"] = _CHALLENGE
+    return kind(headers=headers, text=json.dumps({"error": text}), content_type="application/json")
+
+
+@asynccontextmanager
+async def running_hub(*, on: Host | None = None, prefix: str = "") -> AsyncIterator[Hub]:
+    """An empty hub on loopback or ``on`` a host. ``prefix`` is the path of its URL."""
+    hub = Hub(prefix)
+    namespace = on.namespace if on else None
+    async with (
+        http.web_server(web.route("*", "/{path:.*}", hub.serve), namespace=namespace) as url,
+        http.web_server(web.get("/{etag}", hub.serve_storage), namespace=namespace) as storage_url,
+    ):
+        address = on.address if on else "127.0.0.1"
+        hub.url = url.replace("127.0.0.1", address) + prefix
+        hub.storage_url = storage_url.replace("127.0.0.1", address)
+        try:
+            yield hub
+        finally:
+            hub.answering.set()
+            hub.pause_at = None

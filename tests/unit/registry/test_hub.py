@@ -1,0 +1,111 @@
+"""Names, paths and documents of a hub."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from yarl import URL
+
+from eagle_node.common.errors import Unavailable
+from eagle_node.registry.endpoints import next_link, with_hub_links
+from eagle_node.registry.hub import (
+    ApiRoute,
+    FileRoute,
+    parse_hub_route,
+    parse_model,
+    parse_tree,
+    repository_of_file,
+    without_commit,
+)
+from eagle_node.registry.images import split_image
+from eagle_node.registry.names import BadName
+
+COMMIT = "0123456789abcdef0123456789abcdef01234567"
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "tag"),
+    [
+        ("hf://Qwen/Qwen3-0.6B", "hf://Qwen/Qwen3-0.6B", "main"),
+        ("hf://gpt2@main", "hf://gpt2", "main"),
+        ("hf://models/a/b@refs/pr/1", "hf://a/b", "refs/pr/1"),
+        (f"hf://datasets/a/b@{COMMIT}", "hf://datasets/a/b", "@0123456789ab"),
+    ],
+)
+def test_a_model_has_one_name(text: str, name: str, tag: str) -> None:
+    model = parse_model(text)
+    assert parse_model(str(model)) == model
+    assert split_image(str(model)) == (name, tag)
+
+
+@pytest.mark.parametrize("text", ["hf://", "hf://a/b/c", "hf://a/b@", "hf://a/..", "hf://a/b@../c"])
+def test_other_names_are_refused(text: str) -> None:
+    with pytest.raises(BadName):
+        parse_model(text)
+
+
+@pytest.mark.parametrize("name", ["gpt2", "a/resolve", "a/tree", "datasets/squad", "datasets/a/b"])
+def test_paths_lead_back_to_their_reference(name: str) -> None:
+    reference = parse_model(f"hf://{name}@refs/pr/1")
+    path = "a dir/resolve/100%+é?.bin"
+    assert parse_hub_route(reference.file_path(path)) == FileRoute(reference, path)
+    assert parse_hub_route(reference.revision_path) == ApiRoute(reference, "revision", "")
+    assert parse_hub_route(reference.tree_path.partition("?")[0]) == ApiRoute(reference, "tree", "")
+
+
+@pytest.mark.parametrize(
+    "path", ["/a/b/resolve/main/..%2Fc", "/a/b/resolve/%2E%2E/c", "/api/models/a/b/revision/c%2F.."]
+)
+def test_a_path_cannot_leave_its_repository(path: str) -> None:
+    with pytest.raises(BadName):
+        parse_hub_route(path)
+
+
+@pytest.mark.parametrize(
+    "path", ["", "/api/whoami-v2", "/api/models", "/api/models/a/b/commits/main"]
+)
+def test_other_paths_have_no_route(path: str) -> None:
+    assert parse_hub_route(path) is None
+
+
+def test_only_a_url_with_a_commit_and_without_a_query_is_a_hubs_file() -> None:
+    path = f"/base/a/b/resolve/{COMMIT}/c"
+    assert str(repository_of_file(path)) == "hf://a/b"
+    assert without_commit(path) == without_commit(path.replace("0123", "ffff"))
+    assert not repository_of_file(f"{path}?signature=1")
+    assert not repository_of_file("/a/b/resolve/main/c")
+
+
+def test_a_tree_with_a_hidden_hash_is_incomplete() -> None:
+    entry = {"type": "file", "oid": COMMIT, "size": 1}
+    tree = parse_tree(
+        json.dumps(
+            [entry | {"path": "a/b.json"}, entry | {"path": "c", "lfs": {"oid": "*" * 64}}]
+        ).encode()
+    )
+    assert (tree.is_complete, tree.files["c"]) == (False, None)
+    assert tree.matching(["a/"]) == tree.matching(["*.json"]) == ["a/b.json"]
+
+
+@pytest.mark.parametrize(
+    "body", [b"<html>", b"{}", b'[{"type": "file"}]', b'[{"type": "file", "path": "../x"}]']
+)
+def test_a_malformed_tree_is_an_outage(body: bytes) -> None:
+    with pytest.raises(Unavailable, match="malformed"):
+        parse_tree(body)
+
+
+@pytest.mark.parametrize(
+    ("target", "moved"),
+    [
+        ("https://hub.test/base/api/x?y", "http://node/hf/api/x?y"),
+        ("/base/api/x", "/hf/api/x"),
+        ("https://hub.test.example/base/x", "https://hub.test.example/base/x"),
+        ("https://storage.test/base/x", "https://storage.test/base/x"),
+    ],
+)
+def test_links_to_the_hub_lead_to_the_mirror(target: str, moved: str) -> None:
+    headers = {"Location": target, "Link": f'</other>; rel="prev", <{target}>; rel="next"'}
+    found = with_hub_links(headers, hub=URL("https://hub.test/base"), mirror=URL("http://node/hf"))
+    assert found["Location"] == next_link([found["Link"]]) == moved
