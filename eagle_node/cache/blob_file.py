@@ -86,7 +86,9 @@ class BlobFile:
     """A blob that is being read or written. Methods that block say so, and are for threads.
 
     ``hashes`` has those of the pieces that are here. ``reserve`` asks the cache for so many bytes
-    beyond ``allotted``, up to ``max_bytes`` in all. ``on_damage`` gets a number of dropped
+    beyond ``allotted``, up to ``max_bytes`` in all, and says whether they are for the smallest
+    window.
+    ``on_damage`` gets a number of dropped
     pieces, in any thread.
     """
 
@@ -101,7 +103,7 @@ class BlobFile:
         is_verified: bool,
         allotted: int,
         max_bytes: int,
-        reserve: Callable[[int], Awaitable[bool]],
+        reserve: Callable[[int, bool], Awaitable[bool]],
         on_damage: Callable[[BlobFile, int], None],
         peer_wait_s: float = PEER_WAIT_S,
     ) -> None:
@@ -168,8 +170,16 @@ class BlobFile:
     @property
     def can_hold_segments(self) -> bool:
         """Whether its window has room for the segments that peers wait for."""
-        middle = self.layout.at(self.size // 2) if self.is_windowed else None
-        return middle is None or self._max_bytes >= 4 * middle.length
+        return not self.is_windowed or self._max_bytes >= self._segments_size
+
+    @property
+    def _segments_size(self) -> int:
+        return 4 * self.layout.at(self.size // 2).length
+
+    @property
+    def is_idle_window(self) -> bool:
+        """Whether it is a window that nobody reads."""
+        return self.is_windowed and not self._cursors
 
     @property
     def error(self) -> EagleError | None:
@@ -436,7 +446,7 @@ class BlobFile:
         with self._lock:
             passed = ByteRange(cursor.offset, cursor.offset + count)
             cursor.offset = passed.stop
-            if self.is_windowed and cursor.kind is Reading.UPLOAD:
+            if cursor.kind is Reading.UPLOAD and (self.is_windowed or not self._is_verified):
                 self._uploaded.add(passed)
                 self._follow_uploads()
         if self.is_windowed:
@@ -545,7 +555,7 @@ class BlobFile:
             if self.is_windowed and (run := self._within_window(run)) is None:
                 return None
             with self._lock:
-                excess = self._have.total + self._claimed.total + run.length - self._allotted
+                excess = self._stored() + run.length - min(self._allotted, self._max_bytes)
                 if excess <= 0:
                     self._claimed.add(run)
                     self._blocked_at = None
@@ -616,15 +626,36 @@ class BlobFile:
 
     async def _grow(self, count: int) -> None:
         """Get more space. If the cache has none, the space so far becomes the window."""
-        if await self._reserve(count):
+        if await self._reserve(count, self._allotted < self._segments_size):
             self._allotted += count
             return
         if self._allotted < MIN_WINDOW or not self._is_trusted:
             raise NoSpace(
                 f"the cache has no room for {self.digest} (--cache-size, --cache-reserve)"
             )
-        self._max_bytes = self._allotted
+        self._limit_to(self._allotted)
+
+    async def shrink(self, count: int) -> None:
+        """Give up to ``count`` bytes back to the cache, by a smaller window. It may become one."""
+        size = max(self._allotted - count, self._segments_size if self.size else 0, MIN_WINDOW)
+        is_complete = self._is_verified and not self.is_windowed
+        if size >= self._allotted or is_complete or not self.is_trusted:
+            return
+        self._limit_to(size)
+        with suppress(EagleError):  # its own readers and writers get the error
+            while (excess := self._stored() - size) > 0 and await self._punch(excess):
+                pass
+        self._allotted = min(self._allotted, max(size, self._stored()))
+
+    def _limit_to(self, max_bytes: int) -> None:
+        with self._lock:
+            self._max_bytes = min(self._max_bytes, max_bytes)
+            self._follow_uploads()
         self.changed.notify()
+
+    def _stored(self) -> int:
+        with self._lock:
+            return self._have.total + self._claimed.total
 
     # The digest
 
@@ -753,7 +784,7 @@ class BlobFile:
 
     def _follow_uploads(self) -> None:
         for cursor in self._cursors:
-            if cursor.kind is Reading.FETCH:
+            if cursor.kind is Reading.FETCH and self.is_windowed:
                 cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
 
 

@@ -436,7 +436,7 @@ class BlobCache:
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobFile | None:
         first = min(size, MIN_WINDOW)
-        if self._disk.problem or not await self._make_room(first):
+        if self._disk.problem or not await self._make_room(first, is_urgent=True):
             return None
         room = self._room(first)
         fits = size <= room
@@ -780,7 +780,23 @@ class BlobCache:
         finally:
             self._temporary_bytes -= size
 
-    async def _make_room(self, needed: int) -> bool:
+    async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
+        """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
+
+        They are taken from running downloads too if that ``is_urgent``: each needs a window.
+        """
+        if await self._evict_for(needed):
+            return True
+        for file in sorted(self._downloads(), key=lambda each: -each.allotted):
+            if is_urgent or file.is_idle_window:
+                before = file.allotted
+                await file.shrink(self._shortfall(needed))
+                self._free_bytes += max(0, before - file.allotted)
+                if await self._evict_for(needed):
+                    return True
+        return False
+
+    async def _evict_for(self, needed: int) -> bool:
         """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
         if monotonic() - self._usage_at > _USAGE_S:
             await self._refresh_usage()

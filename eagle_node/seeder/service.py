@@ -218,8 +218,7 @@ class _RootStream:
         first: list[Reply] = [header]
         while True:
             file = self._opened.file
-            if not file.can_hold_segments and file.missing(file.range):
-                raise NoSpace(f"its cache has no room for {file.digest}")
+            _check_room(file)
             try:
                 with self._fetching(file) as cursor:  # the caller's transfers find its pieces
                     while first:
@@ -227,11 +226,13 @@ class _RootStream:
                     async with aclosing(self._follow(file, cursor)) as replies:
                         async for reply in replies:
                             yield reply
-                return
             except EagleError as error:
                 if self._may_vouch(file) and not isinstance(error, DiskFailure):
                     raise  # the caller may have wrong roots
                 await self._opened.reopen(error, has_served=False)
+            else:
+                _check_room(file)
+                return
 
     @contextmanager
     def _fetching(self, file: BlobFile) -> Iterator[Cursor]:
@@ -255,6 +256,8 @@ class _RootStream:
             if download is not None and download.finished.done():
                 download.finished.result()
             file.check_disk()
+            if not file.can_hold_segments:  # the cache has filled up meanwhile
+                return
             download = self._opened.download() if file.lacks(cursor) else None
             if self._may_vouch(file):
                 for reply in _in_replies(self._take_ready(file)):
@@ -278,6 +281,11 @@ class _RootStream:
             span = self._spans.popleft()
             roots.append(Root(span.start, span.stop, root))
         return roots
+
+
+def _check_room(file: BlobFile) -> None:
+    if not file.can_hold_segments and file.missing(file.range):
+        raise NoSpace(f"its cache has no room for {file.digest}")
 
 
 def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:

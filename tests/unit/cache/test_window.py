@@ -137,6 +137,41 @@ async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: Bl
     assert not cache.has_any(file.digest)
 
 
+async def test_a_seeders_blob_that_becomes_a_window_follows_the_uploads_so_far(
+    cache: BlobCache,
+) -> None:
+    cache.resize(13 * MIB)
+    async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
+        with (
+            file.cursor(Reading.FETCH, file.range, is_whole=True),
+            file.cursor(Reading.UPLOAD, file.range) as upload,
+        ):
+            await fill(file, DATA, ByteRange(0, 4 * MIB))
+            start = await file.run(read_on, file, upload)
+            assert (len(start), file.is_windowed) == (4 * MIB, False)
+            async with feeding(file, DATA):
+                assert start + await file.run(read_on, file, upload, PATIENCE_S) == DATA
+
+
+async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
+    cache: BlobCache, root: Path
+) -> None:
+    """Both arrive, and neither needs memory."""
+    cache.resize(13 * MIB)
+    other = content(6 * MIB, 1)
+    async with creating(cache, DATA) as first:
+        with first.cursor(Reading.CLIENT, first.range, is_whole=True) as cursor:
+            await fill(first, DATA, ByteRange(0, 12 * MIB))
+            start = await first.run(read_on, first, cursor)
+            async with creating(cache, other) as second, feeding(second, other):
+                assert first.is_windowed
+                assert len(open_files(root)) == 4
+                assert await read(second) == other
+                assert cache.used <= cache.limit
+            async with feeding(first, DATA):
+                assert start + await first.run(read_on, first, cursor, PATIENCE_S) == DATA
+
+
 async def test_untrusted_bytes_get_no_window(cache: BlobCache) -> None:
     """No client may read them before the digest, so the window would never move."""
     async with creating(cache, DATA) as file:
