@@ -251,7 +251,7 @@ def _tui(parser: Parser) -> None:
 
 
 def _get(parser: Parser) -> None:
-    parser.add("what", "IMAGE|URL", "An image, as for docker pull; hf://ORG/NAME; or a file's URL")
+    parser.add("what", "IMAGE|URL", "An image, hf://ORG/NAME[@REV], or the URL of a file")
     parser.add("-o --output", "PATH", "File or directory to write; - is standard output")
     help_text = (
         "For images: an OCI layout, an archive for docker load, or only the node's cache "
@@ -275,7 +275,7 @@ def _get(parser: Parser) -> None:
 
 
 def _add_include(parser: Parser) -> None:
-    help_text = "For models: only the files that match, such as '*.safetensors'; repeatable"
+    help_text = "For models: only the files that match; repeatable"
     parser.add("--include", "PATTERN", help_text, action="append")
 
 

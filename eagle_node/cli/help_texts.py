@@ -155,7 +155,6 @@ registry of this host's images and logins whose pulls bypass the node.
 Download an image, a blob, a model or a file (HTTPS) through this host's node,
 from other nodes if they have it. All data is verified. Interrupted downloads
 resume when you run the command again; files get their final name when complete.
-A gated model needs HF_TOKEN, or the token of hf auth login.
 
 Without --digest, a file is pinned to the digest of its first download (trust on
 first use). If the file changes later, the download fails until you accept the
@@ -166,8 +165,7 @@ examples:
   eagle-node get nginx --format docker -o - | docker load
   eagle-node get nginx --format cache           Only into the node's cache
   eagle-node get --blob ghcr.io/team/app@sha256:0123… -o layer.tar.gz
-  eagle-node get hf://Qwen/Qwen3-32B --include '*.safetensors' -o qwen
-  eagle-node get https://example.com/model.bin
+  HF_TOKEN=… eagle-node get hf://Qwen/Qwen3-32B --include '*.safetensors'
   eagle-node get https://example.com/model.bin --digest sha256:0123…
 """,
     "images": """List the cached images and models, or pin and evict them

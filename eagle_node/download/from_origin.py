@@ -234,6 +234,8 @@ _MAX_ORIGINS = 256
 _SLOW_TICK_S = 1.0
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often, so that its clients do not time out."""
+_FIRST_SEGMENT_S = 3.0
+"""A file gets the first one sooner: the clients of a hub wait only 10 s for their first byte."""
 
 
 class OriginSource:
@@ -303,7 +305,9 @@ class OriginSource:
         if not download.has_begun and not await self._begin_by_head(download):
             return
         with self._scheduler.waiting(download):
-            while not await self._scheduler.wait_turn(download, _KEEPALIVE_S):
+            pause_s = _FIRST_SEGMENT_S if download.request.blob.url_path else _KEEPALIVE_S
+            while not await self._scheduler.wait_turn(download, pause_s):
+                pause_s = _KEEPALIVE_S
                 try:
                     await fetch.fetch_one_segment()
                 except DiskFailure:

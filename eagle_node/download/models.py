@@ -143,7 +143,12 @@ class Models:
             raise EntryNotFound(snapshot.commit, path)
         if (file := snapshot.tree.files[path]) is None:
             return await self._ask_hub(snapshot.commit, path, client)
-        permission = await self._check(snapshot.commit, snapshot.sample or file, client)
+        try:
+            permission = await self._check(snapshot.commit, snapshot.sample or file, client)
+        except Denied as error:
+            if error.status != 404:  # else the hub has lost the sample, which spoils no other file
+                raise
+            permission = await self._check(snapshot.commit, file, client)
         return self._model_file(snapshot.commit, file, client, permission)
 
     async def blob(self, found: ModelFile) -> BlobRef:

@@ -35,6 +35,8 @@ _RETRY_FACTOR = 4
 _MAX_PULLS = 256
 """Pulls that are tracked at a time. Beyond that, the oldest is reported early."""
 _MAX_AGENT_LENGTH = 64
+_NO_LIBRARY = "unknown/None; "
+"""What huggingface_hub puts before its own name, unless another library has called it."""
 CLIENT_GONE = "the connection was closed"
 NODE_STOPPED = "this node was stopped"
 
@@ -263,5 +265,5 @@ def _client(request: web.BaseRequest) -> tuple[str, str]:
 
 @lru_cache(maxsize=256)
 def _first_product(user_agent: str) -> str:
-    product = user_agent.partition(" ")[0]
+    product = user_agent.removeprefix(_NO_LIBRARY).partition(" ")[0].rstrip(";")
     return "".join(each for each in product if each.isprintable())[:_MAX_AGENT_LENGTH]

@@ -87,8 +87,7 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
     """The challenge to answer in a header value (several header lines: joined with commas).
 
     Bearer is preferred to Basic, because a token does not reveal the password. Unknown schemes and
-    Bearer challenges whose realm is no URL are skipped: RFC 6750 allows any text there, and Hugging
-    Face denies with one. Parsing stops at a syntax error.
+    Bearer challenges without a realm are skipped. Parsing stops at a syntax error.
     """
     found: list[tuple[str, dict[str, str]]] = []
     position = 0
@@ -104,7 +103,7 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
             break
         position = match.end()
     for scheme, fields in found:
-        if scheme == "bearer" and "/" in (realm := fields.get("realm", "")):
+        if scheme == "bearer" and (realm := fields.get("realm")):
             service = fields.get("service", "")
             scope = fields.get("scope", "")
             return BearerChallenge(realm=realm, service=service, scope=scope, named_by=sender)
@@ -203,7 +202,7 @@ class Authenticator:
         if reply.status != 401 or reply.was_redirected:
             return reply
         try:
-            challenge = _with_scope(parse_challenge(reply.challenge or "", reply.sender), request)
+            challenge = _answerable(parse_challenge(reply.challenge or "", reply.sender), request)
             answer = await self._answer(challenge, endpoint, login, header) if challenge else None
         except BaseException:
             reply.close()
@@ -262,10 +261,16 @@ class Authenticator:
         raise error if reply.status == 429 else Unavailable(str(error))
 
 
-def _with_scope(challenge: Challenge | None, request: RegistryRequest) -> Challenge | None:
-    """``challenge``; if it names no scope, with that of a pull, as containerd asks for it."""
-    found = _REPOSITORY.fullmatch(request.url.raw_path)
-    if not isinstance(challenge, BearerChallenge) or challenge.scope or found is None:
+def _answerable(challenge: Challenge | None, request: RegistryRequest) -> Challenge | None:
+    """``challenge``; if it names no scope, with that of a pull, as containerd asks for it.
+
+    None if its realm is no URL. RFC 6750 allows any text there, and Hugging Face denies with one.
+    """
+    if not isinstance(challenge, BearerChallenge):
+        return challenge
+    if "/" not in challenge.realm:
+        return None
+    if challenge.scope or (found := _REPOSITORY.fullmatch(request.url.raw_path)) is None:
         return challenge
     return replace(challenge, scope=f"repository:{found[1]}:pull")
 

@@ -45,6 +45,8 @@ _API_PATH = re.compile(
     r"(?:/(?P<revision>[^/]+)(?:/(?P<path>.*))?)?)?"
 )
 _ANY_API_PATH = re.compile(_API + _NAME)
+_URL_TEXT = re.compile(r"[!-~]+")
+_PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=,-]+)*")
 _MAX_REVISION = 128
 _MAX_PATH = 1024
 
@@ -205,10 +207,9 @@ class HubQuery(Struct, frozen=True):
     named_by: NamedBy = NamedBy.ANOTHER_HOST
 
     def __post_init__(self) -> None:
-        url_path = self.prefix + self.path
-        is_path = url_path.startswith("/") and url_path.isascii() and url_path.isprintable()
-        if not is_path or self.route.what == "xet-read-token":
-            raise BadName(f"{url_path[:200]!r} is not a document of a hub")
+        is_url = _PREFIX.fullmatch(self.prefix) and _URL_TEXT.fullmatch(self.path)
+        if not is_url or self.route.what == "xet-read-token":
+            raise BadName(f"{(self.prefix + self.path)[:200]!r} is not a document of a hub")
 
     @property
     def route(self) -> ApiRoute:

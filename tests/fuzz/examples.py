@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect
 
-_TEXTS = ("192.0.2.7", "peer", "ab" * 16, "sha256:" + "5f" * 32, "ab" * 16 + "-1")
+_TEXTS = ("192.0.2.7", "peer", "ab" * 16, "sha256:" + "5f" * 32, "ab" * 16 + "-1", "ab" * 20)
 """One for each pattern that a text may have to match."""
 
 

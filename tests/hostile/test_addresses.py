@@ -20,6 +20,7 @@ from eagle_node.peer.protocol import (
     Call,
     CheckCall,
     FetchCall,
+    HubCall,
     ManifestCall,
     PrefetchBlob,
     PrefetchCall,
@@ -129,6 +130,7 @@ def _calls(registry: str) -> Iterator[Call]:
         yield FetchCall(blob=name, node=node, stop=1)
     yield PrefetchCall(registry=registry, repository="a/b", blobs=(PrefetchBlob(DIGEST, 5),))
     yield ManifestCall(registry=registry, repository="a/b", reference="latest")
+    yield HubCall(registry=registry, path="/api/models/a/b")
     yield ResolveCall(registry=registry, url_path="/file")
 
 

@@ -107,7 +107,7 @@ async def test_the_seeder_and_then_the_parent_die_in_the_middle_of_a_file(
 ) -> None:
     async with mirrors(tmp_path, 1, "--source-timeout=3") as here:
         hub, seeder = here.hub, here.nodes[0]
-        second = await here.add("second", "--role=proxy,peer,seeder", "--exclude-role=tracker")
+        second = await here.add("second", "--role=proxy,peer,seeder")
         flags = ("--seeder", second.seeder_address)
         parent, child = await here.add("parent", *flags), await here.add("child", *flags)
         hub.commit(MODEL, {WEIGHTS: LARGE})

@@ -12,11 +12,13 @@ from yarl import URL
 
 from eagle_node.common.values import Digest, digest_hex
 from eagle_node.registry.responses import DOCKER_MANIFEST, OCI_MANIFEST
+from eagle_node.security import local_ca
 from tests.integration.models.builders import mirrors
-from tests.support import MIB, http
+from tests.support import MIB, http, write
 from tests.support.images import random_image
 from tests.support.layers import random_bytes
 from tests.support.model_clients import conda_program, sha256_of
+from tests.support.node import EAGLE_NODE
 from tests.support.origin import NAME, Origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import blob_url
@@ -24,6 +26,7 @@ from tests.support.registry import Credentials
 from tests.support.site import scripted_site, site
 
 OLLAMA, LLAMA, ORAS = (str(conda_program(name)) for name in ("ollama", "llama-cli", "oras"))
+OLLAMA_MODEL = "application/vnd.ollama.image.model"
 FROM_CONDA = pytest.mark.skipif(not Path(OLLAMA).exists(), reason="make test-slow installs it")
 
 
@@ -48,14 +51,17 @@ def add_artifact(origin: Origin, kind: str, layer_type: str, size: int) -> Diges
 
 
 @asynccontextmanager
-async def ollama(home: Path, port: int) -> AsyncIterator[Callable[[str], Awaitable[object]]]:
+async def ollama(
+    home: Path, port: int, **more: str
+) -> AsyncIterator[Callable[[str], Awaitable[object]]]:
     """A server. Yields the function that pulls a name."""
-    env = {"HOME": str(home), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+    env = {"HOME": str(home), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1", **more}
     url = f"http://127.0.0.1:{port}/"
+    plain = () if "HTTPS_PROXY" in env else ("--insecure",)
     async with running(
         [OLLAMA, "serve"], log=home / "log", env=env, ready=lambda: http.answers(url)
     ):
-        yield lambda name: run([OLLAMA, "pull", "--insecure", name], env=env)
+        yield lambda name: run([OLLAMA, "pull", *plain, name], env=env)
 
 
 async def test_the_location_of_a_private_blob_opens_that_blob_alone(tmp_path: Path) -> None:
@@ -81,9 +87,7 @@ async def test_ollama_pulls_through_a_node_and_from_another_ones_directory(tmp_p
     """The blob is large enough for parallel ranges."""
     size = 210 * MIB
     async with scripted_site(tmp_path, f"--default-registry={NAME}") as here:
-        layer = add_artifact(
-            here.registry, DOCKER_MANIFEST, "application/vnd.ollama.image.model", size
-        )
+        layer = add_artifact(here.registry, DOCKER_MANIFEST, OLLAMA_MODEL, size)
         seeder = await here.node("seeder")
         for number in (1, 2):
             home = tmp_path / f"home-{number}"
@@ -129,3 +133,26 @@ async def test_llama_cpp_finds_a_file_on_the_second_page_of_the_tree(tmp_path: P
             (found,) = home.glob("hub/*/snapshots/*/tiny-Q4_K_M.gguf")
             assert found.read_bytes() == weights
         assert here.hub.sent == len(weights)
+
+
+@pytest.mark.slow
+@FROM_CONDA
+async def test_ollama_keeps_the_name_with_the_node_as_its_https_proxy(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path) as here:
+        layer = add_artifact(here.registry, DOCKER_MANIFEST, OLLAMA_MODEL, 5 * MIB)
+        intercept = f"--intercept-host={NAME}"
+        data = f"--data-dir={tmp_path / 'a' / 'data'}"
+        await run([*EAGLE_NODE, "ca", "init", intercept, data])
+        file = tmp_path / "a" / "data" / local_ca.FILE_NAME
+        ca = local_ca.load(file)
+        assert ca is not None
+        local_ca.mark_trusted(ca, file)
+        authority = tmp_path / "authority.pem"
+        write(authority, (await run([*EAGLE_NODE, "ca", "show", data])).stdout)
+        env = {"SSL_CERT_FILE": str(authority)}
+        node = await here.node("a", intercept)
+        async with ollama(tmp_path, 11503, HTTPS_PROXY=node.proxy_url, **env) as pull:
+            await pull(f"{NAME}/team/model:v1")
+        models = tmp_path / ".ollama" / "models"
+        assert (models / "manifests" / NAME / "team" / "model" / "v1").exists()
+        assert here.registry.sent(layer) == 5 * MIB

@@ -127,6 +127,7 @@ async def test_a_cached_model_loads_on_a_new_host_while_the_hub_is_down(
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_datasets_ranges_listings_and_uploads(tmp_path: Path, version: str) -> None:
     """An upload passes through, and the next download has it."""
+    dataset = {"repo_id": "Team/data", "repo_type": "dataset"}
     table = random_bytes(12 * MIB, "table")
     async with mirrors(tmp_path, 2, "--tag-ttl=60") as here:
         here.hub.commit("datasets/Team/data", {"a/train.parquet": table, "a/b/notes": b"x"})
@@ -135,9 +136,9 @@ async def test_datasets_ranges_listings_and_uploads(tmp_path: Path, version: str
                 hub.HfFileSystem().cat_file("datasets/Team/data/a/train.parquet", 7, 11).hex(),
                 [e.path for e in hub.list_repo_tree("Team/data", "a", repo_type="dataset")],
                 hub.list_repo_refs({MODEL!r}).branches[0].name,
-                hub.file_exists({MODEL!r}, "new.txt"),
-                hub.upload_file(path_or_fileobj=b"new", path_in_repo="new.txt", repo_id={MODEL!r}),
-                open(hub.hf_hub_download({MODEL!r}, "new.txt")).read(),
+                hub.file_exists(filename="new.txt", **{dataset}),
+                hub.upload_file(path_or_fileobj=b"new", path_in_repo="new.txt", **{dataset}),
+                open(hub.hf_hub_download(filename="new.txt", **{dataset})).read(),
             ]"""
         )
         del results[4]
@@ -156,3 +157,15 @@ async def test_a_repository_that_is_too_large_to_list_is_shared_file_by_file(
         assert here.hub.sent == len(FILES[WEIGHTS] + FILES["tokenizer.json"])
         page = await http.get(f"{node.proxy_url}/hf/api/models/{MODEL}/tree/main?recursive=true")
         assert page.headers["Link"].startswith(f"<{node.proxy_url}/hf/api/models/{MODEL}/tree/")
+
+
+@pytest.mark.slow
+async def test_hosts_share_a_model_that_is_larger_than_their_caches(tmp_path: Path) -> None:
+    """Each file fits, but not the eight that a client downloads at a time."""
+    shards = {f"{number}.safetensors": random_bytes(24 * MIB, number) for number in range(12)}
+    async with mirrors(tmp_path, 3, "--cache-size=96MiB") as here:
+        here.hub.commit("Team/large", shards)
+        clients = map(here.client, here.nodes[1:])
+        for found in await asyncio.gather(*(each.snapshot("Team/large") for each in clients)):
+            assert files_in(found) == shards
+        assert here.hub.sent < 1.3 * 12 * 24 * MIB

@@ -61,9 +61,9 @@ async def test_wrong_bytes_in_an_early_term_leave_no_file(tmp_path: Path) -> Non
 @pytest.mark.parametrize("version", [pytest.param("newest", marks=pytest.mark.slow), OLD])
 @pytest.mark.parametrize("has_xet", [True, False], ids=["hub with Xet", "hub without"])
 async def test_a_file_above_50_gb_begins(tmp_path: Path, version: str, has_xet: bool) -> None:
-    """Storage refuses one GET of all of it. The first 600 MiB pass through caches of 256."""
+    """Storage refuses one GET of all of it. The first 600 MiB pass through windows of half that."""
     huge = Repeated(60 * 10**9, stated_sha256="5" * 64)
-    async with mirrors(tmp_path, 2, "--cache-size=256MiB") as here:
+    async with mirrors(tmp_path, 2, "--cache-size=600MiB") as here:
         here.hub.has_xet = has_xet
         here.hub.commit(MODEL, {WEIGHTS: huge})
         client = here.client(here.nodes[1], version)

@@ -140,7 +140,9 @@ async def _analyze(root: Path, drop_in: str, *arguments: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("drop_in", ["", "vip.conf", "limits.conf", "containerd-store.conf"])
+@pytest.mark.parametrize(
+    "drop_in", ["", "vip.conf", "limits.conf", "containerd-store.conf", "model-cache.conf"]
+)
 async def test_systemd_knows_every_key_and_value(tmp_path: Path, drop_in: str) -> None:
     output = await _analyze(tmp_path, drop_in, "verify", "--man=no", "--recursive-errors=no")
     assert "eagle-node" not in output
