@@ -55,6 +55,7 @@ class HubUpstream(Struct, frozen=True):
     """
 
     client: RegistryClient
+    max_range: int = MAX_RANGE
 
     def serves(self, name: Name) -> bool:
         """Whether ``name`` is a file at a commit."""
@@ -73,10 +74,12 @@ class HubUpstream(Struct, frozen=True):
     def open(
         self, name: Name, credentials: Credentials, wanted: RequestedRange
     ) -> AbstractAsyncContextManager[ByteStream]:
-        """Ask with a GET of at most `MAX_RANGE` bytes. The reader resumes after them."""
-        limit = wanted.start + MAX_RANGE
-        bounded = RequestedRange(wanted.start, min(wanted.stop or limit, limit))
-        return self.client.open(_resource(name, credentials), bounded)
+        """Ask with a GET of at most `max_range` bytes. The reader resumes after them."""
+        is_small = isinstance(name, FileRef) and name.git_blob is not None
+        if not is_small:
+            limit = wanted.start + self.max_range
+            wanted = RequestedRange(wanted.start, min(wanted.stop or limit, limit))
+        return self.client.open(_resource(name, credentials), wanted)
 
     def origin(self, blob: BlobRef, server: str) -> Origin:
         """One path at all commits. Not its repository: the README of a gated one is public."""
