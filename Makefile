@@ -15,7 +15,7 @@ STAMP := $(VENV)/stamp
 SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or install sudo)) --preserve-env=PATH
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
-BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard preheat control wave fast models
+BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard rollouts preheat control wave fast models
 FUZZ_S ?= 10
 WORKERS ?= $(shell echo $$((2 * $$(nproc))))
 SIDE_BY_SIDE := --numprocesses=$(WORKERS) --dist=load
@@ -42,6 +42,7 @@ test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH 
 .PHONY: test-slow
 test-slow: $(STAMP) test-tools ## the tests that take minutes each
 	@.ci/apt-install chromium || echo "without a browser, its tests are skipped"
+	@command -v promtool >/dev/null || .ci/apt-install prometheus || echo "without promtool, its test is skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
 	$(BIN)/python -m tests.support.model_clients
 	$(PYTEST) -m slow
@@ -72,9 +73,13 @@ format: $(STAMP) ## format the sources
 	$(BIN)/ruff check --fix .
 
 .PHONY: screenshots
-screenshots: $(STAMP) ## regenerate the dashboard screenshots (build/screenshots, README)
+screenshots: $(STAMP) ## regenerate the dashboard screenshots (build/screenshots, docs)
 	$(BIN)/python -m tests.tui.pictures build/screenshots
 	$(BIN)/python -m tests.tui.pictures --goldens
+
+.PHONY: animation
+animation: $(STAMP) ## record the wave of demo --tui as the README's picture (one minute)
+	$(BIN)/python -m tests.tui.animation
 
 .PHONY: docs
 docs: $(STAMP) ## regenerate docs/options.md and examples/config/reference.toml from the options

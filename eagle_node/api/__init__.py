@@ -1,6 +1,7 @@
 """The control API: a node's status and actions over HTTP.
 
 ``schema``  every document, and how it is read from JSON
+``rollouts``  those about roll-outs and pulls
 ``routes``  the table of routes, and the OpenAPI document made from it
 ``server``  handlers, access rules, errors
 ``events``  the event log and its subscribers

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from eagle_node.api import schema
+from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.schema import PreheatJob
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import error_text, new_session
@@ -100,6 +101,18 @@ class ApiClient:
     async def transfers(self) -> schema.Transfers:
         """The node's active transfers, with their rates and peers."""
         return await self._request("/v1/transfers", schema.Transfers)
+
+    async def rollouts(self) -> Rollouts:
+        """The cluster's running and recent roll-outs, without their hosts."""
+        return await self._request("/v1/rollouts", Rollouts)
+
+    async def rollout(self, name: str) -> Rollout:
+        """The roll-out with this id and its hosts; `ApiRefused` with 404 if it is unknown."""
+        return await self._request(f"/v1/rollouts/{name}", Rollout)
+
+    async def pulls(self) -> PullExplanations:
+        """Where the time of the node's recent pulls went."""
+        return await self._request("/v1/pulls", PullExplanations)
 
     async def history(self) -> schema.History:
         """The node's rates of the last minutes."""

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from eagle_node import __version__
 from eagle_node.api import schema
+from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.schema import about
 from eagle_node.common.tracing import REQUEST_ID_HEADER
 
@@ -98,6 +99,9 @@ ROUTES = (
     Route("GET", "/v1/members", "members", schema.Members),
     Route("GET", "/v1/cluster", "cluster", schema.ClusterSummary),
     Route("GET", "/v1/transfers", "transfers", schema.Transfers),
+    Route("GET", "/v1/rollouts", "rollouts", Rollouts),
+    Route("GET", "/v1/rollouts/{rollout:[0-9]{1,12}}", "rollout", Rollout, errors=(404,)),
+    Route("GET", "/v1/pulls", "pulls", PullExplanations),
     Route("GET", "/v1/history", "history", schema.History),
     Route("GET", "/v1/blobs", "blobs", schema.Blobs, errors=(400,), query=BlobQuery),
     Route(
@@ -168,6 +172,7 @@ _PARAMETER_HELP = {
     "digest": "`sha256:` and 64 hex digits.",
     "job": "Number of the job.",
     "node": "Name, IP address or id of the node.",
+    "rollout": "Id of the roll-out.",
 }
 _LAST_EVENT_ID = {
     "name": "Last-Event-ID",

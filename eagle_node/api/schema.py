@@ -165,12 +165,7 @@ class ServedFrom(Struct, frozen=True, kw_only=True):
     @property
     def total(self) -> int:
         """The bytes from all three sources."""
-        return self.saved + self.registry
-
-    @property
-    def saved(self) -> int:
-        """Bytes that did not come from the registry."""
-        return self.cache + self.peers
+        return self.cache + self.peers + self.registry
 
     def __str__(self) -> str:
         return (
@@ -331,6 +326,8 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     ] = ""
     problem: Annotated[str, about("What is wrong, the first problem only.")] = ""
     age_s: Annotated[float, about("Age of this summary in seconds.")] = 0.0
+    peer_download_bytes: Annotated[int, about("Received from other nodes, in all.")] = 0
+    peer_upload_bytes: Annotated[int, about("Sent to other nodes, in all.")] = 0
 
 
 class ClusterSummary(Struct, frozen=True, kw_only=True):
@@ -345,9 +342,16 @@ class ClusterSummary(Struct, frozen=True, kw_only=True):
         return sum(each.served_from.total for each in self.nodes)
 
     @property
-    def saved(self) -> int:
-        """Bytes that clients got and registries did not send: a seeder's download counts once."""
-        return max(0, self.served - sum(each.registry_bytes for each in self.nodes))
+    def saved(self) -> int | None:
+        """Bytes that clients got minus those that origins sent; None if other nodes are missing.
+
+        What these nodes got from nodes that are not listed, such as a seeder that has left, counts
+        as sent by an origin. It is negative while more is preheated than pulled.
+        """
+        if self.error:
+            return None
+        unlisted = sum(each.peer_download_bytes - each.peer_upload_bytes for each in self.nodes)
+        return self.served - sum(each.registry_bytes for each in self.nodes) - max(0, unlisted)
 
 
 class PeerRate(Struct, frozen=True, kw_only=True):

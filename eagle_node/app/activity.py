@@ -6,14 +6,17 @@ import asyncio
 import math
 from collections import Counter, deque
 from collections.abc import Mapping
+from functools import partial
+from itertools import chain
 from operator import sub
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.api.events import EventLog
+from eagle_node.api.rollouts import MAX_TEXT
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
-from eagle_node.app.images import traffic_status
+from eagle_node.app.images import KnownImages, traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
@@ -22,6 +25,9 @@ from eagle_node.download.download import Download
 from eagle_node.peer.traffic import PeerBytes
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
+from eagle_node.rollouts.progress import Subject
+from eagle_node.rollouts.service import RolloutService
+from eagle_node.rollouts.waits import Observer
 
 _TICK_S = 1.0
 """Sampling interval."""
@@ -257,6 +263,39 @@ class TransferRates:
         row = self._download_row(download)
         event = Event(kind=kind, subject=row.digest, text=text, transfer=row)
         self._parts.events.publish(event, keep=keep)
+
+
+def follow_rollouts(parts: Parts) -> RolloutService:
+    """The part of a node that reports on roll-outs and explains pulls. It runs with the node."""
+    observer = Observer(
+        node_id=parts.own.node_id,
+        name=parts.config.name[:MAX_TEXT],
+        traffic=parts.traffic,
+        cache=parts.cache,
+        scheduler=parts.scheduler,
+    )
+    service = RolloutService(
+        parts.own,
+        observer,
+        parts.downloads,
+        parts.tracker,
+        partial(_subject_of, parts.images),
+        has_key=parts.identity is not None,
+    )
+    parts.work["roll-outs"] = service.run
+    return service
+
+
+def _subject_of(images: KnownImages, digest: Digest) -> Subject:
+    """The latest image with this blob or manifest. A blob without one is a subject of its own."""
+    names = images.names(digest)
+    by_digest = (each for each in reversed(images.by_name.values()) if "@" in each.name)
+    for image in chain(filter(None, map(images.by_name.get, names)), by_digest):
+        sizes = {blob.digest: blob.size for blob in image.blobs}
+        if digest in sizes or digest in image.manifests:
+            top = image.manifests[0] if image.manifests else min(sizes)
+            return Subject(digest=top, name=image.name, sizes=sizes)
+    return Subject(digest=digest, name=f"{names[0]}@{digest}" if names else "", sizes={})
 
 
 class JobEvents:

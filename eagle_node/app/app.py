@@ -21,7 +21,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 from yarl import URL
 
-from eagle_node.app.activity import JobEvents, PullReports
+from eagle_node.app.activity import JobEvents, PullReports, follow_rollouts
 from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, start_webhooks
 from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
@@ -60,6 +60,7 @@ from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.rollouts.service import RolloutService, serve_board
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.seeder.service import RootService, SeederService
 from eagle_node.tracker.server import TrackerServer
@@ -135,6 +136,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     own = parts.own
     if config.measure_bandwidth:
         measure_bandwidth(parts)
+    rollouts = follow_rollouts(parts)
     prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
     await serve_nodes(parts, prefetcher)
     network = NetworkMonitor(own, parts.paths)
@@ -148,8 +150,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     preheater = await start_preheating(parts)
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
-        await start_proxy(parts, prefetcher, reports)
-    control = NodeControl(parts, preheater, reports, reloader, clones, network)
+        await start_proxy(parts, prefetcher, reports, rollouts)
+    control = NodeControl(parts, preheater, reports, reloader, clones, network, rollouts)
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control)
     if config.webhook_listen is not None:
@@ -183,6 +185,7 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
         address = parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
+        serve_board(app)
     calls = CallServer(app, parts.trust, config.registry, parts.tracer, parts.registry)
     _add_calls(parts, calls, prefetcher)
     serve_probes(app, parts.traffic.upload)
@@ -283,6 +286,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
             models=parts.models,
             tracker=parts.tracker,
             node=parts.own.info,
+            members=parts.own.live_members,
             config=parts.config,
             trust=parts.trust,
             worker=worker,
@@ -291,7 +295,9 @@ async def start_preheating(parts: Parts) -> PreheatService:
     )
 
 
-async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: PullReports) -> None:
+async def start_proxy(
+    parts: Parts, prefetcher: Prefetcher | None, reports: PullReports, rollouts: RolloutService
+) -> None:
     """Answer container runtimes."""
     prefetch = PrefetchNotifier(
         order=parts.own.owners,
@@ -311,6 +317,7 @@ async def start_proxy(parts: Parts, prefetcher: Prefetcher | None, reports: Pull
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)
     pulls = Pulls(parts.metrics, reports.publish)
+    pulls.on_begin.append(rollouts.follow_pull)
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)

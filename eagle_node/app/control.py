@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 
 from eagle_node import __version__
 from eagle_node.api import schema
+from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.routes import BlobQuery, ImageQuery
 from eagle_node.api.schema import Event
 from eagle_node.api.server import ApiError
@@ -49,6 +50,7 @@ from eagle_node.config.load import disk_bytes
 from eagle_node.config.values import did_you_mean, parse_disk_size
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.client import RegistryClient
+from eagle_node.rollouts.service import RolloutService
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
@@ -79,6 +81,7 @@ class NodeControl:
         reloader: Reloader,
         clones: CloneWatch,
         network: NetworkMonitor,
+        rollouts: RolloutService,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -86,6 +89,7 @@ class NodeControl:
         self._parts = parts
         self._cache = cache
         self._preheater = preheater
+        self._rollouts = rollouts
         self._started_at = monotonic()
         self._cluster = None
         if own.cluster is not None:
@@ -170,6 +174,18 @@ class NodeControl:
     async def transfers(self) -> schema.Transfers:
         """The active transfers, with the rates that were last measured."""
         return schema.Transfers(transfers=self._rates.rows())
+
+    async def rollouts(self) -> Rollouts:
+        """The cluster's roll-outs. Raises `Unavailable` if their tracker does not answer."""
+        return await self._rollouts.rollouts()
+
+    async def rollout(self, name: str) -> Rollout:
+        """One roll-out with its hosts. Raises `Unavailable`, or `ApiError` if it is unknown."""
+        return await self._rollouts.rollout(name)
+
+    async def pulls(self) -> PullExplanations:
+        """Where the time of the recent pulls went."""
+        return self._rollouts.pulls()
 
     async def history(self) -> schema.History:
         """The rates of the last minutes."""
@@ -538,6 +554,8 @@ class Summaries(Struct, frozen=True, kw_only=True):
             id=self.node_id,
             served_from=totals.served_from,
             registry_bytes=totals.registry_bytes,
+            peer_download_bytes=totals.peer_download_bytes,
+            peer_upload_bytes=totals.peer_upload_bytes,
             in_rate=_rate(history.from_registries, history.from_peers),
             out_rate=_rate(history.served, history.to_peers),
             cache_used_bytes=self.cache.used,

@@ -730,6 +730,11 @@ class BlobCache:
         ]
 
     @property
+    def disk_waited_s(self) -> float:
+        """How long the oldest running operation on its disk has taken so far."""
+        return self._disk.waited_s
+
+    @property
     def problem(self) -> str:
         """Why the disk takes no new blobs; empty if it does."""
         if problem := self._disk.problem:

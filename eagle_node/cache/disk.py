@@ -43,6 +43,12 @@ class Disk:
         """Why the disk takes no new blobs; empty if it does."""
         return self._stall() or self._write_error
 
+    @property
+    def waited_s(self) -> float:
+        """How long the oldest running operation has taken so far; 0 if none runs."""
+        now = monotonic()
+        return now - min(self._running.copy().values(), default=now)
+
     def check(self) -> None:
         """Raise `DiskFailure` while the disk stalls."""
         if stall := self._stall():
@@ -116,7 +122,6 @@ class Disk:
             file.write(bytes(_PROBE_BYTES))
 
     def _stall(self) -> str:
-        since = min(self._running.copy().values(), default=None)
-        if since is None or (waited_s := monotonic() - since) < self._stall_s:
+        if (waited_s := self.waited_s) < self._stall_s:
             return ""
         return f"{self._name} has not answered for {waited_s:.0f} s"

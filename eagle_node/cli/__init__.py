@@ -6,12 +6,13 @@
 ``run``             ``run``; signals, log format
 ``systemd``         readiness, watchdog, and the proxy's socket across restarts
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``
+``rollouts``        ``rollouts`` and ``explain``
 ``images``          ``images`` and ``preheat``
 ``get``             ``get``; ``download_image`` and ``download_model`` do the work
 ``keys``            ``keys`` and ``ca``; ``rotate`` is ``keys rotate``
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host
-``demo``            three nodes on this machine; ``demo_registry`` is their registry
+``demo``            several nodes on this machine; ``demo_registry`` is their registry
 ``node_api``        which node a command talks to
 ``output``          exit codes, JSON, tables and findings
 

@@ -229,11 +229,30 @@ def _doctor(parser: Parser) -> None:
         _add_option(parser, option, hidden=True)
 
 
-def _status(parser: Parser) -> None:
+def _add_watch(parser: Parser) -> None:
     parser.add_switch("--json", "Print JSON; with --watch one line each time")
     help_text = "Repeat until Ctrl-C (default: every second)"
     interval = _between(float, 0.1, 3600, "an interval; write 0.1 to 3600 seconds")
     parser.add("--watch", "SECONDS", help_text, nargs="?", type=interval, const=1.0)
+
+
+def _rollouts(parser: Parser) -> None:
+    parser.add("image", "IMAGE", "Part of the name of an image or a model", nargs="?")
+    _add_watch(parser)
+    _add_api(parser)
+
+
+def _explain(parser: Parser) -> None:
+    parser.add("image", "IMAGE", "Part of the image's name (default: the latest pull)", nargs="?")
+    number = _between(int, 1, sys.maxsize, "a pull; eagle-node explain lists them")
+    parser.add("--id", "N", "An earlier pull, by its number", type=number)
+    _add_node(parser)
+    parser.add_json()
+    _add_api(parser)
+
+
+def _status(parser: Parser) -> None:
+    _add_watch(parser)
     parser.add_switch("--cluster", "Show all nodes of the cluster")
     _add_node(parser)
     _add_api(parser)
@@ -314,7 +333,8 @@ def _preheat(parser: Parser) -> None:
 def _demo(parser: Parser) -> None:
     count = _between(int, 1, 50, "a number of nodes; write 1 to 50")
     size = _between(parse_size, 1 << 20, 4 << 30, "a size for the demo; write 1M to 4G")
-    parser.add("--nodes", "N", "Number of nodes (default: 3)", type=count, default=3)
+    parser.add_switch("--tui", "Watch a slow wave in the dashboard")
+    parser.add("--nodes", "N", "Number of nodes (default: 3; with --tui 12)", type=count)
     parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=size, default="48M")
     transports = ("http", "bittorrent")
     parser.add("--transport", None, "Show only this transport (default: both)", choices=transports)
@@ -406,6 +426,8 @@ COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
     "run": ("run.run", _run),
     "status": ("status.show_status", _status),
     "tui": ("status.dashboard", _tui),
+    "rollouts": ("rollouts.rollouts", _rollouts),
+    "explain": ("rollouts.explain", _explain),
     "doctor": ("doctor.doctor", _doctor),
     "mirror": ("mirror.mirror", _mirror),
     "get": ("get.get", _get),

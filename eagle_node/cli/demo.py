@@ -6,11 +6,13 @@ import argparse
 import asyncio
 import os
 import shutil
+import sys
 import tempfile
 import time
 from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -26,13 +28,27 @@ from eagle_node.cli.download_image import Fetcher, blob_source, gather_or_cancel
 from eagle_node.cli.node_api import read_ports
 from eagle_node.cli.output import Exit, new_console, own_command, print_json
 from eagle_node.cli.run import until_signal
-from eagle_node.common.errors import StartError, Unavailable
+from eagle_node.common.errors import StartError, Unavailable, UsageError
+from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, short_digest
 from eagle_node.config.config import ENVIRONMENT_PREFIX
 from eagle_node.registry.names import ImageReference, Repository, Tag
+from eagle_node.security.cluster_key import create_key_file
 
 _REPOSITORY = Repository("registry.demo", REPOSITORY)
+_NODES = 3
+WAVE_NODES = 12
+_WAVE_S = 20
+"""With ``--tui`` the registry needs so long for the image."""
+_ARRIVAL_S = 0.7
+"""With ``--tui`` the nodes start to pull one after the other, so far apart."""
+_ZONES = ("paris", "oslo", "lima")
+_SLOW_SHARE = 0.65
+"""Both limits of one node, as a share of the registry's rate."""
+_FAST_SHARE = 4
+"""The upload limit of the others. So the tracker knows who is slow, and late nodes catch up."""
 _START_TIMEOUT_S = 120
 _STOP_TIMEOUT_S = 10
 """Time between SIGTERM and SIGKILL."""
@@ -58,10 +74,15 @@ class DemoPull(Struct, frozen=True):
 
 def demo(arguments: argparse.Namespace) -> Exit:
     """Run the demo; exits with 0 if it finds no `faults`. A failed start raises `StartError`."""
+    if arguments.tui and (arguments.json or not sys.stdout.isatty()):
+        raise UsageError(
+            "--tui needs a terminal, and excludes --json; without it a table is printed"
+        )
+    arguments.nodes = arguments.nodes or (WAVE_NODES if arguments.tui else _NODES)
     console = new_console(stderr=arguments.json)
     directory = Path(tempfile.mkdtemp(prefix="eagle-node-demo-"))
     try:
-        work = _demo(arguments, directory, console)
+        work = (_demo_in_dashboard if arguments.tui else _demo)(arguments, directory, console)
         return asyncio.run(until_signal(work, on_sigterm=Exit.FAILURE, on_sighup=Exit.FAILURE))
     finally:
         if arguments.keep:
@@ -106,22 +127,98 @@ async def _run_wave(
 ) -> list[DemoPull]:
     async with registry.served() as url, AsyncExitStack() as stack:
         flags = ["--registry", f"{_REPOSITORY.registry}={url}", "--transport", transport]
+        start = partial(_start_node, stack, own_command())
         if arguments.keep:
             flags += ["--log-level", "debug"]
-        first = await _start_node(stack, directory / "node-1", flags)  # it has every role
+        first = await start(directory / "node-1", flags)  # it has every role
         address = f"127.0.0.1:{first['peer']}"
         flags += ["--role", "proxy,peer", "--seeder", address, "--tracker", f"http://{address}"]
         homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
-        others = await gather_or_cancel(_start_node(stack, home, flags) for home in homes)
+        others = await gather_or_cancel(start(home, flags) for home in homes)
         return await _pull_through([first, *others])
 
 
-async def _start_node(stack: AsyncExitStack, home: Path, flags: Sequence[str]) -> dict[str, int]:
+async def _demo_in_dashboard(
+    arguments: argparse.Namespace, directory: Path, console: Console
+) -> Exit:
+    from eagle_tui.app import Dashboard
+    from eagle_tui.pages import PAGES
+
+    console.print(f"making an image, and starting {arguments.nodes} nodes …")
+    flags = ["--transport", arguments.transport or "http"]
+    if arguments.keep:
+        flags += ["--log-level", "debug"]
+    async with (
+        slow_wave(own_command(), directory, arguments.size, arguments.nodes, flags) as wave,
+        ApiClient(wave.api_url) as api,
+    ):
+        dashboard = Dashboard(api, PAGES, first_page="rollouts")
+
+        def end_at_failure(pulls: asyncio.Task[list[DemoPull]]) -> None:
+            if not pulls.cancelled() and pulls.exception() is not None:
+                dashboard.exit()
+
+        wave.pulls.add_done_callback(end_at_failure)
+        await dashboard.run_async()
+        if wave.pulls.done():
+            console.print(_table(wave.registry, wave.pulls.result()))
+    return Exit.OK
+
+
+class Wave(Struct, frozen=True):
+    """A running wave."""
+
+    registry: DemoRegistry
+    api_url: str
+    """Of the first node."""
+    pulls: asyncio.Task[list[DemoPull]]
+
+
+@asynccontextmanager
+async def slow_wave(
+    program: Sequence[str], directory: Path, size: int, nodes: int, flags: Sequence[str] = ()
+) -> AsyncIterator[Wave]:
+    """A cluster with a key and zones pulls an image from a slow registry. One node is slower.
+
+    The image has one layer, and so one tree. ``program`` starts eagle-node. Raises `StartError`.
+    """
+    rate = size // _WAVE_S
+    registry = await asyncio.to_thread(DemoRegistry, directory, size, shares=[1.0], rate=rate)
+    await asyncio.to_thread(create_key_file, directory / "cluster.key")
+    with listen_tcp(Address("127.0.0.1", 0), flag="--peer-port") as listener:
+        seeder = bound_address(listener)
+    async with registry.served() as url, AsyncExitStack() as stack:
+        flags = [*flags, "--registry", f"{_REPOSITORY.registry}={url}", "--cluster", "demo"]
+        flags += ["--cluster-key-file", str(directory / "cluster.key"), "--join", str(seeder)]
+
+        async def start(number: int, until: AsyncExitStack) -> dict[str, int]:
+            zone = _ZONES[number * len(_ZONES) // nodes]
+            name = f"{zone}-{number + 1:02d}"
+            own = ["--name", name, "--zone", zone, "--role", "proxy,peer"]
+            own += ["--upload-limit", str(rate * _FAST_SHARE)]
+            if number == 0:
+                own += ["--role", "proxy,peer,seeder,tracker", "--peer-port", str(seeder.port)]
+            elif number == nodes // 2:
+                slow = str(int(rate * _SLOW_SHARE))
+                own += ["--download-limit", slow, "--upload-limit", slow]
+            return await _start_node(until, program, directory / name, [*flags, *own])
+
+        first = await start(0, stack)
+        others = [AsyncExitStack() for _ in range(1, nodes)]
+        stack.push_async_callback(lambda: asyncio.gather(*(each.aclose() for each in others)))
+        ports = [first, *await gather_or_cancel(map(start, range(1, nodes), others))]
+        async with background(_pull_through(ports, _ARRIVAL_S), name="pulls") as pulls:
+            yield Wave(registry, f"http://127.0.0.1:{ports[0]['api']}", pulls)
+
+
+async def _start_node(
+    stack: AsyncExitStack, program: Sequence[str], home: Path, flags: Sequence[str]
+) -> dict[str, int]:
     """Run a node until ``stack`` closes. Returns its ports once it is ready, or `StartError`."""
     await asyncio.to_thread(home.mkdir, parents=True)
     data = home / "data"
     log = home / "node.log"
-    argv = [*own_command(), "run", "--data-dir", str(data), *_LOOPBACK, *flags]
+    argv = [*program, "run", "--data-dir", str(data), *_LOOPBACK, *flags]
     # The variables of this program are meant for another node.
     env = {
         key: value for key, value in os.environ.items() if not key.startswith(ENVIRONMENT_PREFIX)
@@ -163,9 +260,11 @@ async def _stop(process: Process) -> None:
             await process.wait()
 
 
-async def _pull_through(nodes: Sequence[Mapping[str, int]]) -> list[DemoPull]:
-    """Pull through the nodes with these ports, all at once."""
-    results = await gather_or_cancel(_pull(ports["proxy"]) for ports in nodes)
+async def _pull_through(nodes: Sequence[Mapping[str, int]], gap_s: float = 0.0) -> list[DemoPull]:
+    """Pull through the nodes with these ports. Each starts ``gap_s`` after the one before."""
+    results = await gather_or_cancel(
+        _pull(ports["proxy"], number * gap_s) for number, ports in enumerate(nodes)
+    )
     pulls = []
     for number, ports in enumerate(nodes):
         async with ApiClient(f"http://127.0.0.1:{ports['api']}") as api:
@@ -174,7 +273,8 @@ async def _pull_through(nodes: Sequence[Mapping[str, int]]) -> list[DemoPull]:
     return pulls
 
 
-async def _pull(port: int) -> tuple[Digest, dict[Digest, int], float]:
+async def _pull(port: int, delay_s: float) -> tuple[Digest, dict[Digest, int], float]:
+    await asyncio.sleep(delay_s)
     started = time.monotonic()
     async with aclosing(Fetcher(f"http://127.0.0.1:{port}")) as fetcher:
         image = await resolve_image(fetcher, ImageReference(_REPOSITORY, Tag(TAG)))

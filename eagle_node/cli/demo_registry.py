@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import tarfile
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from aiohttp import web
 
+from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, digest_of
 
 REPOSITORY = "demo/image"
@@ -24,9 +26,15 @@ _SHARES = (0.45, 0.25, 0.15, 0.1, 0.05)
 
 
 class DemoRegistry:
-    """Writes an image of about ``size`` bytes into ``directory``, and serves it."""
+    """Writes an image of about ``size`` bytes into ``directory``, and serves it.
 
-    def __init__(self, directory: Path, size: int) -> None:
+    ``shares`` are the sizes of its layers. With a ``rate``, it sends so many bytes/s in all.
+    """
+
+    def __init__(
+        self, directory: Path, size: int, *, shares: Sequence[float] = _SHARES, rate: int = 0
+    ) -> None:
+        self._limit = RateLimit(rate)
         self._paths: dict[str, Path] = {}
         self.sizes: dict[Digest, int] = {}
         """Bytes of each layer and of the config."""
@@ -34,7 +42,7 @@ class DemoRegistry:
         """Bytes of each blob that were requested."""
         layers = [
             self._add(_write_layer(directory / f"layer-{number}", int(size * share)), _LAYER_TYPE)
-            for number, share in enumerate(_SHARES)
+            for number, share in enumerate(shares)
         ]
         rootfs = {"type": "layers", "diff_ids": list(self.sizes)}  # the layers are not compressed
         config = {"architecture": "amd64", "os": "linux", "config": {}, "rootfs": rootfs}
@@ -80,9 +88,30 @@ class DemoRegistry:
         digest = Digest(request.match_info["digest"])
         if (size := self.sizes.get(digest)) is None:
             return _unknown("BLOB_UNKNOWN")
+        if request.method == "GET" and self._limit.rate:
+            return await self._send_slowly(request, digest)
         if request.method == "GET":
             self.sent[digest] += len(range(size)[request.http_range])
         return web.FileResponse(self._paths[digest], headers={"Docker-Content-Digest": digest})
+
+    async def _send_slowly(self, request: web.Request, digest: Digest) -> web.StreamResponse:
+        size = self.sizes[digest]
+        wanted = range(size)[request.http_range]
+        response = web.StreamResponse(headers={"Docker-Content-Digest": digest})
+        response.content_length = len(wanted)
+        if "Range" in request.headers:
+            response.set_status(206)
+            response.headers["Content-Range"] = f"bytes {wanted.start}-{wanted.stop - 1}/{size}"
+        step = self._limit.step(size)
+        with suppress(ConnectionError), self._paths[digest].open("rb") as file:
+            await response.prepare(request)
+            file.seek(wanted.start)
+            for start in wanted[::step]:
+                data = await asyncio.to_thread(file.read, min(step, wanted.stop - start))
+                await self._limit.take(len(data))
+                await response.write(data)
+                self.sent[digest] += len(data)
+        return response
 
 
 def _write_layer(path: Path, size: int) -> Path:

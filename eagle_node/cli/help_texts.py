@@ -90,13 +90,31 @@ examples:
   eagle-node status --node host-b
 """,
     "tui": """Open the dashboard, in the terminal or a browser
-Watch and control a running node and its cluster: traffic, transfers, images,
-preheat jobs, events and settings. Press ? for the keys.
+Watch and control a running node and its cluster: traffic, roll-outs, transfers,
+images, preheat jobs, events and settings. Press ? for the keys.
 [options]
 In a browser: eagle-node tui --web prints an address that contains a secret.
 Everyone who has the address can see the node; with --no-read-only they can
 control it. From another machine:
   ssh -L 14380:127.0.0.1:14380 HOST eagle-node tui --web
+""",
+    "rollouts": """Show the images that move through the cluster
+Show the running roll-outs, and those of the last half hour. The first one comes
+with its tree: origin, seeders, zones and hosts, each with its progress, rate
+and time left. The bottleneck is marked and named. Any node can be asked.
+[options]
+examples:
+  eagle-node rollouts --watch
+  eagle-node rollouts nginx
+  eagle-node rollouts nginx --json | jq '.rollouts[0].hosts'
+""",
+    "explain": """Show why a pull was slow
+Show where the time of a recent pull went: what it waited for, each source with
+its bytes and rate, and each change of source with its reason.
+[options]
+examples:
+  eagle-node explain
+  eagle-node explain nginx --node host-b
 """,
     "doctor": """Find problems of a node and their solutions
 Check this host and its node: ports, clock, disk, limits, certificates, keys,
@@ -255,6 +273,9 @@ CA is trusted.
 Start a registry and several nodes on this machine, pull an image through all
 nodes at the same time, verify it, and show where the data came from: once for
 each transport. The demo uses loopback only and deletes its files.
+
+With --tui, a dozen nodes in three zones pull from a slow registry, and one of
+them has a download limit. The dashboard shows the wave; q ends it.
 """,
     "completion": """Print the completion script of a shell
 Print the completion script for bash, zsh or fish.

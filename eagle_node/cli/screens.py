@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from eagle_tui.text import Style, count, join, percent, served_bar, served_legend, span
+from eagle_tui.text import Line, Style, count, join, percent, saved, served_bar, served_legend, span
 from rich.console import Console, Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
@@ -16,11 +16,21 @@ from eagle_node.api.schema import ClusterStatus, ClusterSummary, NodeSummary, Re
 from eagle_node.cli.output import new_table
 from eagle_node.common.text import format_size
 
-_COLOURS = {Style.CACHE: "#009e73", Style.PEERS: "#56b4e9", Style.REGISTRY: "#e69f00"}
+_COLOURS = {
+    Style.CACHE: "#009e73",
+    Style.PEERS: "#56b4e9",
+    Style.REGISTRY: "#e69f00",
+    Style.BAD: "#d55e00",
+    Style.WARN: "bold yellow",
+    Style.STRONG: "bold",
+    Style.MUTED: "dim",
+    Style.FAINT: "dim",
+}
 """Okabe and Ito's colour-blind safe palette."""
 _STATES = {"dead": "red", "suspect": "yellow", "alive": "green"}
 """Colour by member state, in sort order."""
 _RANKS = {state: rank for rank, state in enumerate(_STATES)}
+_FIGURES = ("served", "in", "out", "cache")
 _MARGIN_LINES = 3
 """Lines around the members: the headings, a blank one, and the bottom that stays empty."""
 _Row = tuple[str, Text | str]
@@ -32,7 +42,7 @@ def screen(
     """Facts about the node or, with a summary, the cluster; then up to ``members`` members."""
     if isinstance(more, ClusterSummary):
         return _cluster_screen(status.cluster, more, members)
-    facts = _facts(*_health(status, more), *_savings(status, width), *_details(status, more))
+    facts = _facts(*_health(status, more), *_served(status, width), *_details(status, more))
     if len(status.cluster.members) < 2 or not members:
         return facts
     return Group(facts, "", _members(status, members))
@@ -61,6 +71,11 @@ def with_stale_notice(shown: RenderableType, *, since: str, age_s: float) -> Ren
     return Group(Text(text, style="bold red"), "", shown)
 
 
+def coloured(line: Line) -> Text:
+    """A line of the dashboard, in colours that suit any terminal."""
+    return Text.assemble(*((text, _COLOURS.get(style, "")) for text, style in line))
+
+
 def _facts(*rows: _Row) -> Table:
     table = new_table(Column(style="bold", no_wrap=True), "")
     for row in rows:
@@ -80,19 +95,19 @@ def _health(status: Status, readiness: Readiness) -> Iterator[_Row]:
         yield "problem", Text.assemble(sign, problem.text, (f"\n→ {problem.remedy}", "bold"))
 
 
-def _savings(status: Status, width: int) -> Iterator[_Row]:
+def _served(status: Status, width: int) -> Iterator[_Row]:
     """From the saved totals, or else from the traffic since the last start."""
     served = (status.totals or status.traffic).served_from
     if not served.total:
-        yield "saved", "nothing yet: no client has pulled through this node"
+        yield "served", "nothing yet: no client has pulled through this node"
         return
     since = f", since {status.totals.since[:10]}" if status.totals else ""
-    sizes = f"{format_size(served.saved)} of {format_size(served.total)}{since}"
-    share = (percent(served.saved / served.total), "bold")
-    yield "saved", Text.assemble(share, f" without the registry: {sizes}")
+    sizes = f"{format_size(served.peers)} of {format_size(served.total)}{since}"
+    share = (percent(served.peers / served.total), "bold")
+    yield "served", Text.assemble(share, f" from peers: {sizes}")
     bar = served_bar(served, max(20, min(64, width - 20)))
     for line in (bar, join(served_legend(served), gap="   ")):
-        yield "", Text.assemble(*((text, _COLOURS.get(style, "")) for text, style in line))
+        yield "", coloured(line)
     if status.traffic.last_served_s is not None:
         yield "last pull", f"{span(status.traffic.last_served_s)} ago"
 
@@ -178,7 +193,7 @@ def _cluster_screen(cluster: ClusterStatus, summary: ClusterSummary, max_rows: i
     named = labels(members)
     table = new_table(
         *(Column(name, overflow="fold") for name in ("node", "address", "zone", "state")),
-        *(Column(name, justify="right", no_wrap=True) for name in ("saved", "in", "out", "cache")),
+        *(Column(name, justify="right", no_wrap=True) for name in _FIGURES),
         Column("problem", overflow="ellipsis", no_wrap=True),
     )
     for each in members[:max_rows]:
@@ -204,7 +219,7 @@ def _figures(node: NodeSummary | None) -> tuple[str, ...]:
     limit = node.cache_limit_bytes
     cache = f"{used / limit * 100:.0f} %" if limit else format_size(used)
     rates = (f"{format_size(rate)}/s" for rate in (node.in_rate, node.out_rate))
-    return format_size(node.served_from.saved), *rates, cache, node.problem
+    return format_size(node.served_from.total), *rates, cache, node.problem
 
 
 def _totals(cluster: ClusterStatus, summary: ClusterSummary) -> Iterator[_Row]:
@@ -212,10 +227,7 @@ def _totals(cluster: ClusterStatus, summary: ClusterSummary) -> Iterator[_Row]:
     states = Counter(member.state for member in cluster.members)
     health = ", ".join(f"{states[each]:,} {each}" for each in reversed(_STATES) if states[each])
     yield "cluster", f"{cluster.name}: {health}"
-    saved = format_size(summary.saved)
-    if summary.served:
-        saved += f", {summary.saved / summary.served * 100:.0f} % of what clients pulled"
-    yield "saved", saved
+    yield "saved", saved(summary, " of what clients pulled")
     rates = (sum(each.in_rate for each in nodes), sum(each.out_rate for each in nodes))
     yield "rates", "in {}/s, out {}/s".format(*map(format_size, rates))
     used = sum(each.cache_used_bytes for each in nodes)

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -23,6 +24,10 @@ from eagle_node.common.net import is_loopback, listen_tcp, parse_address, parse_
 from eagle_node.config.load import parse_value
 from eagle_node.config.values import did_you_mean
 
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+
+T = TypeVar("T")
 _Answer = tuple[Status, Readiness | ClusterSummary]
 _DRIVER_VARIABLE = "TEXTUAL_DRIVER"
 """Set by textual-serve when a browser shows the dashboard."""
@@ -40,11 +45,17 @@ async def _show(arguments: argparse.Namespace) -> None:
             return status, await api.cluster()
         return status, await api.ready()
 
+    async def fetch_document() -> object:
+        return _document(*await fetch())
+
     async with api_client(arguments) as api:
         answer = await fetch()
-        if arguments.watch:
-            watch = _watch_json if arguments.json else _watch
-            await watch(answer, fetch, arguments.watch)
+        if arguments.watch and arguments.json:
+            await watch_json(_document(*answer), fetch_document, arguments.watch)
+        elif arguments.watch:
+            from eagle_node.cli.screens import fitted_screen
+
+            await watch(answer, fetch, lambda each, on: fitted_screen(*each, on), arguments.watch)
         elif arguments.json:
             print_json(_document(*answer))
         else:
@@ -55,28 +66,34 @@ async def _show(arguments: argparse.Namespace) -> None:
 
 
 def _document(status: Status, more: Readiness | ClusterSummary) -> object:
-    return more if isinstance(more, ClusterSummary) else status
+    if isinstance(more, ClusterSummary):
+        return msgspec.structs.asdict(more) | {"served": more.served, "saved": more.saved}
+    return status
 
 
-async def _watch_json(
-    answer: _Answer, fetch: Callable[[], Awaitable[_Answer]], period_s: float
+async def watch_json(
+    document: object, fetch: Callable[[], Awaitable[object]], period_s: float
 ) -> None:
     """Print one JSON line per period, with ``error`` while the node is unreachable."""
-    document = _document(*answer)
     while True:
         print(json.dumps(msgspec.to_builtins(document)), flush=True)
         await asyncio.sleep(period_s)
         try:
-            document = _document(*await fetch())
+            document = await fetch()
         except Unavailable as error:
             document = {"error": str(error)}
 
 
-async def _watch(answer: _Answer, fetch: Callable[[], Awaitable[_Answer]], period_s: float) -> None:
+async def watch(
+    answer: T,
+    fetch: Callable[[], Awaitable[T]],
+    draw: Callable[[T, Console], RenderableType],
+    period_s: float,
+) -> None:
     """Show one screen per period: redrawn on a terminal, else appended."""
     from rich.live import Live
 
-    from eagle_node.cli.screens import fitted_screen, with_stale_notice
+    from eagle_node.cli.screens import with_stale_notice
 
     console = new_console()
     live = Live(console=console, screen=True, auto_refresh=False)
@@ -84,7 +101,7 @@ async def _watch(answer: _Answer, fetch: Callable[[], Awaitable[_Answer]], perio
     lost_since = ""
     with live if console.is_terminal else nullcontext():
         while True:
-            shown = fitted_screen(*answer, console)
+            shown = draw(answer, console)
             if lost_since:
                 age_s = time.monotonic() - answered_at
                 shown = with_stale_notice(shown, since=lost_since, age_s=age_s)

@@ -361,6 +361,11 @@ class Cluster:
         held = self._leases.held().get(lease) if self._leases is not None else None
         return max(0.0, held.until - uptime()) if held is not None else 0.0
 
+    @property
+    def has_joined(self) -> bool:
+        """Whether the search for the cluster has ended, with or without other members."""
+        return self._is_ready
+
     def problems(self) -> Sequence[Finding]:
         """Problems between this node and the cluster. The unfinished join counts as an error."""
         config = self._config

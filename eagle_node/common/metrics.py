@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Literal, cast
+from itertools import product
+from typing import Literal, cast, get_args
 
 from prometheus_client import (
     CollectorRegistry,
@@ -21,6 +22,7 @@ from prometheus_client import (
 )
 from prometheus_client.openmetrics import exposition as openmetrics
 
+from eagle_node.common.errors import EagleError
 from eagle_node.common.tasks import monotonic
 
 disable_created_metrics()  # type: ignore[no-untyped-call]
@@ -29,8 +31,32 @@ Source = Literal["cache", "peers", "registry"]
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
 
 
-def _counter(name: str, what: str, *labels: str) -> Counter:
-    return cast(Counter, partial(Counter, name, what, labels))
+_FAILURE_CAUSES = (
+    *("Denied", "Unavailable", "Unreachable", "NoResponse", "NoProgress", "SizeMismatch"),
+    *("DigestMismatch", "DiskFailure", "NoSpace", "EagleError"),
+)
+_REQUEST_KINDS = ("blob", "manifest", "file", "forward", "intercepted", "other")
+_STATUSES = ("200", "206", "401", "403", "404", "429", "499", "500", "502")
+"""Rarer kinds and statuses appear with their first request."""
+_REJECTIONS = ("garbage", "version", "cluster", "key", "clear", "sealed", "forged", "malformed")
+
+
+def failure_cause(error: EagleError) -> str:
+    """The label of a failed fetch: the nearest class of ``error`` that starts at zero."""
+    return next(each.__name__ for each in type(error).__mro__ if each.__name__ in _FAILURE_CAUSES)
+
+
+def _counter(name: str, what: str, **labels: Sequence[str]) -> Counter:
+    """``labels`` has the values that start at zero. Prometheus misses an increase from nothing."""
+
+    def make(registry: CollectorRegistry) -> Counter:
+        counter = Counter(name, what, tuple(labels), registry=registry)
+        if labels:
+            for values in product(*labels.values()):
+                counter.labels(*values)
+        return counter
+
+    return cast(Counter, partial(make))
 
 
 def _gauge(name: str, what: str, *labels: str) -> Gauge:
@@ -53,7 +79,7 @@ class Metrics:
 
     registry_bytes = _counter("eagle_registry_bytes", "Bytes fetched from origin registries")
     registry_requests = _counter(
-        "eagle_registry_requests", "Requests to origin registries", "method"
+        "eagle_registry_requests", "Requests to origin registries", method=("GET", "HEAD", "POST")
     )
     blob_store_bytes = _counter(
         "eagle_blob_store_bytes", "Bytes fetched from the seeder's blob store"
@@ -63,34 +89,40 @@ class Metrics:
     )
     peer_upload_bytes = _counter("eagle_peer_upload_bytes", "Payload bytes sent to other nodes")
     served_bytes = _counter(
-        "eagle_served_bytes", "Blob and manifest bytes sent to clients", "source"
+        "eagle_served_bytes", "Blob and manifest bytes sent to clients", source=get_args(Source)
     )
     requests = _counter(
         "eagle_proxy_requests",
         "Client requests by kind and status (499: the client closed the connection)",
-        "kind",
-        "status",
+        kind=_REQUEST_KINDS,
+        status=_STATUSES,
     )
     connects = _counter(
         "eagle_proxy_connect_requests",
         "HTTPS connections through the proxy: intercepted, tunnelled, refused or failed",
-        "outcome",
+        outcome=("intercepted", "tunnelled", "refused", "failed"),
     )
     tunnel_bytes = _counter(
-        "eagle_proxy_tunnel_bytes", "Bytes passed on through tunnels", "direction"
+        "eagle_proxy_tunnel_bytes",
+        "Bytes passed on through tunnels",
+        direction=("from_client", "from_server"),
     )
     first_byte_seconds = _histogram(
         "eagle_proxy_first_byte_seconds", "From a blob request to its first body byte"
     )
     blob_seconds = _histogram("eagle_blob_fetch_seconds", "From a cache miss to the committed blob")
     blob_failures = _counter(
-        "eagle_blob_fetch_failures", "Blob fetches that failed, by cause", "cause"
+        "eagle_blob_fetch_failures", "Blob fetches that failed, by cause", cause=_FAILURE_CAUSES
     )
-    fallbacks = _counter("eagle_source_fallbacks", "Fallbacks to another source, by target", "to")
+    fallbacks = _counter(
+        "eagle_source_fallbacks",
+        "Fallbacks to another source, by target",
+        to=("parent", "registry", "uncached"),
+    )
     stale_responses = _counter(
         "eagle_stale_responses",
         "Responses served from stale data because the registry was unreachable",
-        "kind",
+        kind=("tag", "digest", "blob"),
     )
     pulls_remaining = _gauge(
         "eagle_registry_pulls_remaining",
@@ -100,7 +132,7 @@ class Metrics:
     relays = _counter(
         "eagle_registry_requests_via_seeder",
         "Registry requests relayed through the responsible seeder",
-        "outcome",
+        outcome=("answered", "stale", "refused", "silent", "unreachable", "failed"),
     )
     link_bytes_per_second = _gauge(
         "eagle_link_bytes_per_second", "Measured bandwidth of this node's link, bytes/s"
@@ -110,7 +142,9 @@ class Metrics:
     cache_blobs = _gauge("eagle_cache_blobs", "Committed blobs in the cache")
     cache_evictions = _counter("eagle_cache_evictions", "Blobs evicted")
     digest_mismatches = _counter(
-        "eagle_digest_mismatches", "Blobs discarded for a wrong digest", "source"
+        "eagle_digest_mismatches",
+        "Blobs discarded for a wrong digest",
+        source=(*get_args(Source), "containerd"),
     )
     cache_damaged_pieces = _counter(
         "eagle_cache_damaged_pieces", "Pieces in the cache that were wrong or lost, and are dropped"
@@ -121,7 +155,7 @@ class Metrics:
     prefetches = _counter(
         "eagle_seeder_prefetches",
         "Layers prefetched after a manifest was pulled, by outcome",
-        "outcome",
+        outcome=("started", "no_space"),
     )
     tracker_announces = _counter(
         "eagle_tracker_external_announces", "BitTorrent announces answered"
@@ -137,12 +171,15 @@ class Metrics:
         "Lifeguard's local health: 0 is healthy, more means that this process is slow",
     )
     gossip_bytes = _counter(
-        "eagle_gossip_bytes", "Gossip sent and received", "transport", "direction"
+        "eagle_gossip_bytes",
+        "Gossip sent and received",
+        transport=("udp", "tcp"),
+        direction=("sent", "received"),
     )
     gossip_rejected = _counter(
         "eagle_gossip_rejected",
         "Datagrams and connections that are not of this cluster, by reason",
-        "reason",
+        reason=_REJECTIONS,
     )
 
     def __init__(self) -> None:
@@ -172,11 +209,12 @@ def total(counter: Counter | Gauge) -> int:
 
 
 def by_label(counter: Counter | Gauge) -> dict[str, int]:
-    """The current values of an instrument that has one label, by the label's value."""
+    """The current values of an instrument that has one label, by the label's value; no zeros."""
     return {
         next(iter(sample.labels.values())): int(sample.value)
         for family in counter.collect()
         for sample in family.samples
+        if sample.value
     }
 
 

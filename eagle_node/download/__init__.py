@@ -8,7 +8,7 @@
 ``admission``         limits the downloads from other nodes while CPU time is short
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them
-``download``          what these share
+``download``          what these share; its ``trace`` records sources and waits, for people
 
 Beside that:
 

@@ -13,6 +13,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.values import Origin
+from eagle_node.download.trace import Trace
 from eagle_node.peer.refusals import Question
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
@@ -62,6 +63,7 @@ class Download:
         self.authorized_at = -math.inf
         """When (`monotonic`) the origin allowed the first request; only if that has opened it."""
         self.has_begun = False
+        self.trace = Trace()
         self._cache = cache
         self._requests = [request]
         """The one whose credentials are used, then the later ones."""

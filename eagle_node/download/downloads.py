@@ -24,7 +24,7 @@ from eagle_node.common.errors import (
     SizeMismatch,
     Unavailable,
 )
-from eagle_node.common.metrics import Metrics
+from eagle_node.common.metrics import Metrics, failure_cause
 from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, run_to_end
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import Signal
@@ -203,7 +203,7 @@ class Downloads:
             self._end(download, _cancelled(download))
 
     def _note_failure(self, download: Download, error: EagleError) -> None:
-        self._metrics.blob_failures.labels(type(error).__name__).inc()
+        self._metrics.blob_failures.labels(failure_cause(error)).inc()
         level = logging.INFO if isinstance(error, Denied | DiskFailure) else logging.WARNING
         log.log(level, "fetching %s failed: %s", download.digest, error)
         is_spoiled = isinstance(error, DigestMismatch | DiskFailure | NoProgress | SizeMismatch)
@@ -253,11 +253,16 @@ class _Sources:
         """The outcome tells whether the seeders' refusals were about them."""
         refusals = self._peers.client.refusals if self._peers is not None else Refusals()
         question = self._download.request.question
+        trace = self._download.trace
+        trace.parent = None
+        trace.uses_origin = True
         try:
             await self._origin.fetch(self._download)
         except Denied as error:
             refusals.origin_refused(question, error)
             raise
+        finally:
+            trace.uses_origin = False
         refusals.served(question)
 
     async def _fetch_from_peers(self) -> bool:
@@ -285,6 +290,7 @@ class _Sources:
 
     def _note_fallback(self, error: Unavailable) -> None:
         log.warning("%s: %s; falling back to the registry", self._download.digest, error)
+        self._download.trace.note_change(f"{error}; falling back to the registry")
         self._metrics.fallbacks.labels("registry").inc()
         self._fell_back.notify()
 

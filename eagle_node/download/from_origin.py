@@ -219,14 +219,23 @@ class OriginFetch:
 
     async def _fill(self, writer: Writer, stream: ResumingStream) -> None:
         file = writer.file
+        trace = self._download.trace
 
         def write(data: memoryview) -> None:
             self._parallelism.received += len(data)
-            writer.write(data, is_from_origin=True)
+            trace.origin_writers += 1
+            try:
+                writer.write(data, is_from_origin=True)
+            finally:
+                trace.origin_writers -= 1
 
         while before := writer.left:
             await self._scheduler.pause(self._download)
-            await stream.copy(before, write, unit=file.layout.piece_size, in_thread=file.run)
+            began = monotonic()
+            try:
+                await stream.copy(before, write, unit=file.layout.piece_size, in_thread=file.run)
+            finally:
+                trace.note_origin_bytes(before - writer.left, began)
             self._scheduler.record_bytes(before - writer.left)
 
 

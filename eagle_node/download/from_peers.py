@@ -29,6 +29,7 @@ from eagle_node.download.plan import PlanFollower
 from eagle_node.download.roots import RootFetch
 from eagle_node.download.seeders import MAX_HOLDERS, Peers, Torrents, find_holders
 from eagle_node.download.swarm import Swarm
+from eagle_node.download.trace import SourceUse
 from eagle_node.peer.protocol import Child, Header
 from eagle_node.peer.receiver import Disconnected, Missing, Transfer
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
@@ -123,7 +124,9 @@ class PeerSource:
                 return
             torrents = self._torrents_for(header)
             if torrents is not None:
+                self._download.trace.awaits_whole_blob = True
                 await roots.wait_finished()  # a torrent needs the whole blob at the seeder
+                self._download.trace.awaits_whole_blob = False
             plan = PlanFollower(self._peers.tracker, self._peers.own_node, file)
             plan.seeder = header.node.node_id
             tasks.start(plan.run(), name="plan")
@@ -145,6 +148,10 @@ class PeerSource:
             return
         plan.seeder = answer.header.node.node_id
         credentials = self._swarm.credentials_for(answer.source.address)
+        trace = self._download.trace
+        trace.parent = answer.header.node
+        trace.uses_torrent = True
+        began = monotonic()
         try:
             await torrents.download(self._download, answer.header, root, credentials, plan)
             log.debug("%s: BitTorrent has sent it", self._download.digest)
@@ -152,6 +159,10 @@ class PeerSource:
             raise
         except Unavailable as error:
             log.info("%s: BitTorrent does not send it: %s", self._download.digest, error)
+            trace.note_change(f"BitTorrent does not send it: {error}")
+        finally:
+            trace.uses_torrent = False
+            trace.torrent = SourceUse(self._download.received, began, monotonic())
 
     async def _fetch_range(self, run: ByteRange) -> None:
         holders = await self._holders_of(run)
@@ -198,6 +209,7 @@ class _Stripes:
         self._swarm = swarm
         self._peers = swarm.peers
         self._file = swarm.download.file
+        self._trace = swarm.download.trace
         self._tasks = tasks
         self._roots = roots
         self._plan = plan
@@ -238,6 +250,9 @@ class _Stripes:
         parents = self._parents()
         wanted = [_Stripe(i, len(parents), parent) for i, parent in enumerate(parents) if parent]
         over = [each for each, task in self._receiving.items() if each not in wanted or task.done()]
+        if wanted and any(not self._receiving[each].done() for each in over):
+            names = ", ".join(dict.fromkeys(str(each.parent.address) for each in wanted))
+            self._trace.note_change(f"the plan has changed: from {names} now")
         if ended := [self._receiving.pop(each) for each in over]:
             for task in ended:
                 task.cancel()
@@ -255,6 +270,7 @@ class _Stripes:
         is_wrong = isinstance(error, WrongPiece)
         is_unreachable = isinstance(error, Unreachable)
         log.log(logging.WARNING if is_wrong else logging.INFO, "%s: %s", self._file.digest, error)
+        self._trace.note_change(str(error))
         peers.metrics.fallbacks.labels("parent").inc()
         if is_wrong:
             peers.metrics.piece_hash_failures.inc()
@@ -277,11 +293,12 @@ class _Stripes:
             stripe.parent.address, file, child, is_alive=is_alive
         )
         try:
-            async with transfer:
-                async for _ in file.changed.changes(_WINDOW_TICK_S):
-                    await self._request_more(transfer, stripe)
-                    if not transfer.pending() and self._swarm.next_wanted(self._run) is None:
-                        return
+            with self._trace.receiving(stripe.parent, transfer, stripe.index):
+                async with transfer:
+                    async for _ in file.changed.changes(_WINDOW_TICK_S):
+                        await self._request_more(transfer, stripe)
+                        if not transfer.pending() and self._swarm.next_wanted(self._run) is None:
+                            return
         except DiskFailure:
             raise
         except (Unavailable, WrongPiece) as error:

@@ -194,7 +194,7 @@ class DownloadManager:
         if self.cache.is_whole(blob.digest) and is_usable:
             return
         with await self.open(await self.request(blob, credentials)) as opened:
-            await opened.wait_whole()
+            await opened.wait_whole(is_for_this_host=True)
         if blob.digest not in self.cache:
             raise _no_space(self.cache, blob)
 
@@ -223,21 +223,25 @@ class OpenBlob:
     def __exit__(self, *_: object) -> None:
         self._cache.release(self.file)
 
-    def download(self) -> Download:
-        """The download that fetches what the file's cursors want. It is started if none runs."""
+    def download(self, *, is_for_this_host: bool = False) -> Download:
+        """The download that fetches what the file's cursors want. It is started if none runs.
+
+        ``is_for_this_host`` makes this node a host of the blob's roll-out.
+        """
         downloads = self._manager.downloads
         download = downloads.of(self.file) or downloads.start(self.request, file=self.file)
         download.add_client(self.request)
+        download.trace.is_for_this_host |= is_for_this_host
         return download
 
-    async def wait_whole(self) -> None:
+    async def wait_whole(self, *, is_for_this_host: bool = False) -> None:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
         while not self._is_whole:
             if self.file.is_windowed:
                 raise _no_space(self._cache, self.request.blob)
             try:
                 with self.file.cursor(Reading.FETCH, self.file.range, is_whole=True):
-                    await self._wait_for(self.download())
+                    await self._wait_for(self.download(is_for_this_host=is_for_this_host))
             except EagleError as error:
                 await self.reopen(error, has_served=False)
         await self._cache.commit(self.file)

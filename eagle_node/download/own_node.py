@@ -103,6 +103,27 @@ class OwnNode:
         """IP addresses of the other members; empty without a cluster."""
         return self.cluster.other_hosts() if self.cluster is not None else frozenset()
 
+    def live_members(self) -> list[NodeInfo] | None:
+        """The live nodes of the gossip; None while this node looks for its cluster.
+
+        Gossip does not tell isolation groups, so they have this node's.
+        """
+        if self.cluster is None:
+            return []
+        if not self.cluster.has_joined:
+            return None
+        return [
+            NodeInfo(
+                node_id=each.node_id,
+                host=each.address.host,
+                port=each.address.port,
+                zone=each.meta.zone,
+                group=self._config.isolation_group,
+                seeder=Role.SEEDER in each.meta.roles,
+            )
+            for each in self.cluster.members().values()
+        ]
+
     def shares(self, registry: str) -> bool:
         """Whether the name ``registry`` means the same registry on other nodes.
 

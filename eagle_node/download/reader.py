@@ -75,7 +75,7 @@ class BlobReader:
             if not request.is_whole and not blob.file.is_trusted:
                 raise Unverifiable(f"no digest proves a range of {request.blob} yet")
             if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
-                await blob.wait_whole()
+                await blob.wait_whole(is_for_this_host=True)
             on_failure.pop_all()
         return reader
 
@@ -143,7 +143,9 @@ class BlobReader:
         fruitless = 0
         while cursor.unread.length:
             needs_download = file.lacks(cursor) or not file.is_trusted
-            download = self._blob.download() if needs_download else None
+            download = None
+            if needs_download:
+                download = self._blob.download(is_for_this_host=cursor.is_whole)
             before = cursor.offset
             await file.run(self._copy, file, cursor, write)
             if not cursor.unread.length:

@@ -179,6 +179,7 @@ class RootFetch:
     def _give_up(self, source: RootSource, error: EagleError) -> None:
         reason = str(error) if str(source.address) in str(error) else f"{source}: {error}"
         log.info("%s: %s", self._download.digest, reason)
+        self._download.trace.note_change(reason)
         kind = Unreachable if isinstance(error, Unreachable) else Unavailable
         self._swarm.seeders.failed(source, kind(reason))
 
@@ -212,6 +213,7 @@ class RootFetch:
                         swarm.peers.client.refusals.served(swarm.request.question, reply.age_s)
                         await swarm.begin(source, reply)
                         self.answer = Answer(source, reply)
+                        self._download.trace.seeder = reply.node
                         self._download.notify()
                         patience.renew()
                     case Roots() if has_header:

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Self
 
+from msgspec import Struct
+
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import root_of, slots_of
 from eagle_node.common import patience
@@ -151,6 +153,13 @@ class Receiver:
         return connection
 
 
+class _Meter(Struct):
+    """What the thread of a transfer tells the event loop."""
+
+    received: int = 0
+    is_working: bool = False
+
+
 class Transfer:
     """Fills writers from one peer, in the order of `request`; an async context manager.
 
@@ -175,6 +184,22 @@ class Transfer:
         self._running: asyncio.Task[None] | None = None
         self._batches: deque[tuple[int, float]] = deque(maxlen=8)
         """Bytes and seconds of the latest ones."""
+        self._meter = _Meter()
+
+    @property
+    def received(self) -> int:
+        """Bytes of pieces that have arrived."""
+        return self._meter.received
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether pieces are on their way."""
+        return bool(self._queue)
+
+    @property
+    def is_working(self) -> bool:
+        """Whether its thread has bytes to handle, and so does not wait for the peer."""
+        return self._meter.is_working
 
     async def __aenter__(self) -> Self:
         return self
@@ -217,12 +242,14 @@ class Transfer:
                 self._batches,
                 self._child,
                 self._is_alive,
+                self._meter,
             )
             is_reusable = False
             try:
                 await start_thread(download.run, self._queue)
                 is_reusable = True
             finally:
+                self._meter.is_working = False
                 self._receiver.release(self._peer, connection, is_reusable=is_reusable)
         self._running = None
 
@@ -239,7 +266,9 @@ class _Download:
         batches: deque[tuple[int, float]],
         child: Child | None,
         is_alive: Callable[[], bool],
+        meter: _Meter,
     ) -> None:
+        self._meter = meter
         self._child = child
         self._is_alive = is_alive
         self._receiver = receiver
@@ -329,6 +358,7 @@ class _Download:
             batch = self._buffer[: min(length, pieces * piece_size)]
             self._fill(batch)
             self._traffic.count_received(self._file.digest, self._peer, len(batch))
+            self._meter.received += len(batch)
             try:
                 writer.write(batch)
             except WrongPiece as error:
@@ -363,6 +393,7 @@ class _Download:
     # Judging the peer
 
     def _wait(self, count: int) -> None:
+        self._meter.is_working = False
         began = monotonic()
         self._connection.wait_readable(count, _POLL_S)
         waited_s = min(monotonic() - began, _POLL_S)  # this process may have been paused
@@ -376,6 +407,7 @@ class _Download:
             raise Unavailable(f"node {self._peer} sent {what} in {self._slow_s:.0f} s")
 
     def _note_bytes(self, count: int) -> None:
+        self._meter.is_working = True
         self._silent_s = 0.0
         self._slow_bytes += count
         if self._slow_bytes * self._receiver.active >= MIN_PROGRESS:

@@ -25,7 +25,7 @@ from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.common.threads import start_thread
 from eagle_node.peer.lag import LagReporter, UploadWatch
 from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, check_version
-from eagle_node.peer.traffic import PeerTraffic
+from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
@@ -92,8 +92,12 @@ class Sender:
             files = await self._cache.open_for_upload(request.digest, request.size)
             try:
                 upload.watch.follow(request, files)
+                if request.child is not None:
+                    upload.state.child = request.child.node_id
+                    self._traffic.uploads.add(upload.state)
                 return await start_thread(upload.run, request, files)
             finally:
+                self._traffic.uploads.discard(upload.state)
                 for file in files:
                     self._cache.release(file, is_upload=True)
 
@@ -123,6 +127,7 @@ class _Upload:
         watch: UploadWatch,
     ) -> None:
         self.watch = watch
+        self.state = UploadState()
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
@@ -170,6 +175,7 @@ class _Upload:
                     return file
             if coming is None:
                 raise Unavailable("it does not have these pieces")
+            self.state.phase = UploadPhase.STARVED
             if coming.wait_hashes(span, WAITING_S) is None:
                 self._send_frame(Frame.WAITING)
 
@@ -182,6 +188,7 @@ class _Upload:
                 raise Unavailable("its pieces were replaced")
             self._send_frame(Frame.HASHES, hashes)
         while cursor.unread.length:
+            self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
             if data := file.read(cursor, buffer[FRAME_HEAD.size :], WAITING_S):
                 if not file.is_verified and not _has_root(file, request):
                     raise Unavailable("its pieces were replaced")
@@ -202,7 +209,9 @@ class _Upload:
         limit = self._traffic.upload
         while data:
             step = data[: limit.step(len(data))]
+            self.state.phase = UploadPhase.LIMITED if limit.rate else UploadPhase.SENDING
             limit.take_blocking(len(step))
+            self.state.phase = UploadPhase.SENDING
             self._connection.write(step)
             data = data[len(step) :]
 

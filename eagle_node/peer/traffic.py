@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -25,6 +26,25 @@ class PeerBytes(Struct, frozen=True):
     sent: Counter[tuple[Digest, Address]]
 
 
+class UploadPhase(enum.Enum):
+    """What the thread of an upload does."""
+
+    STARVED = enum.auto()
+    """It waits for pieces that are still on their way to this node."""
+    READING = enum.auto()
+    LIMITED = enum.auto()
+    SENDING = enum.auto()
+    """It writes, or waits for the next request."""
+
+
+class UploadState(Struct, eq=False):
+    """An upload to a child of a plan. Its thread sets the phase."""
+
+    child: str = ""
+    """Its node id."""
+    phase: UploadPhase = UploadPhase.SENDING
+
+
 class Limits(Struct, frozen=True, kw_only=True):
     """The limits for all traffic with other hosts, in bytes/s; 0: unlimited."""
 
@@ -43,6 +63,8 @@ class PeerTraffic:
         """Downloads from origins draw from it too."""
         self.on_change: list[Callable[[], None]] = []
         """Called after `change`."""
+        self.uploads: set[UploadState] = set()
+        """Those that have a thread. Only the event loop uses the set."""
         self._lock = threading.Lock()
         self._recent = PeerBytes(Counter(), Counter())
 

@@ -52,8 +52,8 @@ STALL_TIMEOUT_S = 1800.0
 """A job fails after this time without progress. Harbor has the same timeout."""
 MISSING_TIMEOUT_S = 60.0
 """A target fails if no tracker knows it for this long. A restart takes less."""
-_MAX_EMPTY_POLLS = 20
-"""A new job fails after so many polls in which no tracker lists a node."""
+_MAX_FIRST_POLLS = 20
+"""A new job waits for so many polls until a tracker lists all live nodes."""
 _POLL_S = 1.0
 """The targets' reports are polled at this interval."""
 _NEEDS_KEY = f"it takes jobs of other nodes only with a cluster key; {GET_A_KEY}"
@@ -169,6 +169,15 @@ class JobProgress:
         self._seen_at = dict.fromkeys(self.targets, now)
         self._progressed_at = now
 
+    def add(self, nodes: Sequence[NodeInfo], now: float) -> None:
+        """Make those of ``nodes`` targets that are none yet."""
+        for each in nodes:
+            if each.node_id not in self.targets:
+                self._seen_at[each.node_id] = now
+                self.targets[each.node_id] = PreheatTarget(
+                    node=each.node_id, address=each.host, state="pending", blobs=0, have_bytes=0
+                )
+
     def update(
         self, reports: Mapping[NodeId, TaskReport], live: Collection[NodeId] | None, now: float
     ) -> None:
@@ -222,6 +231,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     models: Models
     tracker: TrackerClient
     node: Callable[[], NodeInfo]
+    members: Callable[[], Sequence[NodeInfo] | None]
+    """The live nodes of the gossip; None while this node looks for its cluster."""
     config: Config
     trust: Trust
     worker: PreheatWorker
@@ -325,10 +336,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             async with self._slots:
                 await self._update(number, state="running")
                 task = await self._prepare(self._jobs[number], options)
-                if self.node().node_id in task.targets:
-                    self.worker.start(task, options.credentials)
                 try:
-                    await self._until_ended(number, task)
+                    await self._until_ended(number, task, options.credentials)
                 finally:
                     self.worker.cancel(task.id)
                     self._tasks.spawn(self.tracker.cancel_task(task.id), name="preheat-task-cancel")
@@ -409,27 +418,52 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         )
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:
-        """The address of each selected node."""
-        for left in reversed(range(_MAX_EMPTY_POLLS)):  # at least this node will announce
+        """The address of each selected node.
+
+        After a restart a tracker knows only some nodes. A live one that it still lacks after a
+        while is selected too, so the job cannot succeed without it.
+        """
+        known: dict[NodeId, NodeInfo] = {}
+        for left in reversed(range(_MAX_FIRST_POLLS)):
+            members = self.members()
+            known = {each.node_id: each for each in (*(members or ()), self.node())}
             try:
-                if known := await self.tracker.nodes():
+                listed = {each.node_id: each for each in await self.tracker.nodes()}
+                is_complete = members is not None and known.keys() <= listed.keys()
+                known |= listed
+                if is_complete:
                     break
             except Unavailable as error:
                 if not left:
                     raise
                 log.debug("preheat job %d: %s", job.id, error)
             await asyncio.sleep(_POLL_S)
-        found = parse_selection(job.nodes).of(known, group=self.node().group, key=job.image)
+        if self.members() is None:
+            raise Unavailable("this node is still looking for its cluster; start the job again")
+        found = self._selected(job, list(known.values()))
         if not found:
             raise Unavailable(f"none of the {len(known)} nodes matches {job.nodes}")
         return {node.node_id: node.host for node in found}
 
-    async def _until_ended(self, number: int, task: PreheatTask) -> None:
-        """Renew the task until all targets have ended. Raises `Unavailable` if one fails."""
+    def _selected(self, job: PreheatJob, nodes: Sequence[NodeInfo]) -> list[NodeInfo]:
+        return parse_selection(job.nodes).of(nodes, group=self.node().group, key=job.image)
+
+    async def _until_ended(self, number: int, task: PreheatTask, credentials: Credentials) -> None:
+        """Renew the task until all targets have ended. Raises `Unavailable` if one fails.
+
+        Matching nodes that appear meanwhile become targets too, unless the job is for a share.
+        """
+        is_share = parse_selection(self._jobs[number].nodes).percent < 100
         progress = JobProgress(self._jobs[number].targets, len(task.blobs), monotonic())
         while True:
-            reports, live = await self._poll(task)
             own = self.node().node_id
+            if own in task.targets:
+                self.worker.start(task, credentials)
+            reports, nodes = await self._poll(task)
+            live = None if nodes is None else {node.node_id for node in nodes}
+            if nodes is not None and not is_share:
+                progress.add(self._selected(self._jobs[number], nodes), monotonic())
+                task = replace(task, targets=tuple(progress.targets))
             reports.pop(own, None)
             if (report := self.worker.report(task.id)) is not None:
                 reports[own] = report
@@ -440,7 +474,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def _poll(self, task: PreheatTask) -> tuple[dict[NodeId, TaskReport], set[NodeId] | None]:
+    async def _poll(
+        self, task: PreheatTask
+    ) -> tuple[dict[NodeId, TaskReport], list[NodeInfo] | None]:
         """The targets' reports, and the live nodes: None if no tracker answers."""
         if not self.trust.believes_nodes:
             refusal = TaskReport(
@@ -450,7 +486,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         reports = {}
         try:
             reports = await self.tracker.add_task(task)
-            return reports, {node.node_id for node in await self.tracker.nodes()}
+            return reports, await self.tracker.nodes()
         except Unavailable as error:
             log.debug("preheat task %s: %s", task.id, error)
             return reports, None

@@ -148,7 +148,9 @@ async def _send_blob(
         async with BodyWriter(request, response) as client:
 
             def write(data: memoryview, source: Source) -> None:
+                progress.is_writing = True
                 client.write(data)
+                progress.is_writing = False
                 progress.served(source, len(data))
 
             for part in body:

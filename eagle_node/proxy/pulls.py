@@ -34,6 +34,7 @@ _RETRY_FACTOR = 4
 """Multiplies the idle time after a failed blob: docker retries after 5, 10 and 15 s."""
 _MAX_PULLS = 256
 """Pulls that are tracked at a time. Beyond that, the oldest is reported early."""
+_MAX_REQUESTED = 1024
 _MAX_AGENT_LENGTH = 64
 _NO_LIBRARY = "unknown/None; "
 """What huggingface_hub puts before its own name, unless another library has called it."""
@@ -41,7 +42,9 @@ CLIENT_GONE = "the connection was closed"
 NODE_STOPPED = "this node was stopped"
 
 
-class _Pull(Struct, eq=False):
+class Pull(Struct, eq=False):
+    """The requests of one client for one image. Only this module changes it."""
+
     image: str
     repository: Repository
     client: tuple[str, str]
@@ -56,7 +59,11 @@ class _Pull(Struct, eq=False):
     errors: dict[str, str] = {}
     """The error of each tag or digest. A successful retry removes it."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
-    active_requests: int = 0
+    requested: set[str] = set()
+    """Tag, manifests and blobs that the client has asked for."""
+    responses: list[ResponseProgress] = []
+    """Those that run."""
+    ended: ImagePull | None = None
     manifests: int = 0
     """Number of responses with a manifest body."""
     blobs: int = 0
@@ -65,11 +72,16 @@ class _Pull(Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
 
 
-class ResponseProgress(Struct):
+class ResponseProgress(Struct, eq=False):
     """Counts the bytes of one response of a pull."""
 
     metrics: Metrics
-    pull: _Pull
+    pull: Pull
+    reference: str = ""
+    """The tag or digest."""
+    started_at: float = field(default_factory=monotonic)
+    is_writing: bool = False
+    """Whether it waits for the client to take bytes."""
     size: int = 0
     """Bytes of the body that were sent."""
     error: str = ""
@@ -106,7 +118,9 @@ class Pulls:
         self._metrics = metrics
         self._on_pull = on_pull
         self._idle_s = idle_s
-        self._pulls: list[_Pull] = []
+        self.on_begin: list[Callable[[Pull], None]] = []
+        """Called with each pull at its first request."""
+        self._pulls: list[Pull] = []
         """Oldest first."""
         self._abort_reason = CLIENT_GONE
         """The reason that is reported for an aborted response."""
@@ -118,7 +132,7 @@ class Pulls:
     def close(self) -> None:
         """End all pulls. Those with active requests have failed."""
         for pull in list(self._pulls):
-            self._end(pull, NODE_STOPPED if pull.active_requests else "")
+            self._end(pull, NODE_STOPPED if pull.responses else "")
 
     @contextmanager
     def manifest(
@@ -142,7 +156,7 @@ class Pulls:
         """Track a blob request for the duration of the block."""
         client = _client(request)
         if blob.url_path:  # a file by URL belongs to no image, and is not reported
-            yield ResponseProgress(self._metrics, _Pull("", blob.repository, client))
+            yield ResponseProgress(self._metrics, Pull("", blob.repository, client))
             return
         pull = (
             self._find(client, blob.repository, blob.digest)
@@ -169,7 +183,7 @@ class Pulls:
 
     def _find(
         self, client: tuple[str, str], repository: Repository, reference: str | None = None
-    ) -> _Pull | None:
+    ) -> Pull | None:
         """The client's latest pull from a repository that ``reference`` belongs to."""
         for pull in reversed(self._pulls):
             matches = pull.client == client and pull.repository == repository
@@ -177,16 +191,21 @@ class Pulls:
                 return pull
         return None
 
-    def _begin(self, client: tuple[str, str], name: str, repository: Repository) -> _Pull:
+    def _begin(self, client: tuple[str, str], name: str, repository: Repository) -> Pull:
         if len(self._pulls) >= _MAX_PULLS:
             self._end(self._pulls[0])
-        self._pulls.append(_Pull(name, repository, client))
-        return self._pulls[-1]
+        pull = Pull(name, repository, client)
+        self._pulls.append(pull)
+        for listener in self.on_begin:
+            listener(pull)
+        return pull
 
     @contextmanager
-    def _track(self, pull: _Pull, reference: str) -> Iterator[ResponseProgress]:
-        progress = ResponseProgress(self._metrics, pull)
-        pull.active_requests += 1
+    def _track(self, pull: Pull, reference: str) -> Iterator[ResponseProgress]:
+        progress = ResponseProgress(self._metrics, pull, reference)
+        pull.responses.append(progress)
+        if len(pull.requested) < _MAX_REQUESTED:
+            pull.requested.add(reference)
         try:
             yield progress
         except EagleError as error:
@@ -196,7 +215,7 @@ class Pulls:
             progress.error = self._abort_reason
             raise
         finally:
-            pull.active_requests -= 1
+            pull.responses.remove(progress)
             pull.last = monotonic()
             if progress.error:
                 pull.errors[reference] = progress.error
@@ -204,21 +223,21 @@ class Pulls:
                 pull.errors.pop(reference, None)
             self._request_ended(pull)
 
-    def _request_ended(self, pull: _Pull) -> None:
-        if pull.active_requests or pull not in self._pulls:
+    def _request_ended(self, pull: Pull) -> None:
+        if pull.responses or pull not in self._pulls:
             return
         if pull.blobs and pull.manifests and not (pull.missing or pull.errors):
             self._end(pull)
         elif pull.timer is None:
             self._start_timer(pull, self._idle_s)
 
-    def _start_timer(self, pull: _Pull, wait_s: float) -> None:
+    def _start_timer(self, pull: Pull, wait_s: float) -> None:
         pull.timer = asyncio.get_running_loop().call_later(wait_s, self._end_if_idle, pull)
 
-    def _end_if_idle(self, pull: _Pull) -> None:
+    def _end_if_idle(self, pull: Pull) -> None:
         """End the pull if it has been idle for long enough. Each pull has one timer."""
         pull.timer = None
-        if pull.active_requests:
+        if pull.responses:
             return
         idle_s = self._idle_s * (_RETRY_FACTOR if pull.manifests and pull.errors else 1)
         left_s = pull.last + idle_s - monotonic()
@@ -227,7 +246,7 @@ class Pulls:
         else:
             self._end(pull)
 
-    def _end(self, pull: _Pull, error: str = "") -> None:
+    def _end(self, pull: Pull, error: str = "") -> None:
         self._pulls.remove(pull)
         if pull.timer is not None:
             pull.timer.cancel()
@@ -240,6 +259,7 @@ class Pulls:
             served_from=ServedFrom(**pull.sent),
             error=next(iter(pull.errors.values()), error),
         )
+        pull.ended = ended
         if pull.manifests or pull.is_model or ended.error not in ("", CLIENT_GONE):
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)

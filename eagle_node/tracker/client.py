@@ -255,6 +255,16 @@ class TrackerClient:
         body = encode(TaskClaim(node_id=node, reports=tuple(reports)))
         return await self._call(url, "/v1/preheat-tasks/claim", list[PreheatTask], body)
 
+    async def ask_aside(self, path: str, kind: type[T], body: bytes = b"", *, key: str) -> T:
+        """Call the first tracker for ``key`` about something that no pull needs.
+
+        A failure starts no back-off, so it moves no plan. Raises `Unavailable`.
+        """
+        order = self.order(key)
+        if not order:
+            raise _no_answer(())
+        return await self._call(order[0], path, kind, body, backs_off=False)
+
     async def _ask_first(
         self, path: str, kind: type[T], body: bytes = b"", key: str = "", skips_failed: bool = False
     ) -> T:
@@ -321,7 +331,14 @@ class TrackerClient:
         return ""
 
     async def _call(
-        self, url: str, path: str, kind: type[T], body: bytes, wait_s: float = 0.0
+        self,
+        url: str,
+        path: str,
+        kind: type[T],
+        body: bytes,
+        wait_s: float = 0.0,
+        *,
+        backs_off: bool = True,
     ) -> T:
         """POST ``body``, or GET if it is empty. The tracker may take ``wait_s`` longer."""
         from aiohttp import ClientError
@@ -349,14 +366,15 @@ class TrackerClient:
                 status.retry_at = 0.0
                 return self._trust.accept(decode(answer, kind))
         except (ClientError, TimeoutError) as error:
-            self._back_off(url, error_text(error))
+            if backs_off:
+                self._back_off(url, error_text(error))
             raise Unavailable(f"tracker {url}: {error_text(error)}") from error
         except Malformed as error:
             raise Unavailable(f"tracker {url}: {error}") from error
         why = f"status {response.status}"
         with suppress(Malformed):
             why += f": {decode(answer, _ProblemDetail).detail[:_MAX_DETAIL]}"
-        if response.status >= 500:
+        if response.status >= 500 and backs_off:
             self._back_off(url, why)
         raise Unavailable(f"tracker {url}: {why}")
 

@@ -49,21 +49,20 @@ groups:
           summary: "A registry is down or limits the rate; pulls use its cached answers"
           description: "eagle-node status on any node names it. Answers get too old after --stale-if-error."
       - alert: EagleSavesLittle
-        expr: sum(rate(eagle_served_bytes_total{source="registry"}[1h])) / sum(rate(eagle_served_bytes_total[1h])) > 0.5 and sum(rate(eagle_served_bytes_total[1h])) > 1e6
+        expr: sum(rate(eagle_registry_bytes_total[1h])) / sum(rate(eagle_served_bytes_total[1h])) > 0.5 and sum(rate(eagle_served_bytes_total[1h])) > 1e6
         for: 1h
         labels:
           severity: info
         annotations:
-          summary: "Most of what clients get comes straight from registries"
+          summary: "Registries send more than half as much as clients get"
           description: "Seeders or trackers are out of reach, or limits are too tight: eagle-node doctor on a node."
       - alert: EagleMembersDead
-        expr: max(eagle_members{state="dead"}) > 0
-        for: 10m
+        expr: max(increase(eagle_member_deaths_total[15m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} nodes are dead"
-          description: "eagle-node tui, page 2, lists them first."
+          summary: "A node was declared dead within the last 15 minutes"
+          description: "eagle-node tui, page 2, lists dead nodes first."
       - alert: EagleNodeSlow
         expr: eagle_gossip_health_score > 2
         for: 15m

@@ -54,6 +54,7 @@ WAVE = {
     "freeze": "stop one node during the wave",
     "elected": "nodes elect seeders and trackers",
     "warm": "the first node holds the image already",
+    "watched": "ask for the roll-out each second, as the dashboard does",
 }
 """Fields of `Scenario` that are options."""
 SHARED = {

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from eagle_node.common.tasks import background
 from tests.bench import sink
 from tests.bench.usage import cpu_seconds, main_thread_cpu_seconds, peak_rss_mib, touch_memory
 from tests.bench.wave_faults import NO_ANSWER, Fault, faults
@@ -181,6 +182,8 @@ class Wave:
             if scenario.cores:
                 for pid in self._live_pids():
                     await limits.enter_async_context(cpu_limit(scenario.cores, pid))
+            if scenario.watched:
+                await limits.enter_async_context(background(self._watch(), name="watch"))
             pulls = await self._pull_all(direct.took)
         after = await self._counters()
         for pull, client in zip(pulls, self._clients, strict=True):
@@ -209,6 +212,15 @@ class Wave:
             elections=after.term - before.term if scenario.counts_elections else None,
             moved_leases=after.epoch - before.epoch if scenario.counts_elections else None,
         )
+
+    async def _watch(self) -> None:
+        node = self.nodes[-1]
+        while True:
+            with suppress(AssertionError, *NO_ANSWER):
+                await node.status()
+                for rollout in (await node.api("/v1/rollouts"))["rollouts"][:1]:
+                    await node.api(f"/v1/rollouts/{rollout['id']}")
+            await asyncio.sleep(1)
 
     async def _start_nodes(self) -> None:
         """Without elections the first node is seeder, and tracker unless that is killed."""

@@ -59,6 +59,8 @@ class Scenario:
     """The nodes have a cluster key."""
     warm: bool = False
     """The first node holds the image already."""
+    watched: bool = False
+    """The last node is asked for the roll-out each second, as by a dashboard."""
     runtime: str = "http"
     """The nodes' clients: ``http``, ``containerd``, or ``discard``, which does not hash."""
     congestion_control: str = CONGESTION_CONTROL

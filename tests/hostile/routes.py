@@ -16,6 +16,7 @@ from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.protocol import Call
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.webhooks import Webhooks
+from eagle_node.rollouts.service import serve_board
 from eagle_node.tracker.server import TrackerServer
 from tests.support.node import Node
 
@@ -24,9 +25,11 @@ LISTENERS = ("--bind", "127.0.0.1", "--webhook-listen", "127.0.0.1:0")
 _PARTS = {
     "action": "pin",
     "digest": "sha256:" + "0" * 64,
+    "id": "1",
     "job": "1",
     "node": "n1",
     "path": "v1/status",
+    "rollout": "1",
 }
 
 
@@ -49,9 +52,11 @@ def routes() -> Iterator[HttpRoute]:
         yield HttpRoute("seeder", "POST", call.PATH)
     probes = web.Application()
     serve_probes(probes, RateLimit(0))
+    tracker = TrackerServer(Config(), Metrics(), None).app()
+    serve_board(tracker)
     apps: dict[str, web.Application] = {
         "peer": probes,
-        "tracker": TrackerServer(Config(), Metrics(), None).app(),
+        "tracker": tracker,
         "webhook": Webhooks(cast(PreheatService, None), [], token=None, nodes="seeders").app(),
     }
     for listener, app in apps.items():

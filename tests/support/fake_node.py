@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cached_property
 from itertools import count
 from random import Random
 from typing import Self
@@ -11,11 +13,23 @@ from msgspec.structs import replace
 
 from eagle_node.api import schema
 from eagle_node.api.events import EventLog
+from eagle_node.api.rollouts import (
+    Bottleneck,
+    PullExplanation,
+    PullExplanations,
+    PullSource,
+    PullWait,
+    Rollout,
+    Rollouts,
+    SourceChange,
+)
 from eagle_node.api.routes import BlobQuery, ImageQuery, Route
 from eagle_node.api.schema import Event, PreheatJob, PreheatTarget, ServedFrom, Setting
 from eagle_node.api.server import ApiError, Forwarder, build_api
 from eagle_node.common.metrics import Metrics
+from eagle_node.rollouts.board import Board
 from tests.support import MIB
+from tests.support.simulated_wave import SimulatedWave, node_id
 
 IMAGES = (
     "docker.io/library/nginx:1.27",
@@ -25,10 +39,6 @@ IMAGES = (
     "docker.io/library/postgres:17",
     "ghcr.io/acme/search-indexer:8f3c2d1",
 )
-
-
-def node_id(n: int) -> str:
-    return f"{Random(n).getrandbits(128):032x}"
 
 
 def problem(level: str, text: str) -> schema.NodeProblem:
@@ -53,6 +63,10 @@ class FakeNode:
         self.has_key = self.has_served = True
         self.error: Exception | None = None
         """What `status` raises."""
+        self.tracker_error: Exception | None = None
+        """What `rollouts` raises."""
+        self.now = 22
+        self.wave_bytes = 800 * MIB
         self.others: dict[str, str | ApiError] = {}
         """The API's URL of other nodes, or the error of a request for them."""
         self.changes: list[object] = []
@@ -136,6 +150,31 @@ class FakeNode:
 
     async def transfers(self) -> schema.Transfers:
         return schema.Transfers(transfers=tuple(self.transfer_rows))
+
+    @cached_property
+    def board(self) -> Board:
+        """One roll-out has ended, and `wave` has run for 22 seconds."""
+        board = Board()
+        earlier = SimulatedWave(board, IMAGES[0], min(4, len(self.members)), 68 * MIB, start=-300)
+        self.wave = SimulatedWave(board, IMAGES[3], len(self.members), self.wave_bytes)
+        for now in range(-300, -280):
+            earlier.report(now)
+        for now in range(2, self.now + 1, 1 if len(self.members) < 100 else 10):
+            self.wave.report(now)
+        return board
+
+    async def rollouts(self) -> Rollouts:
+        if self.tracker_error:
+            raise self.tracker_error
+        return self.board.rollouts(self.now)
+
+    async def rollout(self, name: str) -> Rollout:
+        if (found := self.board.rollout(name, self.now)) is None:
+            raise ApiError(f"there is no roll-out {name}", status=404)
+        return found
+
+    async def pulls(self) -> PullExplanations:
+        return PullExplanations(pulls=(replace(PULL, id=2, image=IMAGES[1]), PULL))
 
     async def history(self) -> schema.History:
         """A burst of pulls that began two minutes ago."""
@@ -284,6 +323,8 @@ def _summary(member: schema.MemberStatus, n: int) -> schema.NodeSummary:
         id=member.id,
         served_from=ServedFrom(cache=n * 700 * MIB, peers=peers, registry=registry),
         registry_bytes=registry,
+        peer_download_bytes=peers,
+        peer_upload_bytes=peers,
         in_rate=n % 7 * 9 * MIB,
         out_rate=n % 5 * 11 * MIB,
         cache_used_bytes=(3 + n % 17) << 30,
@@ -334,6 +375,44 @@ _RUNNING = PreheatJob(
 )
 _DONE = replace(_RUNNING, id=7, image=IMAGES[0], nodes="all", state="succeeded")
 JOBS = (_RUNNING, replace(_DONE, size_bytes=68 * MIB, targets=_DONE.targets[:1]))
+
+
+def _wait(cause: str, shares: Sequence[float], name: str = "") -> PullWait:
+    bottleneck = Bottleneck(cause=cause, name=name)
+    return PullWait(bottleneck=bottleneck, seconds=sum(shares) / 2, shares=tuple(shares))
+
+
+def _source(name: str, mib: int, start_s: float, stop_s: float) -> PullSource:
+    rate, is_origin = int(mib * MIB / (stop_s - start_s)), "." in name
+    return PullSource(
+        name=name, is_origin=is_origin, bytes=mib * MIB, rate=rate, start_s=start_s, stop_s=stop_s
+    )
+
+
+PULL = PullExplanation(
+    id=1,
+    image=IMAGES[3],
+    client="containerd/v2.1.0",
+    state="done",
+    age_s=95.0,
+    seconds=20.0,
+    served_from=ServedFrom(cache=12 * MIB, peers=310 * MIB, registry=31 * MIB),
+    conclusion="Of 20.0 s for 353.0 MiB, it waited 58 % for the link of eu-1-web-0000.",
+    waits=(
+        _wait("link", [0] * 2 + [0.9] * 26 + [0] * 12, name="eu-1-web-0000"),
+        _wait("origin", [0] * 28 + [1] * 9 + [0] * 3),
+        _wait("client", [0] * 2 + [0.1] * 26 + [0] * 9 + [1] * 3, name="us-1-web-0002"),
+        _wait("permission", [1] * 2 + [0] * 38),
+    ),
+    sources=(_source("eu-1-web-0000", 310, 1.0, 14.0), _source("registry.example", 31, 14.0, 18.5)),
+    changes=(
+        SourceChange(
+            at_s=14.0,
+            digest="sha256:" + "5e" * 32,
+            reason="node 10.0.0.1:14301 does not answer; falling back to the registry",
+        ),
+    ),
+)
 
 
 def event(kind: str, text: str = "", subject: str = "s") -> Event:

@@ -12,12 +12,13 @@ from textual.widgets import Button
 from eagle_node.api.schema import Status
 from eagle_node.api.server import ApiError
 from eagle_node.common.errors import UsageError
-from tests.support.fake_node import EVENTS, IMAGES, FakeNode, event, node_id, problem
+from tests.support.fake_node import EVENTS, IMAGES, FakeNode, event, problem
+from tests.support.simulated_wave import node_id
 from tests.tui.driver import dashboard
 
 
 async def test_digits_brackets_tab_and_clicks_change_the_page() -> None:
-    async with dashboard("3") as ui:
+    async with dashboard("4") as ui:
         steps = {"]": "images", "tab": "blobs", "[": "images", "shift+tab": "transfers"}
         for key, page in steps.items():
             await ui.press(key)
@@ -30,7 +31,7 @@ async def test_keys_work_while_the_help_shows_them() -> None:
     async with dashboard() as ui:
         await ui.press("f1")
         assert "everywhere" in ui.text
-        await ui.press("3")
+        await ui.press("4")
         assert ui.app.page.id == "transfers"
         assert "everywhere" not in ui.text
 
@@ -74,10 +75,10 @@ async def test_the_current_row_stays_visible_after_sorting() -> None:
 async def test_enter_shows_the_details_of_a_row() -> None:
     async with dashboard() as ui:
         for page, fact in (
-            ("3", ui.node.transfer_rows[0].digest[:40]),
-            ("5", list(ui.node.blob_rows)[-1][:40]),
-            ("6", "10.0.0.3: no space left: 120 MiB free, 240"),
-            ("7", "setting-changed"),
+            ("4", ui.node.transfer_rows[0].digest[:40]),
+            ("6", list(ui.node.blob_rows)[-1][:40]),
+            ("7", "10.0.0.3: no space left: 120 MiB free, 240"),
+            ("8", "setting-changed"),
         ):
             await ui.poll(page)
             await ui.press("enter")
@@ -88,24 +89,24 @@ async def test_enter_shows_the_details_of_a_row() -> None:
 
 
 async def test_the_keys_of_a_row_do_nothing_in_an_empty_table() -> None:
-    async with dashboard("5", FakeNode(blobs=0)) as ui:
+    async with dashboard("6", FakeNode(blobs=0)) as ui:
         await ui.press("enter", *"pevy")
         assert "the cache is empty" in ui.text
         assert (ui.app.screen.is_modal, ui.node.changes) == (False, [])
 
 
 async def test_an_image_leads_to_its_blobs_and_back() -> None:
-    async with dashboard("4") as ui:
+    async with dashboard("5") as ui:
         await ui.press("enter")
         await ui.shows("7 blobs with")
         await ui.press("escape")
         assert ui.app.page.id == "images"
-        await ui.poll("5")
+        await ui.poll("6")
         assert len(ui.table.rows) == 40
 
 
 async def test_an_image_is_pinned_preheated_and_evicted() -> None:
-    async with dashboard("4") as ui:
+    async with dashboard("5") as ui:
         await ui.press("p")
         await ui.until(lambda: "⚑" in ui.row)
         await ui.press("n", "ctrl+u", *"node=us-1-web-0005", "enter")
@@ -117,7 +118,7 @@ async def test_an_image_is_pinned_preheated_and_evicted() -> None:
 
 
 async def test_an_image_shows_which_nodes_have_it() -> None:
-    async with FakeNode() as other, dashboard("4") as ui:
+    async with FakeNode() as other, dashboard("5") as ui:
         ui.node.others = {node_id(0): other.url, node_id(2): other.url}
         await ui.press("d")
         await ui.shows("us-1-web-0002  4/4 layers")
@@ -125,7 +126,7 @@ async def test_an_image_shows_which_nodes_have_it() -> None:
 
 
 async def test_evicting_a_blob_needs_confirmation() -> None:
-    async with dashboard("5") as ui:
+    async with dashboard("6") as ui:
         await ui.press("down", "e", "enter")
         assert (ui.app.screen.is_modal, ui.node.changes) == (False, [])
         digest = ui.table.rows[1].digest
@@ -135,7 +136,7 @@ async def test_evicting_a_blob_needs_confirmation() -> None:
 
 
 async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
-    async with dashboard("5") as ui:
+    async with dashboard("6") as ui:
         await ui.press("down", "p")
         await ui.until(lambda: "⚑" in ui.row)
         await ui.press("e", "y")
@@ -144,7 +145,7 @@ async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
 
 async def test_the_node_searches_and_sorts_blobs() -> None:
     """Brackets in a search are no markup."""
-    async with dashboard("5", FakeNode(blobs=900)) as ui:
+    async with dashboard("6", FakeNode(blobs=900)) as ui:
         assert "first 500 shown" in ui.text
         await ui.poll(*"oO/postgres")
         assert "150 blobs with 'postgres'" in ui.text
@@ -161,12 +162,12 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
         await ui.shows("through us-1-web-0002, esc: back")
         assert ui.app.page.id == "node"
         assert "production / us-1-web-0005" in ui.text
-        await ui.poll("5")
+        await ui.poll("6")
         assert len(ui.table.rows) == 3
         await ui.press("escape")
         assert ui.app.page.id == "cluster"
         assert "through" not in ui.text
-        await ui.poll("5")
+        await ui.poll("6")
         assert len(ui.table.rows) == 40
         ui.node.events.publish(event("blob-added", "the newest"))
         await ui.until(lambda: ui.app.node.events[-1].text == "the newest")
@@ -205,7 +206,7 @@ async def test_duplicate_node_names_get_an_id_suffix() -> None:
 
 
 async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
-    async with dashboard("8") as ui:
+    async with dashboard("9") as ui:
         await ui.press("enter", "ctrl+u", *"soon", "enter")
         await ui.shows("is not a size")
         await ui.press("c", "ctrl+u", *"3145728")
@@ -217,7 +218,7 @@ async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
 
 
 async def test_a_preheat_job_is_started_and_cancelled() -> None:
-    async with dashboard("6") as ui:
+    async with dashboard("7") as ui:
         await ui.press(*"nnginx", "enter", "enter", "enter")
         await ui.until(lambda: len(ui.table.rows) == 3)
         assert ui.node.changes == [("nginx", "all", "")]
@@ -226,7 +227,7 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
 
 
 async def test_events_follow_until_the_cursor_moves_up() -> None:
-    async with dashboard("7") as ui:
+    async with dashboard("8") as ui:
         for n in range(30):
             ui.node.events.publish(event("blob-added", f"blob {n}"))
         await ui.shows("blob 29")
@@ -241,7 +242,7 @@ async def test_events_follow_until_the_cursor_moves_up() -> None:
 
 async def test_the_level_filter_hides_less_severe_events() -> None:
     """A failed pull is an error."""
-    async with dashboard("7") as ui:
+    async with dashboard("8") as ui:
         ui.node.events.publish(event("image-pulled"))
         ui.node.events.publish(event("image-failed"))
         await ui.shows("12 lines · info and above")
@@ -251,7 +252,7 @@ async def test_the_level_filter_hides_less_severe_events() -> None:
 
 
 async def test_details_replace_control_characters() -> None:
-    async with dashboard("7") as ui:
+    async with dashboard("8") as ui:
         ui.node.events.publish(event("hostile", "GET /\x1b[2J\x1b]0;title\x07 200"))
         await ui.shows("hostile")
         await ui.press("enter")
@@ -283,10 +284,10 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
     """Its action keys are hidden and ignored, and the client refuses too."""
     async with dashboard(read_only=True) as ui:
         for page, keys, name in (
-            ("4", "penPE", "Evict"),
-            ("5", "pev", "Evict"),
-            ("6", "nx", "New job"),
-            ("8", ("c", "enter"), "Change"),
+            ("5", "penPE", "Evict"),
+            ("6", "pev", "Evict"),
+            ("7", "nx", "New job"),
+            ("9", ("c", "enter"), "Change"),
         ):
             await ui.poll(page)
             await ui.press(*keys)
@@ -309,11 +310,11 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
         await ui.poll()
         assert "since 09:30:00: what you see is 1 min 15 s old. no node answers" in ui.text
         assert "✖ not reachable" in ui.text.splitlines()[0]
-        assert "93 %" in ui.text
+        assert "67 % from peers" in ui.text
         assert "● ready" not in ui.text
         assert re.findall(r"(\w+) [\d.]+ MiB/s", ui.text) == ["peak", "peak"]
         assert ui.text.count("MiB/s") == 2
-        for keys in ("3", "2", "jjjd"):
+        for keys in ("4", "2", "jjjd"):
             await ui.press(*keys)
             assert "B/s" not in ui.text
         assert "in –, out –" in ui.text

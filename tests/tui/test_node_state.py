@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import Blobs, Event
-from tests.support.fake_node import JOBS, SETTINGS, FakeNode, node_id
+from tests.support.fake_node import JOBS, SETTINGS, FakeNode
+from tests.support.simulated_wave import node_id
 
 FAKE = FakeNode()
 TRANSFER = FAKE.transfer_rows[1]

@@ -9,7 +9,7 @@ from eagle_tui.pages import PAGES
 from eagle_tui.palette import PALETTES
 
 from tests.tui.driver import dashboard
-from tests.tui.pictures import GOLDENS, PICTURES, README, Picture, drawn, readme_picture
+from tests.tui.pictures import FIRST_PAGE, GOLDENS, PICTURES, Picture, drawn, first_page_picture
 
 WINDOW_COLOURS = {"#292929", "#c5c8c6", "#ff5f57", "#febc2e", "#28c840", "#d9d9d9"}
 """Those of the frame that Rich draws around an SVG."""
@@ -30,9 +30,9 @@ async def test_dialogs_and_other_sizes_match_their_goldens(name: str) -> None:
     assert text == (GOLDENS / f"{name}.txt").read_text()
 
 
-async def test_the_readme_picture_is_up_to_date() -> None:
-    picture = await readme_picture()
-    assert picture == README.read_text()
+async def test_the_picture_of_the_first_page_is_up_to_date() -> None:
+    picture = await first_page_picture()
+    assert picture == FIRST_PAGE.read_text()
     assert len(picture) < 150_000
     assert "url(http" not in picture
 

@@ -16,6 +16,17 @@ from tests.support.terminal import terminal
 PROGRAM = (sys.executable, "-m", "eagle_node")
 
 
+@pytest.mark.slow
+async def test_the_demo_shows_a_wave_to_its_end(tmp_path: Path) -> None:
+    async with terminal(tmp_path, [*PROGRAM, "demo", "--tui", "--nodes=3", "--size=4M"]) as screen:
+        await screen.shows("3 running", "the bottleneck is the download limit of oslo-02")
+        await screen.shows("3 done", "1.00 copies from origin")
+        await screen.type("w")
+        await screen.shows("% for the origin")
+        await screen.type("q", "q")
+        await screen.shows("verified blobs", "[0]")
+
+
 async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None:
     """Keys work at 80x24, a restart of the node is shown, and Ctrl-C quits."""
     async with (
@@ -28,7 +39,7 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
         assert max(len(line) for line in shown.splitlines()) <= 80
         await screen.type("2")
         await screen.shows("● 1 alive", "◆ web-1")
-        await screen.type("8")
+        await screen.type("9")
         await screen.shows("upload-limit")
         await screen.type("?")
         await screen.shows("everywhere", "Command palette")

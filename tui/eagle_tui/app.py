@@ -25,7 +25,7 @@ from textual.widgets import ContentSwitcher, Footer, Input
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import EagleError
 from eagle_tui import frame, text
-from eagle_tui.dialogs import Details, Dialog, Facts, Help
+from eagle_tui.dialogs import Details, Dialog, Explanation, Facts, Help
 from eagle_tui.node_state import NodeState, Wanted, error_text
 from eagle_tui.palette import DARK, LIGHT, palettes
 from eagle_tui.widgets import Canvas, Column, VirtualTable, set_subtitle
@@ -67,6 +67,10 @@ class Page(Vertical):
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
         """Hide and disable the actions in `CHANGES` if the client is read-only."""
         return not (self.node.api.read_only and action in self.CHANGES)
+
+    def explained(self) -> tuple[str, str]:
+        """The node whose pulls ``w`` explains, and the image to begin with; empty: the latest."""
+        return self.node.id, ""
 
     def enter(self) -> None:
         """Set the focus when the page becomes visible."""
@@ -228,6 +232,7 @@ class Commands(Provider):
             if each.show and app.page.check_action(each.action, ()):
                 run = partial(app.page.run_action, each.action)
                 yield f"{app.page.title}: {each.description}", f"key {each.key}", run
+        yield "Why was a pull slow?", "key w", app.action_explain
         yield "Light or dark", "key t", app.action_toggle_theme
         for name in palettes():
             yield f"Theme: {name}", "", partial(setattr, app, "theme", name)
@@ -255,6 +260,7 @@ class Dashboard(App[None]):
     VERTICAL_BREAKPOINTS = [(0, "-short"), (40, "-tall")]  # noqa: RUF012
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("?,f1", "help", "Help"),
+        Binding("w", "explain", "Why slow?"),
         Binding(":", "palette", "Command palette", show=False, key_display=": ctrl+p"),
         Binding("!", "problems", "Problems", show=False),
         Binding("t", "toggle_theme", "Light, dark", show=False),
@@ -275,10 +281,11 @@ class Dashboard(App[None]):
         *,
         clock: Callable[[], float] = monotonic,
         theme: str = DARK,
+        first_page: str = "node",
     ) -> None:
         super().__init__(driver_class=_browser_driver() if "TEXTUAL_DRIVER" in os.environ else None)
         self.pages = {name: kind(id=name) for name, kind in pages.items()}
-        self.page = self.pages["node"]
+        self.page = self.pages[first_page]
         """The visible page."""
         self.wanted = Wanted(self.page.DOCUMENTS)
         self.first = NodeState(api, self.wanted, clock)
@@ -289,6 +296,7 @@ class Dashboard(App[None]):
         self._shown_at = 0.0
         self._top = Canvas(lambda cells, _: [frame.top_bar(self.node, cells)], id="top")
         self._tabs = frame.PageTabs([page.title for page in self.pages.values()])
+        self._tabs.current = self.page.title
         self._banner = Canvas(lambda cells, _: frame.banner(self.node, cells), id="banner")
         for name, palette in palettes().items():
             self.register_theme(palette.theme(name))
@@ -299,7 +307,7 @@ class Dashboard(App[None]):
         yield self._top
         yield self._tabs
         yield self._banner
-        yield ContentSwitcher(*self.pages.values(), initial="node")
+        yield ContentSwitcher(*self.pages.values(), initial=self.page.id)
         yield Footer(compact=True, show_command_palette=True)
 
     def on_mount(self) -> None:
@@ -372,6 +380,12 @@ class Dashboard(App[None]):
             what = each.text.removeprefix(f"{each.subject}: ")
             facts.append((f"{each.level}: {each.subject}", f"{what}\n→ {each.remedy}\n"))
         self.push_screen(Details("problems", facts or [("", "none")]))
+
+    def action_explain(self) -> None:
+        """Open a dialog that says where the time of the recent pulls went."""
+        node_id, image = self.page.explained()
+        api = self.node.api if node_id == self.node.id else self.first.api.of_node(node_id)
+        self.push_screen(Explanation(api, image))
 
     def action_interrupt(self) -> None:
         """Quit. With selected text it raises `SkipAction` instead, so that the key copies."""

@@ -1,28 +1,36 @@
-"""Dialogs: confirmation, input, details and help."""
+"""Dialogs: confirmation, input, details, help, and the explanation of a pull."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest
+from textwrap import wrap
 from typing import ClassVar, TypeVar
 
 from rich.table import Table
 from rich.text import Text
 from textual import events
 from textual.app import ComposeResult
-from textual.binding import BindingType
+from textual.binding import Binding, BindingType
 from textual.containers import Horizontal, Vertical, VerticalScroll
 from textual.content import Content
 from textual.screen import ModalScreen
 from textual.widget import Widget
 from textual.widgets import Button, Input, Label, Static
 
+from eagle_node.api.client import ApiClient
+from eagle_node.api.rollouts import PullExplanation
+from eagle_node.common.errors import EagleError
+from eagle_tui import pulls
+from eagle_tui.node_state import error_text
 from eagle_tui.text import Line, Style, fit, line, plain
-from eagle_tui.widgets import Canvas
+from eagle_tui.widgets import Canvas, set_subtitle, set_title
 
 R = TypeVar("R")
 Facts = Iterable[tuple[str, str]]
 """Labels and their values."""
+_POLL_S = 1.0
 
 
 class Dialog(ModalScreen[R]):
@@ -99,6 +107,62 @@ class Details(Dialog[None]):
     def on_click(self) -> None:
         """A click anywhere closes the dialog."""
         self.dismiss()
+
+
+class Explanation(Dialog[None]):
+    """The timeline of one pull through the node at ``api``; at first the latest of ``image``."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        ("escape,enter,q,w", "dismiss", "Close"),
+        Binding("left,h", "step(1)", "Earlier", priority=True),
+        Binding("right,l", "step(-1)", "Later", priority=True),
+    ]
+
+    def __init__(self, api: ApiClient, image: str) -> None:
+        self._canvas = Canvas(self._lines)
+        super().__init__(VerticalScroll(self._canvas, classes="explanation"), "pulls", "esc closes")
+        self._api = api
+        self._image = image
+        self._pulls: tuple[PullExplanation, ...] = ()
+        self._at = 0
+        self._notice = "asking the node …"
+
+    def on_mount(self) -> None:
+        """Poll while it is open: the pull may still run."""
+        self.run_worker(self._poll(), name="pulls")
+
+    def action_step(self, steps: int) -> None:
+        """Show an earlier pull; a later one for a negative number."""
+        self._at = max(0, min(self._at + steps, len(self._pulls) - 1))
+        self._show()
+
+    async def _poll(self) -> None:
+        while True:
+            try:
+                self._take((await self._api.pulls()).pulls)
+            except EagleError as error:
+                self._notice = f"▲ {error_text(error)}"
+            self._show()
+            await asyncio.sleep(_POLL_S)
+
+    def _take(self, found: tuple[PullExplanation, ...]) -> None:
+        """Stay with the same pull."""
+        numbers = [each.id for each in found]
+        shown = self._pulls[self._at].id if self._pulls else None
+        self._at = numbers.index(shown) if shown in numbers else pulls.latest(found, self._image)
+        self._pulls = found
+        self._notice = "" if found else "No client has pulled through this node since its start."
+
+    def _show(self) -> None:
+        if self._pulls:
+            set_title(self._box, pulls.subject(self._pulls[self._at], self._box.size.width - 4))
+            place = f"{len(self._pulls) - self._at} of {len(self._pulls)}"
+            set_subtitle(self._box, Content(f"← {place} → · esc closes"))
+        self._canvas.redraw()
+
+    def _lines(self, cells: int, _: int) -> list[Line]:
+        notice = [Style.WARN(each) for each in wrap(self._notice, max(20, cells))]
+        return notice + pulls.explanation(self._pulls[self._at], cells) if self._pulls else notice
 
 
 class Help(Dialog[None]):

@@ -37,7 +37,7 @@ VirtualTable { padding: 0; height: 1fr; scrollbar-size-vertical: 1; overflow-x: 
 VirtualTable:focus { border: round $accent; }
 Canvas { background: $background; }
 
-#saved { height: 5; }
+#served { height: 5; }
 #charts { height: 1fr; min-height: 4; max-height: 16; }
 #charts Canvas { width: 1fr; height: 1fr; padding: 0; }
 #cards { height: 5; }
@@ -60,6 +60,9 @@ Screen.-tall #tree { height: 14; }
 #job { height: 8; }
 Screen.-tall #job { height: 16; }
 
+#rates { width: 2fr; height: 1fr; }
+#causes { width: 1fr; min-width: 36; height: 1fr; }
+
 #search { height: 1; display: none; background: $panel; padding: 0 1; }
 
 ModalScreen { align: center middle; background: $background 60%; }
@@ -77,9 +80,20 @@ ModalScreen { align: center middle; background: $background 60%; }
 .dialog Horizontal { height: auto; margin-top: 1; align-horizontal: right; }
 .dialog Button { margin-left: 2; min-width: 14; height: 1; border: none; }
 .details { width: 92; }
+.explanation { width: 140; max-width: 100%; max-height: 100%; padding: 0 1; }
+Screen.-tall .explanation { padding: 1 2; }
+.explanation Canvas { height: auto; background: $surface; }
 .help { width: 84; }
 .help Canvas { height: auto; background: $surface; }
 """
+
+
+_TAB_FORMS = (
+    (" {} ", "{} ", "", " {} {} "),
+    (" {}", "{}", " ", "{}{}"),
+    (" {} ", "", "", " {} {} "),
+)
+"""From wide to narrow: a tab's key and title; the gap before the current tab, and that tab."""
 
 
 class PageTabs(Canvas):
@@ -100,11 +114,11 @@ class PageTabs(Canvas):
 
     def _tabs(self, cells: int) -> list[Line]:
         """The widest tabs that fit; on a narrow screen only the current one has its title."""
-        for label in ("{} ", "{}", ""):
+        for key, label, gap, selected in _TAB_FORMS:
             tabs = [
-                Style.SELECTED(f" {number} {(label or '{} ').format(title)}")
+                line(gap, Style.SELECTED(selected.format(number, title)))
                 if title == self.current
-                else line(Style.ACCENT(f" {number} "), label.format(title))
+                else line(Style.ACCENT(key.format(number)), label.format(title))
                 for number, title in enumerate(self._titles, start=1)
             ]
             if text.width(line(*tabs)) <= cells:

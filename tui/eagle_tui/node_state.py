@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from eagle_node.api import schema
 from eagle_node.api.client import ApiClient, ApiRefused, labels
+from eagle_node.api.rollouts import Rollout
 from eagle_node.common.errors import EagleError
 from eagle_node.common.tasks import wait_for_event
 from eagle_tui import text
@@ -34,6 +35,8 @@ class Wanted(Struct):
     documents: tuple[str, ...] = ()
     blob_search: str = ""
     blob_sort: str = "-recency"
+    rollout: str = ""
+    """The id of the one whose hosts are fetched; by default the first."""
 
 
 class NodeState:
@@ -55,6 +58,9 @@ class NodeState:
         self.summaries: dict[str, schema.NodeSummary] = {}
         self.history: schema.History | None = None
         self.transfers: dict[str, schema.TransferStatus] = {}
+        self.rollouts: tuple[Rollout, ...] = ()
+        self.rollout: Rollout | None = None
+        """One of them with its hosts."""
         self.blobs = schema.Blobs(blobs=())
         self.images: tuple[schema.ImageStatus, ...] = ()
         self.jobs: dict[int, schema.PreheatJob] = {}
@@ -70,6 +76,7 @@ class NodeState:
         self._wanted = wanted
         self._clock = clock
         self._answered_at = clock()
+        self._rollouts_at = clock()
         self._names: Mapping[str, str] | None = None
         self._woken = asyncio.Event()
 
@@ -77,6 +84,11 @@ class NodeState:
     def age_s(self) -> float:
         """Seconds since the latest status."""
         return self._clock() - self._answered_at
+
+    @property
+    def rollouts_age_s(self) -> float:
+        """Seconds since the roll-outs were fetched. They need a tracker, too."""
+        return self._clock() - self._rollouts_at
 
     @property
     def is_fresh(self) -> bool:
@@ -125,8 +137,11 @@ class NodeState:
                 self.errors["status"] = error_text(error)
             else:
                 for document in self._wanted.documents:
-                    if is_full or document in ("history", "transfers", "blobs"):
+                    if is_full or document in ("history", "transfers", "rollouts", "blobs"):
+                        asked_at = self._clock()
                         await self._fetch(document)
+                        if document in self.errors:  # a timeout costs no CPU time
+                            begun += self._clock() - asked_at
                 pause_s = min(_MAX_PAUSE_S, max(pause_s, (self._clock() - begun) * _PAUSE_FACTOR))
             self.has_changed = True
             self.polls += 1
@@ -154,6 +169,8 @@ class NodeState:
                     self.history = await api.history()
                 case "transfers":
                     self.transfers = {row.digest: row for row in (await api.transfers()).transfers}
+                case "rollouts":
+                    await self._fetch_rollouts()
                 case "blobs":
                     search = wanted.blob_search
                     sort = wanted.blob_sort
@@ -170,6 +187,15 @@ class NodeState:
             self.errors.pop(document, None)
         except EagleError as error:
             self.errors[document] = error_text(error)
+
+    async def _fetch_rollouts(self) -> None:
+        listed = (await self.api.rollouts()).rollouts
+        names = [each.id for each in listed]
+        if names:
+            wanted = self._wanted.rollout
+            self.rollout = await self.api.rollout(wanted if wanted in names else names[0])
+        self.rollouts = listed
+        self._rollouts_at = self._clock()
 
     async def follow(self) -> None:
         """Apply events, starting with the buffered ones that are new here, until cancelled."""

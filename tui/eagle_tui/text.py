@@ -13,7 +13,7 @@ from operator import itemgetter
 
 from rich.cells import cell_len, set_cell_size
 
-from eagle_node.api.schema import ServedFrom
+from eagle_node.api.schema import ClusterSummary, ServedFrom
 from eagle_node.common.text import format_size
 
 
@@ -205,6 +205,15 @@ def percent(fraction: float | None) -> str:
         return DASH
     whole = round(fraction * 100)
     return f"{min(99, max(1, whole)) if 0 < fraction < 1 else whole} %"
+
+
+def saved(summary: ClusterSummary, of: str = "") -> str:
+    """``1.2 GiB, 93 %`` and ``of``; or why the cluster has saved nothing, or ``unknown``."""
+    if (amount := summary.saved) is None:
+        return "unknown"
+    if amount < 0:
+        return f"nothing: origins sent {size(-amount)} more than clients got"
+    return f"{size(amount)}, {percent(amount / summary.served)}{of}" if summary.served else "0 B"
 
 
 _TIME_UNITS = {"d": 86400, "h": 3600, "min": 60, "s": 1}

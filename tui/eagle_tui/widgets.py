@@ -157,14 +157,17 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
     class Sorted(Message):
         """The sort order has changed."""
 
-    def __init__(self, title: str, key: Callable[[T], str], empty_text: str) -> None:
-        super().__init__()
+    def __init__(
+        self, title: str, key: Callable[[T], str], empty_text: str, id: str | None = None
+    ) -> None:
+        super().__init__(id=id)
         self.border_title = title
         self.key = key
         self.empty_text = empty_text
         self.rows: Sequence[T] = ()
         """In display order."""
         self.cursor = 0
+        self.shows_cursor = True
         self.follows = False
         """Whether the cursor stays on the last row as rows come."""
         self.sorted_by: str | None = None
@@ -263,8 +266,12 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
     def render_line(self, y: int) -> Strip:
         """Line ``y`` of the widget: 0 is the heading, which does not scroll."""
         self._drawn[y] = self._line(y)
-        is_current = y > 0 and bool(self.rows) and y - 1 + self.scroll_offset.y == self.cursor
+        is_current = self._has_cursor(y)
         return _strip(self, self._drawn[y], is_current=is_current)
+
+    def _has_cursor(self, y: int) -> bool:
+        is_row = y > 0 and bool(self.rows)
+        return self.shows_cursor and is_row and y - 1 + self.scroll_offset.y == self.cursor
 
     def _redraw(self) -> None:
         for y in range(self.size.height):
@@ -277,7 +284,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         if y and index >= len(self.rows):
             return Style.MUTED(f"  {self.empty_text}") if y == 2 and not self.rows else ()
         mark = "▌" if self.has_focus else "▏"
-        parts: list[Line | str] = [Style.ACCENT(mark) if y and index == self.cursor else " "]
+        parts: list[Line | str] = [Style.ACCENT(mark) if self._has_cursor(y) else " "]
         for column, cells in self._widths:
             cell = column.cell(self.rows[index], cells) if y else self._heading(column)
             shown = Style.TEXT(cell) if isinstance(cell, str) else cell

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import AsyncIterator
 from functools import partial
@@ -14,8 +15,9 @@ from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
 from tests.integration.tracker.support import tracker
 from tests.support import http
+from tests.support.fleet import fleet
 from tests.support.images import Image, many_layers_image
-from tests.support.node import EAGLE_NODE, Node, eagle_node
+from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_image
@@ -123,6 +125,38 @@ async def test_a_new_job_waits_for_a_tracker(here: Site[Registry]) -> None:
         await node.until_logged("preheat job 1: no tracker answers")
         async with tracker(port=port):
             await until_value(partial(api.preheat_job, 1), lambda job: job.targets)
+
+
+async def test_a_job_includes_a_node_that_its_tracker_learns_of_later(
+    here: Site[Registry],
+) -> None:
+    """So it is after a restart of the tracker."""
+    first = await here.node("a", *SLOW)
+    async with ApiClient(first.api_url) as api:
+        await api.preheat(IMAGE)
+        await until(partial(has_bytes, first))
+        late = await here.node("b", *first.pins)
+        await until_value(partial(api.preheat_job, 1), lambda job: len(job.targets) == 2)
+        await api.change("download-limit", "0")
+        job = await until_value(partial(api.preheat_job, 1), lambda now: now.state != "running")
+    assert (job.state, (await late.status())["cache"]["blobs"]) == ("succeeded", job.blobs)
+
+
+@pytest.mark.slow
+async def test_a_job_just_after_a_restart_of_the_cluster_is_for_all_its_nodes(
+    tmp_path: Path,
+) -> None:
+    async with fleet(tmp_path, 3, *cluster_key(tmp_path / "key"), blobs=1) as cluster:
+        nodes = list(cluster.nodes.values())
+        await cluster.agreed()
+        await asyncio.gather(*map(Node.terminate, nodes))
+        for node in nodes:
+            for path in (node.directory / "data").glob("tracker.sqlite*"):
+                path.unlink()
+        await asyncio.gather(*map(Node.start, nodes))
+        done = await run(command(nodes[0], IMAGE, "--json"), namespace=nodes[0].namespace)
+        assert len(decode(done.stdout, PreheatJob).targets) == 3
+        assert [status["cache"]["blobs"] for status in await cluster.statuses()] == [2] * 3
 
 
 async def test_invalid_images_nodes_and_platforms_are_reported(here: Site[Registry]) -> None:

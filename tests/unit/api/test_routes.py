@@ -31,6 +31,7 @@ async def as_documented(node: FakeNode, route: Route, **headers: str) -> Respons
     from jsonschema import Draft202012Validator  # takes half a second
 
     parts = {"digest": min(node.blob_rows), "action": "pin", "job": 8, "node": "n", "path": "p"}
+    parts["rollout"] = 2
     url, body = node.url + route.template.format(**parts), BODIES.get(route.name, {})
     answer = await request(route.method, url, json=body, headers=headers)
     responses = document()["paths"][route.template][route.method.lower()]["responses"]

@@ -6,8 +6,9 @@ import json
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from eagle_node.api.schema import Blobs, BlobStatus, Event, decode
+from eagle_node.api.schema import Blobs, BlobStatus, ClusterSummary, Event, decode
 from tests.support.fake_node import FakeNode
 
 
@@ -23,6 +24,17 @@ async def test_the_status_has_the_promised_keys() -> None:
         (status["cache"], "used_bytes limit_bytes blobs"),
     ):
         assert set(keys.split()) <= set(part)
+
+
+async def test_bytes_of_a_seeder_that_is_not_listed_are_not_saved() -> None:
+    """Without the other nodes' summaries, nothing is known."""
+    any_node = (await FakeNode().cluster()).nodes[0]
+    served = any_node.served_from.total
+    child = replace(any_node, registry_bytes=0, peer_download_bytes=served, peer_upload_bytes=0)
+    parent = replace(child, peer_upload_bytes=served)
+    assert ClusterSummary(nodes=(child,)).saved == 0
+    assert ClusterSummary(nodes=(parent, child)).saved == served
+    assert ClusterSummary(nodes=(parent, child), error="no cluster key").saved is None
 
 
 def test_keys_of_newer_nodes_are_ignored_and_those_that_older_ones_omit_have_defaults() -> None:

@@ -18,8 +18,9 @@ from eagle_node.api.server import MAX_RESPONSE_BYTES, ApiError, read_token
 from eagle_node.common.errors import BadDigest, Denied, Unavailable, UsageError
 from eagle_node.common.tracing import request_id
 from tests.support import write
-from tests.support.fake_node import IMAGES, FakeNode, event, node_id, problem
+from tests.support.fake_node import IMAGES, FakeNode, event, problem
 from tests.support.http import get, request, web_server
+from tests.support.simulated_wave import node_id
 
 CHANGE = b'{"key": "upload-limit", "value": "1"}'
 ID, TOKEN = "X-Request-Id", "s3cret"

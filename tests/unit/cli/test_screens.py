@@ -43,7 +43,7 @@ def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: 
     output = printed(status)
     for expected in (
         "● ready, up for 1 d 2 h",
-        "92 % without the registry: 358.0 MiB of 389.0 MiB",
+        "80 % from peers: 310.0 MiB of 389.0 MiB",
         "48.0 MiB cache   ▓ 310.0 MiB peers   ▒ 31.0 MiB registry",
         "last pull  3 s ago",
         "31.0 MiB from registries, 310.0 MiB from peers",
@@ -59,22 +59,22 @@ def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: 
     ("cache", "peers", "registry", "expected"),
     [
         (0, 0, 0, "nothing yet: no client has pulled through this node"),
-        (1, 1, 2, "50 % without"),
-        (0, 0, 5, "0 % without"),
-        (3, 0, 0, "100 % without"),
-        (10**6, 0, 1, "99 % without"),
-        (1, 0, 10**9, "1 % without"),
+        (1, 2, 1, "50 % from peers"),
+        (2, 0, 5, "0 % from peers"),
+        (0, 3, 0, "100 % from peers"),
+        (0, 10**6, 1, "99 % from peers"),
+        (0, 1, 10**9, "1 % from peers"),
     ],
 )
-def test_cache_and_peers_count_as_saved_and_are_not_rounded_to_0_or_100_percent(
+def test_a_node_shows_its_share_from_peers_not_rounded_to_0_or_100_percent(
     status: Status, cache: int, peers: int, registry: int, expected: str
 ) -> None:
     served = ServedFrom(cache=cache, peers=peers, registry=registry)
     output = printed(replace(status, traffic=replace(status.traffic, served_from=served)))
-    assert f"saved {expected}" in " ".join(output.split())
+    assert f"served {expected}" in " ".join(output.split())
 
 
-def test_saved_is_counted_from_the_first_start(status: Status) -> None:
+def test_served_bytes_are_counted_from_the_first_start(status: Status) -> None:
     totals = schema.Totals(
         since="2026-01-02T03:04:05Z",
         served_from=ServedFrom(cache=3 * GIB, peers=0, registry=GIB),
@@ -83,7 +83,7 @@ def test_saved_is_counted_from_the_first_start(status: Status) -> None:
         peer_upload_bytes=5 * GIB,
     )
     output = printed(replace(status, totals=totals))
-    assert "75 % without the registry: 3.0 GiB of 4.0 GiB, since 2026-01-02" in output
+    assert "0 % from peers: 0 B of 4.0 GiB, since 2026-01-02" in output
     assert "5.0 GiB to peers" in output
 
 
@@ -164,7 +164,9 @@ def test_the_cluster_screen_lists_unhealthy_nodes_first(status: Status) -> None:
     status = replace(status, cluster=replace(status.cluster, members=members))
     summary = schema.ClusterSummary(nodes=nodes, error="why")
     output = text(screen(status, summary, width=120, members=3), width=120)
-    assert "6.0 GiB, 50 % of what clients pulled" in output
+    assert "saved     unknown" in output
+    known = text(screen(status, replace(summary, error=""), width=120), width=120)
+    assert "6.0 GiB, 50 % of what clients pulled" in known
     for expected in ("3 alive, 1 dead", "disk: 1 node ", "▲ why", "and 1 more", "25 %"):
         assert expected in output
     named = [line.split()[0] for line in output.splitlines() if line.startswith("host-")]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
 from collections.abc import Iterable
 from itertools import product
 
@@ -14,7 +16,9 @@ from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
-from eagle_node.common.metrics import Format, Metrics, accepts_gzip, choose_format
+from eagle_node.cache.blob_file import WrongPiece
+from eagle_node.common.errors import DigestMismatch, EagleError, Malformed
+from eagle_node.common.metrics import Format, Metrics, accepts_gzip, choose_format, failure_cause
 from tests.support import ROOT
 
 MONITORING = ROOT / "examples" / "monitoring"
@@ -87,6 +91,25 @@ def test_alerts_and_panels_name_metrics_and_labels_that_exist() -> None:
     assert len(dict(used)) > 20
     for name, selector in used:
         assert set(re.findall(r"([a-z_]+)\s*[=!]", selector)) <= known[name] | {"instance", "job"}
+
+
+def test_every_counter_has_samples_before_its_first_event() -> None:
+    """Prometheus sees no increase from nothing to 1."""
+    counters = [each for each in Metrics().registry.collect() if each.type == "counter"]
+    assert [each.name for each in counters if not each.samples] == []
+    assert {value for _, _, value in samples(counters)} == {0}
+
+
+@pytest.mark.parametrize("error", [DigestMismatch("x"), WrongPiece("x"), Malformed("x")])
+def test_any_failure_is_counted_under_a_label_that_starts_at_zero(error: EagleError) -> None:
+    known = [labels["cause"] for _, labels, _ in samples(Metrics().blob_failures.collect())]
+    assert failure_cause(error) in known
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("promtool"), reason="it comes with the package prometheus")
+def test_the_alert_rules_pass_their_tests() -> None:
+    subprocess.run(["promtool", "test", "rules", MONITORING / "alerts_test.yml"], check=True)
 
 
 def test_every_metric_is_documented() -> None:

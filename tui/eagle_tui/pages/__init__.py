@@ -8,11 +8,13 @@ from eagle_tui.pages.cluster import ClusterPage
 from eagle_tui.pages.events import EventsPage
 from eagle_tui.pages.node import NodePage, SettingsPage
 from eagle_tui.pages.preheat import PreheatPage
+from eagle_tui.pages.rollouts import RolloutsPage
 from eagle_tui.pages.transfers import TransfersPage
 
 PAGES: dict[str, type[Page]] = {
     "node": NodePage,
     "cluster": ClusterPage,
+    "rollouts": RolloutsPage,
     "transfers": TransfersPage,
     "images": ImagesPage,
     "blobs": BlobsPage,

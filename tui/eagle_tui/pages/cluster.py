@@ -26,8 +26,7 @@ _STATES = {
 _UNKNOWN = ("? ", Style.WARN)
 _SEVERITY = {"dead": 0, "suspect": 1, "alive": 2, "left": 3}
 """Sort order: unhealthy members first."""
-_INITIALS = {"proxy": "x", "peer": "p", "seeder": "S", "tracker": "T"}
-_LEGEND = "◆ this node ★ leader ☆ voter · p peer x proxy S seeder T tracker"
+_LEGEND = "◆ this node ★ leader ☆ voter"
 
 
 def _summary(node: NodeState, cells: int) -> list[Line]:
@@ -36,6 +35,7 @@ def _summary(node: NodeState, cells: int) -> list[Line]:
         return [Style.MUTED("waiting for the node")]
     members = node.members.values()
     versions = Counter(member.version for member in members if member.version)
+    zones = Counter(member.zone or "no zone" for member in members)
     mixed = Style.WARN("▲ mixed  " if len(versions) > 1 else "")
     leases = join(
         line(Style.ACCENT(f"{name} "), node.name_of(lease.holder or "nobody", 16))
@@ -44,7 +44,7 @@ def _summary(node: NodeState, cells: int) -> list[Line]:
     facts = {
         "saved": _traffic(node),
         "problems": _common_problems(node),
-        "zones": _counted(Counter(member.zone or "none" for member in members)),
+        "zones": _counted(zones) if set(zones) != {"no zone"} else (),
         "versions": mixed + _counted(versions) or Style.MUTED(DASH),
         "leases": leases or Style.MUTED("none"),
     }
@@ -53,7 +53,9 @@ def _summary(node: NodeState, cells: int) -> list[Line]:
 
 
 def _counted(found: Counter[str]) -> Line:
-    return join(line(f"{value} ", Style.MUTED(f"{many:,}")) for value, many in found.most_common())
+    return join(
+        line(f"{value} ", Style.MUTED(f"({many:,})")) for value, many in found.most_common()
+    )
 
 
 def _health(members: Iterable[MemberStatus], cells: int) -> Line:
@@ -89,14 +91,14 @@ def _leadership(node: NodeState, cells: int) -> Line:
 def _traffic(node: NodeState) -> Line:
     """The cluster's savings, rates and cache use, or why other nodes do not report them."""
     nodes = node.summary.nodes
-    saved = node.summary.saved
-    served = node.summary.served
-    if len(nodes) < 2:
-        return Style.MUTED(node.summary.error if len(node.members) > 1 else "")
+    if node.summary.error:
+        return Style.MUTED(f"unknown: {node.summary.error}")
+    if not nodes:
+        return ()
     used = sum(n.cache_used_bytes for n in nodes)
     limit = sum(n.cache_limit_bytes for n in nodes)
     figures = [
-        line(Style.STRONG(text.size(saved)), f", {text.percent(saved / served)}" if served else ""),
+        Style.STRONG(text.saved(node.summary)),
         line(Style.MUTED("in "), node.rate(sum(n.in_rate for n in nodes))),
         line(Style.MUTED("out "), node.rate(sum(n.out_rate for n in nodes))),
         line(Style.MUTED("cache "), text.percent(used / limit) if limit else text.size(used)),
@@ -142,11 +144,11 @@ def _columns(node: NodeState) -> list[Column[MemberStatus]]:
 
     return [
         Column("state", 9, state, health),
-        Column("node", 18, name, lambda m: (m.name, m.id), grows=3, max_cells=44),
+        Column("node", 20, name, lambda m: (m.name, m.id), grows=3, max_cells=44),
         Column("address", 15, _address, _address_order, grows=1, max_cells=39, drop=3),
         *(_summary_columns(node) if len(node.summaries) > 1 else []),
         Column(
-            "roles", 7, _roles, lambda m: (-len(m.roles), m.roles), grows=2, max_cells=26, drop=1
+            "roles", 10, _roles, lambda m: (-len(m.roles), m.roles), grows=2, max_cells=26, drop=1
         ),
         Column("zone", 11, _zone, lambda m: (m.zone, m.rack), grows=1, max_cells=20),
         Column("version", 9, _version, lambda member: member.version, drop=4),
@@ -168,7 +170,7 @@ def _summary_columns(node: NodeState) -> list[Column[MemberStatus]]:
         return line(text.severity(summary.errors > 0), text.image_name(name or kind, cells - 2))
 
     return [
-        number_column("saved", 9, reported(lambda each: each.served_from.saved), text.size),
+        number_column("served", 9, reported(lambda each: each.served_from.total), text.size),
         number_column("in", 11, reported(lambda each: each.in_rate), node.rate),
         number_column("out", 11, reported(lambda each: each.out_rate), node.rate),
         number_column("cache", 6, reported(_cache_use), text.percent, drop=1),
@@ -197,13 +199,11 @@ def _address_order(member: MemberStatus) -> tuple[bool, list[str]]:
 
 
 def _roles(member: MemberStatus, cells: int) -> Line:
-    """Words where they fit, else initials. Elected roles are highlighted."""
+    """Elected roles are highlighted. Where not all fit, those that most nodes have are left out."""
+    elected = [role for role in member.roles if role in ("seeder", "tracker")]
     fits = len(" ".join(member.roles)) <= cells
-    shown = []
-    for role in member.roles:
-        style = Style.ACCENT if role in ("seeder", "tracker") else Style.MUTED
-        shown.append(style(role if fits else _INITIALS.get(role, role[:1])))
-    return join(shown, gap=" ")
+    shown = member.roles if fits or not elected else elected
+    return join((Style.ACCENT(r) if r in elected else Style.MUTED(r) for r in shown), gap=" ")
 
 
 def _zone(member: MemberStatus, cells: int) -> Line:
@@ -280,7 +280,7 @@ class ClusterPage(SearchPage[MemberStatus]):
             served = summary.served_from
             full = text.percent(_cache_use(summary))
             facts += [
-                ("saved", f"{text.size(served.saved)} of {text.size(served.total)}"),
+                ("served", f"{text.size(served.total)}, {text.size(served.peers)} from peers"),
                 ("rates", f"in {node.rate(summary.in_rate)}, out {node.rate(summary.out_rate)}"),
                 ("cache", f"{text.size(summary.cache_used_bytes)}, {full} full"),
                 ("problem", summary.problem or "none"),

@@ -1,4 +1,4 @@
-"""The first page (is this node working, and what does it save?) and the page of its settings."""
+"""The first page (is this node working, and what does it serve?) and the page of its settings."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ _LIMITS = {"in": "download-limit", "out": "upload-limit"}
 
 
 class NodePage(Page, can_focus=True):
-    """Savings, throughput, cache, transfers and events."""
+    """Served bytes, throughput, cache, transfers and events."""
 
     DOCUMENTS = ("history", "transfers", "settings")
 
     def compose(self) -> ComposeResult:
-        """The saved bytes, then three rows: charts; cache and facts; transfers and events."""
-        yield Canvas(self._saved, "saved", "saved")
+        """The served bytes, then three rows: charts; cache and facts; transfers and events."""
+        yield Canvas(self._served, "served", "served")
         with Horizontal(id="charts"):
             for direction in _LIMITS:
                 yield Canvas(partial(self._chart, direction), direction, direction)
@@ -46,13 +46,13 @@ class NodePage(Page, can_focus=True):
         """Update the titles that contain data, then redraw the panels."""
         totals = self.node.status.totals if self.node.status else None
         since = totals.since[:10] if totals else "the start"
-        set_title(self.query_one("#saved"), f"saved since {since}")
+        set_title(self.query_one("#served"), f"served since {since}")
         for direction in _LIMITS:
             self._label_chart(direction)
         super().show()
 
-    def _saved(self, cells: int, _: int) -> list[Line]:
-        """The share that the registry did not send, and the sources as a bar with a legend."""
+    def _served(self, cells: int, _: int) -> list[Line]:
+        """The share that came from peers, and the sources as a bar with a legend."""
         if (status := self.node.status) is None:
             return [(), Style.MUTED("  waiting for the node")]
         served = (status.totals or status.traffic).served_from
@@ -63,13 +63,13 @@ class NodePage(Page, can_focus=True):
                 line(Style.MUTED("Set up container runtimes:  "), "eagle-node mirror install"),
                 line(Style.MUTED("Download an image yourself: "), "eagle-node get nginx -o nginx"),
             ]
-        share = Style.STRONG(text.percent(served.saved / served.total))
-        sizes = f": {text.size(served.saved)} of {text.size(served.total)}" if cells >= 70 else ""
+        share = Style.STRONG(text.percent(served.peers / served.total))
+        sizes = f": {text.size(served.peers)} of {text.size(served.total)}" if cells >= 70 else ""
         last: Line = ()
         if last_s is not None:
             last = line(Style.MUTED("last pull "), text.ago(last_s + self.node.age_s))
         return [
-            spread(line(share, " without the registry", sizes), last, cells),
+            spread(line(share, " from peers", sizes), last, cells),
             text.served_bar(served, cells),
             join(text.served_legend(served, shares=cells < 60), gap="   "),
         ]
@@ -153,7 +153,7 @@ class NodePage(Page, can_focus=True):
         fastest = sorted(active, key=lambda row: -row.download_rate - row.upload_rate)[:rows]
         lines = [transfers.summary_line(self.node, row, cells) for row in fastest]
         if len(active) > rows > 1:
-            lines[-1] = Style.MUTED(f"and {len(active) - rows + 1} more: press 3")
+            lines[-1] = Style.MUTED(f"and {len(active) - rows + 1} more: press 4")
         return lines
 
     def _events(self, _: int, rows: int) -> list[Line]:

@@ -1,0 +1,61 @@
+# Tests of the alert rules: promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+tests:
+  - name: the first wrong digest of a node is noticed
+    interval: 1m
+    input_series:
+      - series: eagle_digest_mismatches_total{instance="a", source="peers"}
+        values: 0 0 1 1
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: EagleWrongContent
+      - eval_time: 3m
+        alertname: EagleWrongContent
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, source: peers}
+            exp_annotations:
+              summary: a has discarded content with a wrong digest from peers
+              description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob and the sender."
+
+  - name: bytes that a seeder fetches for one client are not saved
+    interval: 1m
+    input_series:
+      - series: eagle_served_bytes_total{instance="a", source="peers"}
+        values: 0+1000000000x130
+      - series: eagle_registry_bytes_total{instance="seeder"}
+        values: 0+1000000000x130
+    alert_rule_test:
+      - eval_time: 2h
+        alertname: EagleSavesLittle
+        exp_alerts:
+          - exp_labels: {severity: info}
+            exp_annotations:
+              summary: Registries send more than half as much as clients get
+              description: "Seeders or trackers are out of reach, or limits are too tight: eagle-node doctor on a node."
+
+  - name: a cluster that shares its blobs raises no alert
+    interval: 1m
+    input_series:
+      - series: eagle_served_bytes_total{instance="a", source="peers"}
+        values: 0+1000000000x130
+      - series: eagle_registry_bytes_total{instance="seeder"}
+        values: 0+100000000x130
+    alert_rule_test:
+      - eval_time: 2h
+        alertname: EagleSavesLittle
+
+  - name: the death of a node is noticed
+    interval: 1m
+    input_series:
+      - series: eagle_member_deaths_total{instance="a"}
+        values: 0 0 1x30
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: EagleMembersDead
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A node was declared dead within the last 15 minutes
+              description: eagle-node tui, page 2, lists dead nodes first.
+      - eval_time: 30m
+        alertname: EagleMembersDead
