@@ -35,7 +35,7 @@ _FAILURE_CAUSES = (
     *("Denied", "Unavailable", "Unreachable", "NoResponse", "NoProgress", "SizeMismatch"),
     *("DigestMismatch", "DiskFailure", "NoSpace", "EagleError"),
 )
-_REQUEST_KINDS = ("blob", "manifest", "file", "forward", "intercepted", "other")
+_REQUEST_KINDS = ("blob", "manifest", "file", "hub", "forward", "intercepted", "other")
 _STATUSES = ("200", "206", "401", "403", "404", "429", "499", "500", "502")
 """Rarer kinds and statuses appear with their first request."""
 _REJECTIONS = ("garbage", "version", "cluster", "key", "clear", "sealed", "forged", "malformed")

@@ -122,6 +122,7 @@ class FileSender(Struct, frozen=True):
             return web.Response(headers=headers)
         with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
             blob = await self.blob(found)
+            progress.note_blob(blob.digest)
             header = request.headers.get(hdrs.RANGE)
             is_resumed = _RESUMED.fullmatch(header or "") is not None
             if is_resumed and await self.mismatches.has_any(blob.digest):
@@ -167,7 +168,9 @@ async def send(
             body = _SteadyBody(encoded(client.write))
 
             def write(data: memoryview, source: Source) -> None:
+                progress.is_writing = True
                 body.write(data)
+                progress.is_writing = False
                 progress.served(source, len(data))
 
             async with background(body.fill_pauses(), name="steady body"):

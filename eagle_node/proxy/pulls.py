@@ -59,8 +59,8 @@ class Pull(Struct, eq=False):
     errors: dict[str, str] = {}
     """The error of each tag or digest. A successful retry removes it."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
-    requested: set[str] = set()
-    """Tag, manifests and blobs that the client has asked for."""
+    requested: set[Digest] = set()
+    """The blobs that the client has asked for."""
     responses: list[ResponseProgress] = []
     """Those that run."""
     ended: ImagePull | None = None
@@ -77,8 +77,8 @@ class ResponseProgress(Struct, eq=False):
 
     metrics: Metrics
     pull: Pull
-    reference: str = ""
-    """The tag or digest."""
+    digest: Digest | None = None
+    """Of the blob that it sends."""
     started_at: float = field(default_factory=monotonic)
     is_writing: bool = False
     """Whether it waits for the client to take bytes."""
@@ -86,6 +86,12 @@ class ResponseProgress(Struct, eq=False):
     """Bytes of the body that were sent."""
     error: str = ""
     """Why the response is incomplete; empty if it is complete."""
+
+    def note_blob(self, digest: Digest) -> None:
+        """The response is for this blob."""
+        self.digest = digest
+        if len(self.pull.requested) < _MAX_REQUESTED:
+            self.pull.requested.add(digest)
 
     def served(self, source: Source, count: int) -> None:
         """``count`` bytes of the body were sent, which came from ``source``."""
@@ -164,6 +170,7 @@ class Pulls:
             or self._begin(client, str(blob), blob.repository)
         )
         with self._track(pull, blob.digest) as progress:
+            progress.note_blob(blob.digest)
             yield progress
             if progress.size > 0:
                 pull.blobs += 1
@@ -202,10 +209,8 @@ class Pulls:
 
     @contextmanager
     def _track(self, pull: Pull, reference: str) -> Iterator[ResponseProgress]:
-        progress = ResponseProgress(self._metrics, pull, reference)
+        progress = ResponseProgress(self._metrics, pull)
         pull.responses.append(progress)
-        if len(pull.requested) < _MAX_REQUESTED:
-            pull.requested.add(reference)
         try:
             yield progress
         except EagleError as error:

@@ -166,6 +166,7 @@ class XetServer:
             if self._has_failed(session):
                 text = f"{found.file.path} of {found.commit} had wrong bytes; download it again"
                 raise Denied(text, status=410, code="DIGEST_INVALID")
+            progress.note_blob(session.blob.digest)
             with await self._files.open(found, session.blob, is_whole=True) as reader:
                 await send(request, response, reader, wanted, progress, partial(_Chunks, wanted))
         if not progress.error:

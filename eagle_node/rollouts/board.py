@@ -202,6 +202,9 @@ class Board:
                 self._remove_oldest()
         if node_id not in rollout.entries and len(rollout.entries) >= MAX_HOSTS:
             return
+        if (before := rollout.entries.get(node_id)) is not None:  # it may have paused
+            earlier_s = _seconds(entry.last_at - before.last_at + before.image.seconds)
+            entry = replace(entry, image=replace(image, seconds=max(image.seconds, earlier_s)))
         rollout.entries[node_id] = entry
         rollout.image = image.image or rollout.image
         rollout.size = max(rollout.size, image.size)

@@ -21,6 +21,7 @@ from eagle_node.common.text import format_size, without_secrets
 from eagle_node.download.download import Download
 from eagle_node.download.trace import SourceUse, Trace
 from eagle_node.proxy.pulls import Pull
+from eagle_node.registry.names import BlobRef
 from eagle_node.rollouts.waits import ORIGIN, Observer, Timeline
 
 MAX_PULLS = 50
@@ -42,8 +43,8 @@ class _Record:
         self.number = number
         self.pull = pull
         self.timeline = Timeline(pull.started_at)
-        self.traces: dict[Trace, str] = {}
-        """With the digest of each."""
+        self.traces: dict[Trace, BlobRef] = {}
+        """With the blob of each."""
         self.wait = Bottleneck(cause=Cause.PERMISSION)
         """That of the latest sample."""
 
@@ -75,7 +76,7 @@ class RecentPulls:
         for record in self._records:
             is_wanted = record.pull.ended is None and download.digest in record.pull.requested
             if is_wanted and len(record.traces) < _MAX_TRACES:
-                record.traces[download.trace] = download.digest
+                record.traces[download.trace] = download.first.blob
 
     def sample(self, now: float, downloads: Mapping[str, Bottleneck]) -> None:
         """Extend the timelines. A pause counts for the client only if a request follows it."""
@@ -104,8 +105,8 @@ class RecentPulls:
         state = "running" if pull.responses else "failed" if error or pull.errors else "done"
         waits = self._waits(record.timeline)
         changes = [
-            SourceChange(at_s=_offset(pull, each.at), digest=digest, reason=each.reason)
-            for trace, digest in record.traces.items()
+            SourceChange(at_s=_offset(pull, each.at), digest=blob.digest, reason=each.reason)
+            for trace, blob in record.traces.items()
             for each in trace.changes
         ]
         explanation = PullExplanation(
@@ -142,13 +143,13 @@ class RecentPulls:
     def _sources(self, record: _Record) -> tuple[PullSource, ...]:
         pull = record.pull
         uses: dict[tuple[str, bool], SourceUse] = {}
-        for trace in record.traces:
+        for trace, blob in record.traces.items():
             found = [
                 ((self._name_of(peer.node_id) or str(peer.address), False), use)
                 for peer, use in trace.peers().items()
             ]
             if trace.origin is not None:
-                found.append(((pull.repository.registry, True), trace.origin))
+                found.append(((blob.registry, True), trace.origin))
             if trace.torrent is not None:
                 found.append((("BitTorrent peers", False), trace.torrent))
             for key, use in found:
@@ -169,7 +170,7 @@ class RecentPulls:
 
 def _is_notable(pull: Pull) -> bool:
     """A check of a tag is not."""
-    return bool(pull.blobs or pull.manifests or pull.errors or pull.responses)
+    return bool(any(pull.sent.values()) or pull.errors or pull.responses)
 
 
 def _offset(pull: Pull, at: float) -> float:

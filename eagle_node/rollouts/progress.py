@@ -9,6 +9,7 @@ from itertools import count
 from msgspec import Struct
 
 from eagle_node.api.rollouts import MAX_TEXT, Bottleneck, Cause
+from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import total
 from eagle_node.common.text import without_secrets
 from eagle_node.common.values import Digest, short_digest
@@ -108,15 +109,21 @@ class _Blob:
 class _Image:
     """An image that this node wants, from its first download to its end."""
 
-    def __init__(self, subject: Subject, started_at: float, cached: Mapping[Digest, int]) -> None:
+    def __init__(self, subject: Subject, started_at: float) -> None:
         self.subject = subject
         self.timeline = Timeline(started_at)
         self.blobs: dict[Digest, _Blob] = {}
         """The latest download of each."""
         self.ended_at: float | None = None
-        self._cached = cached
+        self._cached: dict[Digest, int] = {}
         self._rate = _Rate(started_at)
         self._waits = _RecentWaits()
+
+    def add(self, blob: _Blob, subject: Subject, cache: BlobCache) -> None:
+        """A blob of it is downloaded. ``subject`` is its latest state: a model grows by files."""
+        self.subject = subject
+        self.blobs[blob.digest] = blob
+        self._cached = {digest: size for digest, size in subject.sizes.items() if digest in cache}
 
     def sample(self, now: float, wait: Bottleneck | None, idle: Bottleneck) -> None:
         """It ends when it is complete, or after a pause: its client has the other blobs."""
@@ -269,11 +276,9 @@ class Progress:
         running = (each for each in self._images if each.ended_at is None)
         image = next((each for each in running if each.subject.digest == subject.digest), None)
         if image is None:
-            cache = self._observer.cache
-            cached = {digest: size for digest, size in subject.sizes.items() if digest in cache}
-            image = _Image(subject, blob.trace.started_at, cached)
+            image = _Image(subject, blob.trace.started_at)
             self._images.append(image)
-        image.blobs[blob.digest] = blob
+        image.add(blob, subject, self._observer.cache)
         blob.has_image = True
 
     def _sample_uploads(self, now: float) -> None:

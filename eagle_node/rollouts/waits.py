@@ -98,8 +98,8 @@ class Observer(Struct, frozen=True, kw_only=True):
         for response in pull.responses:
             if response.is_writing:
                 waits.append(self.here(Cause.CLIENT))
-            elif response.reference in downloads:
-                waits.append(downloads[response.reference])
+            elif response.digest is not None and response.digest in downloads:
+                waits.append(downloads[response.digest])
             else:
                 waits.append(self.here(self._work()) if response.size else _PERMISSION)
         return foremost(waits) or self.here(Cause.CLIENT)

@@ -38,6 +38,8 @@ async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Pa
             assert (await ask(node, f"main/{path}", headers=READER)).body == FILES[path]
         assert hub.sent == sum(len(FILES[path]) for path in wanted)
 
+        await until_value(lambda: command(node, "rollouts"), lambda shown: "2 done" in shown)
+        assert (await command(seeder, "rollouts")).startswith(NAME)
         assert (await command(node, "images")).splitlines()[1].split()[:3] == [NAME, "main", "3/3"]
         await command(node, "images", f"{NAME}@main", "--pin")
         assert json.loads(await command(node, "images", "--json"))[0]["pinned"]
@@ -52,6 +54,7 @@ async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> Non
         node = here.nodes[0]
         await command(node, "get", NAME, "-o", str(out), "--include", "onnx/")
         assert [*files_in(out)] == ["onnx/small model+é.bin"]
+        assert (await command(node, "explain")).startswith(NAME)
         (out / "config.json").write_bytes(FILES["config.json"].upper())
         result = json.loads(await command(node, "get", NAME, "-o", str(out), "--json"))
         assert files_in(out) == FILES
