@@ -28,7 +28,7 @@ from tests.support.node import EAGLE_NODE
 from tests.support.waiting import until
 
 README = ROOT / "docs" / "rollout.svg"
-COLUMNS, ROWS = 116, 36
+COLUMNS, ROWS = 122, 36
 WIDTH, HEIGHT = 8, 18
 """Of a cell."""
 RECORDED_S = 1.0
@@ -38,7 +38,7 @@ LAST_FRAMES = 7
 """The end stays for so many frames."""
 FONTS = "ui-monospace,SFMono-Regular,Menlo,Consolas,'DejaVu Sans Mono',monospace"
 BACKGROUND = PALETTES[DARK].background
-BARS = {"━": (7, 4), "─": (8.5, 1), "█": (0, HEIGHT)}
+BARS = {"━": (7, 4), "─": (8.5, 1), "█": (-0.5, HEIGHT + 1)}
 """Top and height of the signs that fill their cell's width."""
 BARS |= {sign: (HEIGHT * (7 - n) / 8, HEIGHT * (n + 1) / 8) for n, sign in enumerate("▁▂▃▄▅▆▇")}
 SHAPES = {

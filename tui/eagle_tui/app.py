@@ -260,7 +260,7 @@ class Dashboard(App[None]):
     VERTICAL_BREAKPOINTS = [(0, "-short"), (40, "-tall")]  # noqa: RUF012
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("?,f1", "help", "Help"),
-        Binding("w", "explain", "Why slow?"),
+        Binding("w", "explain", "Why was a pull slow?", show=False),
         Binding(":", "palette", "Command palette", show=False, key_display=": ctrl+p"),
         Binding("!", "problems", "Problems", show=False),
         Binding("t", "toggle_theme", "Light, dark", show=False),

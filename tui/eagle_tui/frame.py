@@ -61,7 +61,7 @@ Screen.-tall #tree { height: 14; }
 Screen.-tall #job { height: 16; }
 
 #rates { width: 2fr; height: 1fr; }
-#causes { width: 1fr; min-width: 36; height: 1fr; }
+#causes { width: 1fr; min-width: 40; height: 1fr; }
 
 #search { height: 1; display: none; background: $panel; padding: 0 1; }
 

@@ -6,6 +6,7 @@ host's largest branch continues in its column.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -14,7 +15,7 @@ from math import inf
 from operator import itemgetter
 from typing import NamedTuple
 
-from eagle_node.api.rollouts import Cause, Rollout, RolloutHost
+from eagle_node.api.rollouts import Bottleneck, Cause, Rollout, RolloutHost
 from eagle_tui import text
 from eagle_tui.text import DASH, Line, Style, fit, join, line, spread, width
 
@@ -115,12 +116,14 @@ def causes(rollout: Rollout, cells: int, rows: int) -> list[Line]:
     """What the running hosts wait for; afterwards what all have waited for."""
     running = [host for host in rollout.hosts if host.state == "running"]
     counts = Counter(host.bottleneck for host in running or rollout.hosts if host.bottleneck)
+    room = max(1, cells - 13)
     lines = []
     for cause, count in counts.most_common(max(1, rows // 2)):
         style = Style.REGISTRY if cause.cause in _ORIGIN_CAUSES else Style.ACCENT
         style = Style.WARN if cause == rollout.bottleneck else style
-        lines.append(spread(line(str(cause)), Style.MUTED(text.count(count, "host")), cells))
-        lines.append(text.slim_bar(max(count / counts.total(), 1 / max(1, cells)), cells, style))
+        bar = text.slim_bar(max(count / counts.total(), 1 / room), room, style)
+        lines.append(line(str(cause)))
+        lines.append(spread(bar, Style.MUTED(text.count(count, "host")), cells))
     return lines
 
 
@@ -134,6 +137,9 @@ def chart(rollout: Rollout, cells: int, rows: int) -> list[Line]:
     places = [x * (count - 1) / max(1, bars - 1) for x in range(bars)]
     totals = [_between(rollout.rates, at) * rows / top for at in places]
     origins = [_between(rollout.origin_rates, at) * rows / top for at in places]
+    origins = [
+        max(own, min(total, 0.5)) if own else 0 for total, own in zip(totals, origins, strict=True)
+    ]
     return [
         _runs([_chart_cell(total - y, own - y) for total, own in zip(totals, origins, strict=True)])
         for y in reversed(range(rows))
@@ -393,11 +399,11 @@ class Tree:
         if host.state == "stale":
             return Style.WARN(f"no report for {text.span(host.age_s)}")
         if self._is_bottleneck(host):
-            return Style.WARN(f"▲ {self._rollout.bottleneck}")
+            return Style.WARN(f"▲ {_seen_from(host, self._rollout.bottleneck)}")
         if host.state == "source":
             sends = f", sends {text.rate(host.upload_rate)}" if host.upload_rate else ""
             return Style.MUTED(("fetches for others" if host.size else "has it already") + sends)
-        return Style.MUTED(str(host.bottleneck or ""))
+        return Style.MUTED(_seen_from(host, host.bottleneck))
 
     def _is_bottleneck(self, host: RolloutHost) -> bool:
         return self._rollout.bottleneck is not None and self._rollout.bottleneck.node == host.id
@@ -418,6 +424,15 @@ class Tree:
 
 def _rule(key: str, signs: str) -> Row:
     return Row(key, partial(Style.MUTED, signs))
+
+
+def _seen_from(host: RolloutHost, cause: Bottleneck | None) -> str:
+    """``its disk`` in the row of the host whose disk it is."""
+    phrase = str(cause or "")
+    if cause is None or cause.node != host.id:
+        return phrase
+    own = re.sub(rf" (of|to|on) {re.escape(cause.name)}(?= \(|$)", "", phrase)
+    return own.replace("the ", "its ", 1)
 
 
 def _trunk(lead: str) -> str:

@@ -28,6 +28,7 @@ class NodePage(Page, can_focus=True):
     """Served bytes, throughput, cache, transfers and events."""
 
     DOCUMENTS = ("history", "transfers", "settings")
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("w", "app.explain", "Why slow?")]
 
     def compose(self) -> ComposeResult:
         """The served bytes, then three rows: charts; cache and facts; transfers and events."""

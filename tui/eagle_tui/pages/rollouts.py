@@ -70,6 +70,7 @@ class RolloutsPage(TablePage[Rollout]):
 
     DOCUMENTS = ("rollouts",)
     BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("w", "app.explain", "Why slow?"),
         Binding("f", "fold", "Fold, unfold"),
         Binding("escape", "close", "Back to the list", show=False, key_display="esc"),
     ]
