@@ -38,7 +38,7 @@ LAST_FRAMES = 7
 """The end stays for so many frames."""
 FONTS = "ui-monospace,SFMono-Regular,Menlo,Consolas,'DejaVu Sans Mono',monospace"
 BACKGROUND = PALETTES[DARK].background
-BARS = {"━": (7, 4), "─": (8.5, 1), "█": (-0.5, HEIGHT + 1)}
+BARS: dict[str, tuple[float, float]] = {"━": (7, 4), "─": (8.5, 1), "█": (-0.5, HEIGHT + 1)}
 """Top and height of the signs that fill their cell's width."""
 BARS |= {sign: (HEIGHT * (7 - n) / 8, HEIGHT * (n + 1) / 8) for n, sign in enumerate("▁▂▃▄▅▆▇")}
 SHAPES = {
@@ -143,6 +143,7 @@ async def record(directory: Path) -> list[set[Part]]:
         app = Dashboard(api, PAGES, first_page="rollouts")
         async with app.run_test(size=(COLUMNS, ROWS)) as pilot:
             await until(lambda: app.node.rollouts, timeout=60)
+            app.show()
             await pilot.press("enter")
             frames: list[set[Part]] = []
             is_last = False

@@ -431,7 +431,7 @@ def _seen_from(host: RolloutHost, cause: Bottleneck | None) -> str:
     phrase = str(cause or "")
     if cause is None or cause.node != host.id:
         return phrase
-    own = re.sub(rf" (of|to|on) {re.escape(cause.name)}(?= \(|$)", "", phrase)
+    own = re.sub(rf" (of|to|on) {re.escape(cause.name)}( \(.*)?$", "", phrase)
     return own.replace("the ", "its ", 1)
 
 
