@@ -76,7 +76,7 @@ def set_subtitle(widget: Widget, subtitle: Content) -> None:
 def _strip(widget: Widget, of: Line, *, is_current: bool = False) -> Strip:
     """``of`` at the width of ``widget``, in the colours of the theme."""
     palette = palettes()[widget.app.theme]
-    base = widget.rich_style
+    base = widget.visual_style.rich_style
     if is_current:
         base += RichStyle(bgcolor=palette.cursor)
     spans = fit(of, widget.size.width)

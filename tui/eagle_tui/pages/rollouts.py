@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from math import inf
 from typing import ClassVar
 
@@ -180,7 +181,8 @@ class RolloutsPage(TablePage[Rollout]):
         reserved = _MIN_CHART_ROWS if room >= _TALL_ROWS else 0
         rows = tree.rows(room - reserved - _FRAME_ROWS)
         self.hosts.shows_cursor = self._is_open
-        self.hosts.show([Column(tree.heading, cells, lambda row, _: row.draw())], rows)
+        drawn = cache(lambda draw: draw())  # a frame asks for each row several times
+        self.hosts.show([Column(tree.heading, cells, lambda row, _: drawn(row.draw))], rows)
         needed = len(rows) + _FRAME_ROWS
         return needed if room - needed >= _MIN_CHART_ROWS else room
 
