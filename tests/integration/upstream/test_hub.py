@@ -27,4 +27,4 @@ async def test_a_file_is_read_in_bounded_ranges_of_which_only_the_first_asks_the
         ) as stream:
             while left := stream.size - stream.offset:
                 await stream.copy(left, body.extend)
-        assert (body, hub.sent, len(hub.requests)) == (CONTENT, len(CONTENT), 1)
+        assert (bytes(body), hub.sent, len(hub.requests)) == (CONTENT, len(CONTENT), 1)
