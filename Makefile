@@ -55,6 +55,12 @@ test-slow: $(STAMP) test-tools ## the tests that take minutes each
 nemesis: $(STAMP) test-tools ## pulls under ten seeded schedules of faults (root; 40 minutes)
 	$(AS_ROOT) $(BIN)/python -m tests.nemesis
 
+.PHONY: test-kubernetes
+test-kubernetes: $(STAMP) test-tools ## the chart and the packaged image in a real cluster (root, micromamba; 20 minutes)
+	@$(AS_ROOT) $(BIN)/python -m tests.kubernetes.tools
+	$(MAKE) package-image
+	$(PYTEST) tests/kubernetes $(if $(ONLY),-k '$(ONLY)') --verbose --exitfirst
+
 .PHONY: test-fresh
 test-fresh: ## the README's first commands on a bare Debian 12 and 13 (root; slow)
 	@.ci/apt-install debootstrap

@@ -25,6 +25,9 @@ settings.register_profile("same", BUSY, max_examples=40, derandomize=True)
 settings.register_profile("search", BUSY, max_examples=400)
 settings.load_profile("same")
 
+collect_ignore = ["kubernetes"]
+"""``make test-kubernetes`` installs what that suite needs, and names it."""
+
 ORDER = ("unit", "sim", "tui", "integration", "hostile")
 """Directories of tests, from instant to slow."""
 WAITING = ("integration", "hostile")

@@ -269,6 +269,15 @@ class NodeProblem(Struct, frozen=True, kw_only=True):
     remedy: Annotated[str, about("What to do.")]
 
 
+class KeptImage(Struct, frozen=True, kw_only=True):
+    """An entry of `keep` whose selector matches this host."""
+
+    name: str
+    state: Annotated[str, about("`downloading`, `kept` or `failed`; a failure is retried.")]
+    size: Annotated[int, about("Bytes; 0 while the name is not resolved.")] = 0
+    error: str = ""
+
+
 class Status(Struct, frozen=True, kw_only=True):
     """The node, its cluster, traffic and cache."""
 
@@ -284,6 +293,7 @@ class Status(Struct, frozen=True, kw_only=True):
     totals: Annotated[
         Totals | None, about("None: not kept, since the data directory cannot be written.")
     ] = None
+    kept: tuple[KeptImage, ...] = ()
     problems: Annotated[tuple[NodeProblem, ...], about("Errors first; none when all is well.")] = ()
 
 

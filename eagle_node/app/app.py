@@ -47,6 +47,7 @@ from eagle_node.peer.protocol import FetchCall, SeedCall
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.server import CallServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
+from eagle_node.preheat.keeper import Keeper
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
@@ -151,7 +152,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
-    control = NodeControl(parts, preheater, reports, reloader, clones, network, rollouts)
+    keeper = start_keeper(parts)
+    control = NodeControl(parts, preheater, reports, reloader, clones, network, rollouts, keeper)
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control)
     if config.webhook_listen is not None:
@@ -295,6 +297,29 @@ async def start_preheating(parts: Parts) -> PreheatService:
     )
 
 
+def start_keeper(parts: Parts) -> Keeper:
+    """Keep the entries of ``--keep``. Raises `UsageError` for a malformed one."""
+    cluster = parts.own.cluster
+
+    def known_blobs(name: str) -> Sequence[BlobDescriptor]:
+        image = parts.images.by_name.get(name)
+        return image.blobs if image else ()
+
+    keeper = Keeper(
+        parts.config,
+        parts.manager,
+        ManifestCache(parts.authorizations, parts.manifests),
+        parts.models,
+        known_blobs=known_blobs,
+        on_model=parts.images.record_model,
+        on_image=parts.images.record_manifest,
+        has_joined=lambda: cluster is None or cluster.has_joined,
+    )
+    if parts.config.keep:
+        parts.work["keeper"] = keeper.run
+    return keeper
+
+
 async def start_proxy(
     parts: Parts, prefetcher: Prefetcher | None, reports: PullReports, rollouts: RolloutService
 ) -> None:
@@ -334,6 +359,7 @@ async def start_proxy(
             registry_client=parts.registry,
             targets=parts.targets,
             tracer=parts.tracer,
+            models_listener=parts.listeners.get("models"),
         )
     )
 

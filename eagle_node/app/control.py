@@ -40,6 +40,7 @@ from eagle_node.common.errors import (
     error,
     warning,
 )
+from eagle_node.common.files import read_findings
 from eagle_node.common.metrics import total
 from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks, monotonic
@@ -49,7 +50,10 @@ from eagle_node.config.config import OPTIONS
 from eagle_node.config.load import disk_bytes
 from eagle_node.config.values import did_you_mean, parse_disk_size
 from eagle_node.preheat.jobs import PreheatService
+from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.health import remedy_for
+from eagle_node.registry.hub import is_model
 from eagle_node.rollouts.service import RolloutService
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.trust import GET_A_KEY, Trust
@@ -67,6 +71,7 @@ _COUNTS = {f"{role}s": count for role, count in ROLE_COUNTS.items()}
 _RATE_SAMPLES = 5
 """A rate in a summary is the average of this many samples."""
 _MAX_PROBLEM_LENGTH = 300
+_CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
 _WITHOUT_KEY = "other nodes report this only with a cluster key (eagle-node init)"
 
 
@@ -82,6 +87,7 @@ class NodeControl:
         clones: CloneWatch,
         network: NetworkMonitor,
         rollouts: RolloutService,
+        keeper: Keeper,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -90,6 +96,7 @@ class NodeControl:
         self._cache = cache
         self._preheater = preheater
         self._rollouts = rollouts
+        self._keeper = keeper
         self._started_at = monotonic()
         self._cluster = None
         if own.cluster is not None:
@@ -109,6 +116,8 @@ class NodeControl:
             configuration=reloader.problems,
             clones=clones.problems,
             network=network,
+            keeper=keeper,
+            mirror_check_file=config.mirror_check_file,
         )
         self._rates = TransferRates(parts)
         parts.work["activity"] = self._rates.run
@@ -160,6 +169,7 @@ class NodeControl:
             containerd=stores.pop(0) if parts.config.containerd_store else None,
             model_caches=tuple(stores),
             totals=parts.saved.totals(),
+            kept=self._keeper.states(),
             problems=self._problems.now(),
         )
 
@@ -437,6 +447,8 @@ class Problems(Struct, frozen=True, kw_only=True):
     configuration: Callable[[], Iterator[Finding]]
     clones: Callable[[], Iterator[Finding]]
     network: NetworkMonitor | None = None
+    keeper: Keeper | None = None
+    mirror_check_file: Path | None = None
     failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
     """The failed tasks of the context in which it is created."""
 
@@ -471,10 +483,8 @@ class Problems(Struct, frozen=True, kw_only=True):
         for failure in self.upstream.health.failures():
             if failure.registry in unusable:
                 continue
-            remedy = (
-                "correct the configuration, or check that this host reaches it (curl -v); cached "
-                "images are served meanwhile"
-            )
+            remedy = remedy_for(failure.reason) or _CHECK_REGISTRY
+            remedy += "; cached images are served meanwhile"
             yield warning(f"registry {failure.registry}", failure.reason, remedy)
         for quota in self.upstream.pull_limits.now():
             if quota.is_low:
@@ -488,17 +498,39 @@ class Problems(Struct, frozen=True, kw_only=True):
         for store in self.external_files.problems() if self.external_files else ():
             yield warning("content store", f"no blobs are offered: {store.reason}", store.remedy)
         for image, why in self.failed_pulls().items():
-            remedy = (
-                "correct the image's name or tag, or give the node the credentials for it "
-                "(--docker-config)"
-            )
+            remedy = self._image_remedy(image, why, "--docker-config")
             yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
+        yield from self._check_kept()
+        if self.mirror_check_file is not None:
+            for each in read_findings(self.mirror_check_file):
+                if each.level is not Level.OK:
+                    yield warning(each.subject, each.text, each.remedy)
         yield from self.configuration()
         if self.key_file is not None and self.key_file.error:
             remedy = "restore the file from another host before this node restarts"
             yield warning("cluster key", self.key_file.error, remedy)
         if no_key := self.trust.finding():
             yield no_key
+
+    def _check_kept(self) -> Iterator[Finding]:
+        for each in self.keeper.states() if self.keeper else ():
+            if each.error:
+                login = "token-file" if is_model(each.name) else "--preheat-docker-config"
+                remedy = self._image_remedy(each.name, each.error, login)
+                yield warning("keep", f"{each.name} cannot be kept: {each.error}", remedy)
+
+    def _image_remedy(self, image: str, why: str, login_flag: str) -> str:
+        if remedy := remedy_for(why):
+            return remedy
+        if why == self.cache.problem or why.startswith("the cache "):
+            return "make room on the disk, or raise --cache-size"
+        failing = {each.registry for each in self.upstream.health.failures()}
+        if image.partition("/")[0] in failing:
+            return _CHECK_REGISTRY
+        return (
+            "correct the image's name or tag, or give the node the credentials for it "
+            f"({login_flag})"
+        )
 
     def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
         """Check that this node and the others can reach each other's advertised addresses."""

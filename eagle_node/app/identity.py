@@ -35,6 +35,7 @@ PORT_NAMES = (
     "raft",
     "webhook",
     "metrics",
+    "models",
 )
 """The keys of ``ports.json``."""
 ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")

@@ -277,6 +277,8 @@ class Parts:
         self._listen("api", config.api_listen, "--api-listen")
         if self.runs(Role.PROXY):
             self._listen("proxy", config.proxy_listen, "--proxy-listen")
+        if self.runs(Role.PROXY) and config.models_listen is not None:
+            self._listen("models", config.models_listen, "--models-listen")
         if config.metrics_listen is not None:
             self._listen("metrics", config.metrics_listen, "--metrics-listen")
         if config.webhook_listen is not None:

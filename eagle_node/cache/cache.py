@@ -1,7 +1,8 @@
 """The cache of one node: opens, commits, evicts and scrubs blobs, within a hard limit.
 
 Partial blobs that nobody uses are evicted first, then the least recently used whole ones. A blob
-that is being read or that is pinned is never evicted.
+that is being read or that is pinned is never evicted. A protected blob is evicted last, and only
+when other programs need the disk.
 
 A new blob always gets a file. If the disk has no room or does not work, that file is in memory.
 """
@@ -115,6 +116,10 @@ class BlobCache:
         """The last work on each blob's files. The next waits for it."""
         self._pins: set[Digest] = set()
         """The pin of a missing blob applies once the blob is committed."""
+        self._protected: frozenset[Digest] = frozenset()
+        self._closed_at: dict[Digest, float] = {}
+        """The blobs that may still be in the page cache."""
+        self._page_cache_ttl_s = config.page_cache_ttl
         self._unsaved_uses: dict[Digest, int] = {}
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(files.MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
@@ -168,6 +173,8 @@ class BlobCache:
         self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
         if self._scrub_rate:
             self._tasks.spawn(self._scrub_for_ever(), name="cache scrub")
+        if self._page_cache_ttl_s:
+            self._tasks.spawn(self._drop_idle_pages(), name="page cache")
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -501,6 +508,8 @@ class BlobCache:
         """Give ``file`` to nobody any more. It is closed, unless uploads still read it."""
         digest = file.digest
         was_kept = self.is_kept(file)
+        if self._page_cache_ttl_s:
+            self._closed_at[digest] = monotonic()
         use = self._retired.pop(file, None)
         if use is None:
             use = self._open[digest].pop(file)
@@ -665,6 +674,14 @@ class BlobCache:
         self._trim()
         return True
 
+    def protect(self, digests: Iterable[Digest]) -> None:
+        """Replace the set of protected blobs, cached or not. No other blob displaces them.
+
+        Unlike pins they give way to ``--cache-reserve``, and they are forgotten at a restart.
+        """
+        self._protected = frozenset(digests)
+        self._trim()
+
     async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
         """Remove a verified blob. Returns False if it is in use or not cached.
 
@@ -678,7 +695,7 @@ class BlobCache:
         return True
 
     def _pinned_bytes(self) -> int:
-        return sum(self._blobs.get(digest, 0) for digest in self._pins)
+        return sum(self._blobs.get(digest, 0) for digest in self._pins | self._protected)
 
     def _has_users(self, digest: Digest) -> bool:
         return any(use.users for use in self._open.get(digest, {}).values())
@@ -818,6 +835,8 @@ class BlobCache:
     def _trim(self) -> None:
         """Evict unused blobs down to the limit, and until the disk's reserve is free."""
         self._evict_bytes(self._shortfall(0))
+        for digest in self._evictable(self._disk_reserve - self._free_bytes, with_protected=True):
+            self._evict(digest)
 
     def _evict_bytes(self, needed: int) -> None:
         while self._suspended and needed > 0:
@@ -838,13 +857,14 @@ class BlobCache:
         """Bytes to evict so that ``needed`` bytes fit. May be negative."""
         return max(self._excess(needed), self._disk_reserve + needed - self._free_bytes)
 
-    def _evictable(self, needed: int) -> list[Digest]:
+    def _evictable(self, needed: int, *, with_protected: bool = False) -> list[Digest]:
         """The oldest unprotected blobs that have ``needed`` bytes. They may not be enough."""
         chosen = []
         for digest, size in self._blobs.items():
             if needed <= 0:
                 break
-            if digest not in self._pins and not self._has_users(digest):
+            stays = digest in self._pins or (digest in self._protected and not with_protected)
+            if not stays and not self._has_users(digest):
                 chosen.append(digest)
                 needed -= size
         return chosen
@@ -872,6 +892,15 @@ class BlobCache:
                 if used_ns := self._unsaved_uses:
                     self._unsaved_uses = {}
                     await self._disk.run(files.save_uses, self._disk, self._root, used_ns)
+
+    async def _drop_idle_pages(self) -> None:
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            before = monotonic() - self._page_cache_ttl_s
+            for digest in [digest for digest, at in self._closed_at.items() if at < before]:
+                del self._closed_at[digest]
+                if digest not in self._open:
+                    await start_thread(files.drop_pages, self.directory(digest))
 
 
 async def _scrub(file: BlobFile, rate: int) -> bool:

@@ -253,6 +253,13 @@ def remove(disk: Disk, directory: Path) -> None:
     del data
 
 
+def drop_pages(directory: Path) -> None:
+    """Remove a blob from the page cache. It is written first: the kernel keeps dirty pages."""
+    with suppress(OSError), (directory / DATA).open("rb", buffering=0) as data:
+        os.fdatasync(data.fileno())
+        os.posix_fadvise(data.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _open(path: Path, flags: int) -> Descriptor:
     return Descriptor(os.open(path, flags | os.O_CLOEXEC, 0o666))
 

@@ -12,6 +12,7 @@
 ``keys``            ``keys`` and ``ca``; ``rotate`` is ``keys rotate``
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host
+``kubernetes``      what the pods of the Helm chart run
 ``demo``            several nodes on this machine; ``demo_registry`` is their registry
 ``node_api``        which node a command talks to
 ``output``          exit codes, JSON, tables and findings

@@ -411,6 +411,32 @@ def _mirror(parser: Parser) -> None:
             action.add("--data-dir", "DIR", "Data directory of the node (default: as in --config)")
 
 
+def _kubernetes(parser: Parser) -> None:
+    actions = parser.add_commands()
+    seconds = _between(float, 1, 86400, "a time; write 1 to 86400 seconds")
+    for name in ("prepare", "agent"):
+        actions[name].add("--state-dir", "DIR", "Directory that the node reads", required=True)
+        actions[name].add("--host", "NAME", "Read the labels of this Node object")
+    prepare = actions["prepare"]
+    prepare.add("--config", "FILE", "Configuration to complete", required=True)
+    prepare.add("--root", "DIR", "Add the CA certificates of the system in this directory")
+    prepare.add_switch("--cluster-dns", "Find nodes with this container's DNS server")
+    agent = actions["agent"]
+    agent.add("--pod", "NAME", "Set the conditions of this pod")
+    agent.add("--socket", "PATH", "Test the runtime at this CRI socket with a pull")
+    help_text = "The runtime at --socket (default: containerd)"
+    agent.add("--runtime", "NAME", help_text, choices=tuple(Runtime), default="containerd")
+    actions["untaint"].add("--taint", "KEY", "Key of the taint", required=True)
+    actions["test"].add("--pod", "NAME", "This pod, which owns the test pods", required=True)
+    for name in ("agent", "test"):
+        help_text = "Registry to test; repeatable (default: one that stands for all)"
+        actions[name].add("--registry", "NAME", help_text, action="append")
+    for name in ("untaint", "test", "wait", "uninstall"):
+        actions[name].add("--daemon-set", "NAME", "The DaemonSet", required=True)
+        help_text = "Time limit (default: 240)"
+        actions[name].add("--timeout", "SECONDS", help_text, type=seconds, default=240.0)
+
+
 def _completion(parser: Parser) -> None:
     parser.add("shell", "SHELL", "bash, zsh or fish", choices=("bash", "zsh", "fish"))
 
@@ -435,6 +461,7 @@ COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
     "preheat": ("images.preheat", _preheat),
     "keys": ("keys.keys", _keys),
     "ca": ("keys.ca", _ca),
+    "kubernetes": ("kubernetes.kubernetes", _kubernetes),
     "demo": ("demo.demo", _demo),
     "completion": ("arguments.completion", _completion),
     "man": ("arguments.man", lambda _: None),

@@ -26,6 +26,7 @@ from eagle_node.cli.node_api import RunningNode, own_client, own_url, running_no
 from eagle_node.cli.output import Exit, report
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
+from eagle_node.common.files import read_findings
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
 from eagle_node.common.tasks import RateLimit
@@ -65,7 +66,8 @@ async def _check_all(config: Config, *, runtimes: bool) -> list[Finding]:
         check_nodes(config),
         *([_check_runtimes(config, running)] if runtimes and Role.PROXY in config.roles else []),
     )
-    return [finding for group in groups for finding in group]
+    # The node repeats --mirror-check-file as warnings. The later finding has the true level.
+    return list({(each.subject, each.text): each for group in groups for each in group}.values())
 
 
 async def check_registries(config: Config) -> list[Finding]:
@@ -235,6 +237,8 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
 
 async def _check_runtimes(config: Config, running: RunningNode | None) -> list[Finding]:
     """A missing node is reported by `check_status` only."""
+    if config.mirror_check_file is not None:
+        return read_findings(config.mirror_check_file)
     files = HostFiles()
     if not (installed := installed_runtimes(files)):
         return [ok("runtimes", "no container runtime is installed on this host")]

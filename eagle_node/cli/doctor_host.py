@@ -16,7 +16,7 @@ from pathlib import Path
 
 from eagle_node.app.identity import ON_PEER_PORT
 from eagle_node.cli.node_api import RunningNode
-from eagle_node.cli.service import is_closed_to_service
+from eagle_node.cli.service import has_service, is_closed_to_service
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
@@ -76,6 +76,8 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
         yield "proxy", "--proxy-listen", config.proxy_listen
     if config.metrics_listen:
         yield "metrics", "--metrics-listen", config.metrics_listen
+    if config.models_listen:
+        yield "models", "--models-listen", config.models_listen
     if config.webhook_listen:
         yield "webhook", "--webhook-listen", config.webhook_listen
     if config.uses_bittorrent and Role.SEEDER in roles:
@@ -325,7 +327,7 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
         remedy = f"correct that; if there is no such file, {GET_A_KEY}"
         yield error("cluster key", str(failure), remedy)
         return
-    if is_closed_to_service(path):
+    if is_closed_to_service(path) and has_service():
         yield error(
             "cluster key", f"the service cannot read {path}", f"chown {SERVICE_USER} {path}"
         )

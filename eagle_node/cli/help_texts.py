@@ -269,6 +269,30 @@ Install the CA certificate in the system's trust store, and for dockerd, podman
 and others that use their own. Needs root. The proxy decrypts nothing until the
 CA is trusted.
 """,
+    "kubernetes": """What the pods of the Helm chart run
+The commands of the Helm chart's containers. They use the pod's service account.
+""",
+    "kubernetes prepare": """Complete the node's configuration
+Write config.toml with the host's zone, its labels, and its CA certificates.
+""",
+    "kubernetes agent": """Test the mirror, and report to Kubernetes
+Test the runtime with a pull, follow the host's labels, and show the node's
+state as conditions of the pod. It repeats this until it is stopped.
+""",
+    "kubernetes untaint": """Remove the start-up taint from hosts
+Remove a taint from each host whose runtime pulls through its node, and from
+each host that is older than the time limit.
+""",
+    "kubernetes test": """Test the mirror on each host with a pod
+Start a pod on each host whose image only the node of that host has.
+""",
+    "kubernetes wait": """Wait until all hosts have an image
+Wait until the pods of a DaemonSet run. The time limit is no failure.
+""",
+    "kubernetes idle": "Do nothing\nDo nothing until it is stopped.",
+    "kubernetes uninstall": """Restore the hosts' configuration
+Restart the DaemonSet's pods with mirror uninstall, and wait for them.
+""",
     "demo": """Try it: several nodes on this machine pull an image
 Start a registry and several nodes on this machine, pull an image through all
 nodes at the same time, verify it, and show where the data came from: once for

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from eagle_node.cli.node_api import read_ports
 from eagle_node.cli.output import Exit, print_json, report
 from eagle_node.common.errors import Finding, Level, UsageError
+from eagle_node.common.files import read_findings
 from eagle_node.common.net import Address
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
 from eagle_node.config.config import ENVIRONMENT_PREFIX, Config
@@ -58,6 +59,8 @@ def mirror(arguments: argparse.Namespace) -> Exit:
         raise UsageError(f"--root: {files.root} is not a directory")
     named = [Runtime(name) for name in dict.fromkeys(arguments.runtime or ())]
     if not (runtimes := named or mirrors.installed_runtimes(files)):
+        if arguments.action == "check" and (path := _node_config().mirror_check_file):
+            return report(read_findings(path), as_json=arguments.json)
         remedy = f"name one with --runtime {'|'.join(Runtime)}"
         raise UsageError(f"no container runtime is installed in {files.root}; {remedy}")
     backup, _ = system_files.read_backup(files)

@@ -8,6 +8,10 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
+from eagle_node.common.errors import Finding, warning
+
 log = logging.getLogger(__name__)
 
 
@@ -72,3 +76,19 @@ def file_version(path: Path | None) -> tuple[int, ...] | None:
         return None
     # Times alone miss a change within one tick of the kernel's clock.
     return s and (s.st_ino, s.st_mtime_ns, s.st_ctime_ns, s.st_size, s.st_mode, s.st_uid)
+
+
+class _Report(msgspec.Struct):
+    findings: list[Finding]
+
+
+def read_findings(path: Path) -> list[Finding]:
+    """The findings in the output of ``mirror check --json``, or a warning that there are none."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Report).findings
+    except OSError as error:
+        why = error.strerror
+    except msgspec.DecodeError as error:
+        why = str(error)
+    remedy = "wait for the first check; in Kubernetes, read the log of the container agent"
+    return [warning("runtime", f"the mirror has not been checked: {path}: {why}", remedy)]

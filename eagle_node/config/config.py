@@ -193,6 +193,13 @@ class Config:
         "reach the proxy can then use them (default: none)",
         example='"/root/.docker/config.json"',
     )
+    preheat_docker_config: tuple[Path, ...] = option(
+        values.PATH,
+        "Docker's config.json with credentials for preheat jobs and --keep only: clients cannot "
+        "use them; repeatable",
+        many=True,
+        example='["/etc/eagle-node/pull-secret.json"]',
+    )
     https_proxy: str = option(
         values.PROXY_URL,
         "Proxy to use for registries with https:// URLs; none = no proxy (default: HTTPS_PROXY)",
@@ -252,6 +259,12 @@ class Config:
         "Address that serves only /metrics, /healthz and /readyz, without a token (default: off)",
         example='"0.0.0.0:14305"',
     )
+    models_listen: Address | None = option(
+        values.address(14308),
+        "Address that serves only the Hugging Face mirror (/hf), for containers with a network "
+        "of their own (default: off)",
+        example='"10.0.0.1:14308"',
+    )
     webhook_listen: Address | None = option(
         values.address(14304),
         "Address for registry webhooks, which preheat pushed images (default: off)",
@@ -291,6 +304,25 @@ class Config:
         "Free space to leave on the file system, or N% of it; the cache shrinks when other "
         "programs need the space",
         default="1GiB",
+    )
+    keep: tuple[values.KeepEntry, ...] = option(
+        values.KEEP,
+        "Image or model (hf://ORG/NAME) to download and to keep from eviction; repeatable; "
+        "[[keep]] tables in the file take name, selector, docker-config, include and token-file",
+        many=True,
+        example='["ghcr.io/team/app:1.2"]',
+    )
+    labels_file: Path | None = option(
+        values.PATH,
+        "JSON object with this host's labels, for the selectors of [[keep]]; it may change while "
+        "the node runs",
+        example='"/etc/eagle-node/labels.json"',
+    )
+    page_cache_ttl: float = option(
+        values.SECONDS_OR_ZERO,
+        "Drop a blob from the kernel's page cache when it has not been used for this long, "
+        "because that memory is charged to a container; 0 = never",
+        default="0",
     )
     scrub_rate: int = option(
         values.SIZE,
@@ -334,6 +366,12 @@ class Config:
     )
     log_level: str = option(
         values.one_of("debug", "info", "warning", "error"), "Minimum log level", default="info"
+    )
+    mirror_check_file: Path | None = option(
+        values.PATH,
+        "Output of eagle-node mirror check --json, for a node in a container, which cannot test "
+        "the runtime itself; status and doctor show it",
+        example='"/run/eagle-node/mirror-check.json"',
     )
     otlp_endpoint: str = option(
         values.OTLP_URL,

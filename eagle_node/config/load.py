@@ -17,11 +17,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec import structs
+
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config import values
 from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, REPLACED_OPTIONS, Config, Option
-from eagle_node.config.values import RegistryConfig, Role, ValueType, did_you_mean
+from eagle_node.config.values import KeepEntry, RegistryConfig, Role, ValueType, did_you_mean
 
 T = TypeVar("T")
 FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
@@ -42,6 +44,14 @@ _REGISTRY_KEYS = {
     "proxy": values.PROXY_URL,
     "plain-http-storage": values.SWITCH,
 }
+_KEEP_KEYS = {
+    "name": values.KEEP,
+    "docker-config": values.PATH,
+    "include": values.NAME,
+    "token-file": values.PATH,
+}
+_KEEP_LISTS = ("docker-config", "include")
+"""The keys of `_KEEP_KEYS` that take several values."""
 _BASE_ROLES = frozenset({Role.PROXY, Role.PEER})
 
 
@@ -171,6 +181,9 @@ def _from_key(name: str, value: object, text: str, path: Path) -> object:
     parsed = []
     values = value if many and isinstance(value, list) else [value]
     for each in values:
+        if name == "keep" and isinstance(each, dict):
+            parsed.append(_keep_entry(each, path, where))
+            continue
         _check_type(kind, each, where, " or a list of such" if many else "")
         parsed.append(_parse_scalar(kind, each, path, where))
     return tuple(parsed) if many else parsed[0]
@@ -191,6 +204,34 @@ def _registry(table: Mapping[str, object], text: str, path: Path, where: str) ->
         for key, value in table.items()
     }
     return RegistryConfig(**fields)
+
+
+def _keep_entry(table: Mapping[str, object], path: Path, where: str) -> KeepEntry:
+    if "name" not in table:
+        raise UsageError(f"{where}: a [[keep]] table has no name")
+    fields: dict[str, Any] = {}
+    for key, value in table.items():
+        place = f"{where} {table['name']}: {key}"
+        if key == "selector":
+            fields[key] = _selector(value, place)
+            continue
+        if key not in _KEEP_KEYS:
+            raise UsageError(f"{place}: unknown key{did_you_mean(key, [*_KEEP_KEYS, 'selector'])}")
+        is_list = key in _KEEP_LISTS
+        parsed = []
+        for each in value if is_list and isinstance(value, list) else [value]:
+            _check_type(_KEEP_KEYS[key], each, place)
+            parsed.append(_parse_scalar(_KEEP_KEYS[key], each, path, place))
+        fields[key.replace("-", "_")] = tuple(parsed) if is_list else parsed[0]
+    named: KeepEntry = fields.pop("name")
+    return structs.replace(named, **fields)
+
+
+def _selector(value: object, where: str) -> frozenset[tuple[str, str]]:
+    if not isinstance(value, dict) or not all(isinstance(each, str) for each in value.values()):
+        forms = '{"example.com/gpu" = "true"}'
+        raise UsageError(f"{where}: {_format_value(value)} is not a table of strings, like {forms}")
+    return frozenset(value.items())
 
 
 def _check_type(kind: ValueType, value: object, where: str, other_forms: str = "") -> None:

@@ -153,6 +153,20 @@ class RegistryConfig:
     """Whether it may redirect from HTTPS to storage at plain HTTP."""
 
 
+class KeepEntry(Struct, frozen=True, kw_only=True):
+    """An image or a model that the node downloads and keeps: a value of ``--keep``, or a table."""
+
+    name: str
+    selector: frozenset[tuple[str, str]] = frozenset()
+    """The labels that the host must have (``--labels-file``)."""
+    docker_config: tuple[Path, ...] = ()
+    """Files with logins for this entry. They come before ``--preheat-docker-config``."""
+    include: tuple[str, ...] = ()
+    """Patterns of a model's files; none means all."""
+    token_file: Path | None = None
+    """The file with the hub's token, for a gated or private model."""
+
+
 class EtcdOption(Struct, frozen=True, kw_only=True):
     """The value of ``--lease-store``."""
 
@@ -461,6 +475,14 @@ def _parse_registry(text: str) -> RegistryConfig:
     return RegistryConfig(name=parse_registry_name(name), url=parse_registry_url(url))
 
 
+def _parse_keep(text: str) -> KeepEntry:
+    if not re.fullmatch(r"[!-~]{1,512}", text):
+        raise ValueError(
+            f"{text[:80]!r} is not an image or a model; write ghcr.io/team/app:1.2 or hf://ORG/NAME"
+        )
+    return KeepEntry(name=text)
+
+
 def _parse_blob_store_url(text: str) -> str:
     if not re.match(r"[a-z][a-z0-9+.-]*://", text) or not text.isprintable():
         raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
@@ -539,6 +561,7 @@ OTLP_URL = ValueType("URL", _parse_otlp_url, unset="")
 REGISTRY_URL = ValueType("URL", parse_registry_url)
 REGISTRY_NAME = ValueType("NAME", parse_registry_name)
 REGISTRY = ValueType("NAME=URL", _parse_registry)
+KEEP = ValueType("IMAGE|MODEL", _parse_keep)
 BLOB_STORE_URL = ValueType("URL", _parse_blob_store_url, unset="")
 PROXY_URL = ValueType("URL", _parse_proxy_url, unset="")
 LEASE_STORE = ValueType("URL", _parse_lease_store)

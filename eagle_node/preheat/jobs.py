@@ -33,6 +33,7 @@ from eagle_node.registry.credentials import (
     ClientCredentials,
     Credentials,
     authorization_of,
+    credentials_in,
     forwarded_credentials,
 )
 from eagle_node.registry.hub import is_model, model_digest, parse_model
@@ -335,6 +336,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         try:
             async with self._slots:
                 await self._update(number, state="running")
+                options = await self._with_login(self._jobs[number], options)
                 task = await self._prepare(self._jobs[number], options)
                 try:
                     await self._until_ended(number, task, options.credentials)
@@ -347,6 +349,15 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         job = self._jobs[number]
         why = f": {job.error}" if job.error else ""
         log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
+
+    async def _with_login(self, job: PreheatJob, options: _JobOptions) -> _JobOptions:
+        """A job without credentials gets those of ``--preheat-docker-config``."""
+        paths = self.config.preheat_docker_config
+        if options.credentials != NODE_CREDENTIALS or not paths or is_model(job.image):
+            return options
+        registry = job.image.partition("/")[0]
+        credentials = await asyncio.to_thread(credentials_in, paths, registry)
+        return replace(options, credentials=credentials)
 
     async def _prepare(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         """Resolve the image and select the targets. A resumed job keeps its earlier selection."""

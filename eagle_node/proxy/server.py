@@ -98,7 +98,10 @@ class Proxy:
         registry_client: RegistryClient,
         targets: DialPolicy,
         tracer: Tracer | None = None,
+        models_listener: socket.socket | None = None,
     ) -> None:
+        """``models_listener`` serves only the Hugging Face mirror."""
+        self._models_listener = models_listener
         self._config = config
         self._listener = listener
         own = (config.proxy_listen.host.lower(),)
@@ -141,6 +144,11 @@ class Proxy:
         self._resources.push_async_callback(self._http.shutdown, _SHUTDOWN_S)
         self._resources.push_async_callback(self._connect.aclose)
         self._resources.push_async_callback(self._stop_listening, listening)
+        if self._models_listener is not None:
+            for_models = await asyncio.get_running_loop().create_server(
+                partial(self._http, is_models_only=True), sock=self._models_listener
+            )
+            self._resources.callback(for_models.close)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -201,6 +209,9 @@ class Proxy:
         """The kind of a request for the metrics, and the call of its handler."""
         method = request.method
         path = request.raw_path.partition("?")[0]
+        is_models_only = cast(_Protocol, request.protocol).is_models_only
+        if is_models_only and not hub.is_hub_path(path):
+            raise Denied("this port serves only /hf (--models-listen)", status=403, code="DENIED")
         if method == hdrs.METH_CONNECT:
             why = "a CONNECT must come first on a connection; make another one for it"
             raise BadName(why, code="UNSUPPORTED", status=501)
@@ -208,7 +219,8 @@ class Proxy:
             return "intercepted", self._forward_proxy(request, intercepted)
         if not path.startswith("/"):
             return "forward", self._forward_proxy(request, None)
-        if why := csrf_error(method, request.headers, names=self._names):
+        names = None if is_models_only else self._names
+        if why := csrf_error(method, request.headers, names=names):
             raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
         if (path == files.PATH and method in READ_METHODS) or (
             path == files.RESOLVE_PATH and method == hdrs.METH_POST
@@ -360,9 +372,12 @@ class _ProtocolDetector(asyncio.Protocol):
 
 
 class _Server(HttpServer):
-    def __call__(self, intercepted: InterceptedHost | None = None) -> _Protocol:
+    def __call__(
+        self, intercepted: InterceptedHost | None = None, *, is_models_only: bool = False
+    ) -> _Protocol:
         protocol = _Protocol(self, loop=self._loop, **self._kwargs)
         protocol.intercepted = intercepted
+        protocol.is_models_only = is_models_only
         return protocol
 
 
@@ -370,6 +385,7 @@ class _Protocol(web.RequestHandler):
     """One HTTP connection."""
 
     intercepted: InterceptedHost | None
+    is_models_only: bool
 
     def handle_error(
         self,

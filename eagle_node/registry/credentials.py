@@ -8,7 +8,7 @@ import fnmatch
 import logging
 import math
 import re
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -20,7 +20,7 @@ from msgspec import Struct
 from eagle_node.common import patience
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.files import file_version
-from eagle_node.common.net import Address, is_loopback
+from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
 from eagle_node.registry.files import FileRef
@@ -321,6 +321,22 @@ class DockerCredentials:
             return parse_helper_reply(output.decode())
         except ValueError:
             raise Unavailable(f"{program} gave no credential for {registry}") from None
+
+
+def credentials_in(paths: Iterable[Path], registry: str) -> Credentials:
+    """The first user and password for ``registry`` in these ``config.json``, else the node's.
+
+    It blocks. A file that is missing or malformed is logged and skipped.
+    """
+    for path in paths:
+        try:
+            login = parse_docker_config(path.read_text("utf-8")).login(registry)
+        except (OSError, ValueError) as error:
+            log.warning("credentials %s are not used: %s", path, error_text(error))
+            continue
+        if login is not None and login.authorization:
+            return ClientCredentials(login.authorization)
+    return NODE_CREDENTIALS
 
 
 class CredentialForwarding(Struct, kw_only=True):

@@ -211,6 +211,33 @@ class RegistryHealth:
         return registry, hashlib.blake2b(identity, key=self._salt).digest()
 
 
+_REMEDIES = {
+    "certificate has expired": "have the registry's owner renew its certificate",
+    "certificate is not yet valid": "set this host's clock",
+    "certificate is not valid for": "use the name that its certificate has (--registry NAME=URL)",
+    "certificate is not trusted": (
+        "add the registry's CA to this host's CA certificates and restart the node, or set ca-file "
+        "in its [[registry]] table"
+    ),
+    "TLS failed": "check the registry's URL, and the client certificate in its [[registry]] table",
+    "does not speak TLS": "give the node its http:// URL (--registry NAME=URL)",
+    "does not resolve": "correct the registry's name, or add it to this host's DNS",
+    "cannot be looked up": "repair this host's DNS (/etc/resolv.conf)",
+    ": the proxy ": "correct --https-proxy or --no-proxy",
+    ": cannot connect": "check that the registry runs, and this host's route and firewall to it",
+    ": no data for": "check that the registry runs, and this host's route and firewall to it",
+}
+"""By a part of the transport's error messages. The first match counts."""
+
+
+def remedy_for(reason: str) -> str:
+    """What to do about a failed connection to a registry; empty for other failures.
+
+    It reads the message, because only that arrives from a seeder.
+    """
+    return next((remedy for part, remedy in _REMEDIES.items() if part in reason), "")
+
+
 def retry_after_s(headers: Mapping[str, str]) -> float:
     """Seconds to wait (RFC 9110 section 10.2.3). A date is relative to the response's ``Date``."""
     value = headers.get("Retry-After", "").strip()

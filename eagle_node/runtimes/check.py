@@ -94,6 +94,32 @@ async def check_node(url: str) -> Finding:
     return ok("node", f"a node answers at {url}")
 
 
+async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str) -> Finding:
+    """Whether the runtime at ``socket`` pulls from ``registry`` through the node at ``url``.
+
+    It needs none of the runtime's files, so it works in a container.
+    """
+    tag = f"check-{secrets.token_hex(8)}"
+    reference = f"{registry}/{REPOSITORY}:{tag}"
+    images = f"images of {'any registry' if registry == PLACEHOLDER_REGISTRY else registry}"
+    try:
+        await _call_cri(socket, "PullImage", reference)
+    except NotRunning as failure:
+        return warning(runtime, f"not tested with a pull: {failure}", f"start {runtime}")
+    except PullFailed:
+        pass
+    else:
+        with suppress(NotRunning, PullFailed):
+            await _call_cri(socket, "RemoveImage", reference)
+    try:
+        if tag in await _served_tags(url):
+            return ok(runtime, f"{images} are pulled through the node (CRI)")
+    except NotRunning as failure:
+        return error("node", f"no node answers at {url}: {failure}", "read the node's log")
+    text = f"{images} bypass the node: {runtime} has not read the mirror's configuration"
+    return error(runtime, text, f"on the host: {ACTIVATIONS[runtime]}")
+
+
 class _RuntimeCheck:
     """Checks one runtime. Raises `MirrorError` if its files cannot be read."""
 

@@ -1,6 +1,6 @@
-# `make chart` makes this file of the Helm chart 90676bdfcaa67f1af21b94c8952f1e9da24ae6deee1cf6c137e5a31ec81d3083.
+# `make chart` makes this file of the Helm chart 0244a495e42f6ee6cd9d5b208e04e0ef2fee4293a9471284b152f237df7adb72.
 ---
-# The node does not use the Kubernetes API.
+# Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,12 +21,46 @@ metadata:
     app.kubernetes.io/instance: eagle-node
 data:
   config.toml: |
-    cache-reserve = "5GiB"
+    cache-reserve = "25%"
     cache-size = "50GiB"
     cluster-key-file = "/etc/eagle-node/secret/cluster.key"
     join = ["dns:eagle-node.eagle-node.svc.cluster.local"]
     log-format = "json"
+    mirror-check-file = "/run/eagle-node/mirror-check.json"
+    page-cache-ttl = 60
     role = "auto"
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: eagle-node:eagle-node
+rules:
+  - {"apiGroups":[""],"resources":["nodes"],"verbs":["get"]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: eagle-node:eagle-node
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "eagle-node:eagle-node"}
+subjects:
+  - {kind: ServiceAccount, name: eagle-node, namespace: eagle-node}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: eagle-node
+  namespace: eagle-node
+rules:
+  - {"apiGroups":[""],"resources":["pods/status"],"verbs":["get","patch"]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: eagle-node
+  namespace: eagle-node
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "eagle-node"}
+subjects:
+  - {kind: ServiceAccount, name: eagle-node, namespace: eagle-node}
 ---
 # The nodes look each other up by this name.
 apiVersion: v1
@@ -76,18 +110,19 @@ spec:
         app.kubernetes.io/name: eagle-node
         app.kubernetes.io/instance: eagle-node
       annotations:
+        kubectl.kubernetes.io/default-container: eagle-node
         # Pods restart when their configuration changes.
-        checksum/config: ea83d3e29f1202dc5292f19be050da32520f307113b2b01b6bcd1d33ebd83b57
+        checksum/config: 8eeb3a4b04ce5d5097d2d033dc358ff8c56d630090d888d59bf2ee77b63014c4
     spec:
       serviceAccountName: eagle-node
       automountServiceAccountToken: false
-      # The node would read service link variables as options.
-      enableServiceLinks: false
       # containerd reaches the node of its host at 127.0.0.1, and hosts reach each other directly.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 30
+      # The program would read the variables of service links as options.
+      enableServiceLinks: false
+      priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
       nodeSelector:
@@ -98,10 +133,43 @@ spec:
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
       initContainers:
+        # Completes the configuration with what only this host knows.
+        - name: prepare
+          image: registry.example/eagle-node:0.1.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args:
+            - kubernetes
+            - prepare
+            - --config=/etc/eagle-node/config/config.toml
+            - --state-dir=/run/eagle-node
+            - --host=$(HOST_NAME)
+            - --root=/host
+            - --cluster-dns
+          env:
+            - {name: HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 100m
+              memory: 128Mi
+          volumeMounts:
+            - {name: config, mountPath: /etc/eagle-node/config, readOnly: true}
+            - {name: state, mountPath: /run/eagle-node}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            - {name: etc, mountPath: /host/etc, readOnly: true}
         # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
           image: registry.example/eagle-node:0.1.0
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           args: ["mirror","install","--root","/host","--runtime","containerd"]
           resources:
             limits:
@@ -109,10 +177,6 @@ spec:
             requests:
               cpu: 100m
               memory: 128Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: runtime, mountPath: /host/etc/containerd}
             - {name: copies, mountPath: /host/etc/eagle-node}
@@ -121,8 +185,15 @@ spec:
         - name: eagle-node
           image: registry.example/eagle-node:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [run, --config, /etc/eagle-node/config/config.toml]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          args: [run]
           env:
+            # Commands in the pod, such as doctor, read it too.
+            - name: EAGLE_NODE_CONFIG
+              value: /run/eagle-node/config.toml
             - name: EAGLE_NODE_ADVERTISE
               valueFrom:
                 fieldRef:
@@ -132,6 +203,8 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            - name: SSL_CERT_FILE
+              value: /run/eagle-node/ca.pem
           ports:
             - {name: peer, containerPort: 14301, hostPort: 14301, protocol: TCP}
             - {name: peer-udp, containerPort: 14301, hostPort: 14301, protocol: UDP}
@@ -155,15 +228,41 @@ spec:
             requests:
               cpu: 100m
               memory: 128Mi
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/eagle-node}
+            - {name: state, mountPath: /run/eagle-node, readOnly: true}
+            - {name: secret, mountPath: /etc/eagle-node/secret, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+            - {name: resolver, mountPath: /etc/resolv.conf, readOnly: true}
+        # It has the token and the runtime's socket, and listens on no port.
+        - name: agent
+          image: registry.example/eagle-node:0.1.0
+          imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          args:
+            - kubernetes
+            - agent
+            - --state-dir=/run/eagle-node
+            - --pod=$(POD_NAME)
+            - --socket=/host/run/containerd.sock
+            - --runtime=containerd            
+          env:
+            - {name: HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources:
+            limits:
+              memory: 256Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
           volumeMounts:
-            - {name: data, mountPath: /var/lib/eagle-node}
-            - {name: config, mountPath: /etc/eagle-node/config, readOnly: true}
-            - {name: secret, mountPath: /etc/eagle-node/secret, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
+            - {name: state, mountPath: /run/eagle-node}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            # The directory, because the runtime makes a new socket at each start.
+            - {name: socket, mountPath: /host/run, readOnly: true, mountPropagation: HostToContainer}
       volumes:
         - name: data
           hostPath: {path: /var/lib/eagle-node, type: DirectoryOrCreate}
@@ -173,6 +272,20 @@ spec:
           secret: {secretName: eagle-node, defaultMode: 0400}
         - name: tmp
           emptyDir: {sizeLimit: 64Mi}
+        - name: state
+          emptyDir: {medium: Memory, sizeLimit: 16Mi}
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        - name: etc
+          hostPath: {path: /etc, type: Directory}
+        - name: resolver
+          hostPath: {path: /etc/resolv.conf, type: File}
+        - name: socket
+          hostPath: {path: /run/containerd, type: DirectoryOrCreate}
         - name: runtime
           hostPath: {path: /etc/containerd, type: DirectoryOrCreate}
         # Copies of the changed files, and of the CAs of registries

@@ -1,7 +1,8 @@
 """``python -m tests.chart DIRECTORY``: the chart through Helm itself (`make chart`).
 
 Builds Helm, lints the chart, renders each of `VARIANTS` into the directory, and regenerates the
-manifests in examples/kubernetes. The exit status is non-zero on failure.
+manifests in examples/kubernetes and the schema of the value ``config``.
+The exit status is non-zero on failure.
 """
 
 from __future__ import annotations
@@ -15,14 +16,31 @@ from pathlib import Path
 
 import yaml
 
-from tests.chart.manifests import CHART, EXAMPLE, VALUES, digest, rejected
+from tests.chart.manifests import CHART, EXAMPLE, SCHEMA, VALUES, config_schema, digest, rejected
 
 HELM = "v4.3.2"
 IMAGE = {"image": {"repository": "registry.example/eagle-node"}}
 REGISTRY = {"name": "registry.example", "url": "https://harbor.internal:8443"}
+ON: dict[str, object] = {"enabled": True}
 VARIANTS: Mapping[str, Mapping[str, object]] = {
     "default": {},
-    "metrics": {"metrics": {"enabled": True, "serviceMonitor": {"enabled": True}}},
+    "metrics": {"metrics": ON | {"serviceMonitor": ON, "prometheusRule": ON, "dashboard": ON}},
+    "features": {
+        "keep": [
+            {"name": "hf://org/model", "include": ["*.json"], "tokenSecret": "hub"},
+            {"name": "ghcr.io/team/app:1", "nodeSelector": {"a/b": "1"}, "pullSecrets": ["team"]},
+        ],
+        "preheat": {"pullSecrets": ["team", "other"]},
+        "startupTaint": ON,
+        "models": ON,
+        "containerdStore": ON,
+        "podLabels": {"team": "a"},
+        "extraEnv": [{"name": "HTTPS_PROXY", "value": "http://proxy.example:3128"}],
+    },
+    "least": {
+        "mirror": {"check": False},
+        **dict.fromkeys(("hostLabels", "podConditions", "hostCertificates", "hostDNS"), False),
+    },
     "options": {
         "config": {
             "authorization-ttl": 300,
@@ -43,12 +61,24 @@ VARIANTS: Mapping[str, Mapping[str, object]] = {
     "none": {"mirror": {"action": "none"}, "priorityClassName": "", "tolerations": []},
 }
 """Chart values by output file name."""
+WRONG: Mapping[str, Mapping[str, object]] = {
+    "cache-sise": {"config": {"cache-sise": "1G"}},
+    "/config/cache-size": {"config": {"cache-size": "large"}},
+    "/config/log-level": {"config": {"log-level": "verbose"}},
+    "/keep/0": {"keep": [{"image": "nginx"}]},
+    "/keep/0/nodeSelector/gpu": {"keep": [{"name": "nginx", "nodeSelector": {"gpu": True}}]},
+    "/startupTaint/timeoutSeconds": {"startupTaint": {"timeoutSeconds": "3m"}},
+    "mirror.check=true": {"startupTaint": ON, "mirror": {"check": False}},
+    "metrics.enabled=true": {"metrics": {"dashboard": ON}},
+}
+"""Values that the chart refuses, by a part of its message."""
 
 
 def main(directory: Path) -> int:
     """Check the chart and return the exit status."""
     program = _program()
     directory.mkdir(parents=True, exist_ok=True)
+    _write_schema()
     _helm(program, ["lint", "--strict", str(CHART)], IMAGE)
     found = []
     for name, values in VARIANTS.items():
@@ -56,10 +86,23 @@ def main(directory: Path) -> int:
         (directory / f"{name}.yaml").write_text(text)
         documents = [each for each in yaml.safe_load_all(text) if each]
         found += [f"{name}: {each}" for each in rejected(documents)]
-    text = _rendered(program, ["--no-hooks"], yaml.safe_load(VALUES.read_text()))
+    found += [f"not refused: {text}" for text, each in WRONG.items() if text not in _error(each)]
+    text = _rendered(program, [], yaml.safe_load(VALUES.read_text()))
     EXAMPLE.write_text(f"# `make chart` makes this file of the Helm chart {digest()}.\n{text}")
     print("\n".join(found) or f"{len(VARIANTS)} variants are valid; {EXAMPLE.name} is written")
     return bool(found)
+
+
+def _write_schema() -> None:
+    schema = json.loads(SCHEMA.read_text())
+    schema["properties"]["config"] = config_schema()
+    SCHEMA.write_text(json.dumps(schema, indent=2) + "\n")
+
+
+def _error(values: Mapping[str, object]) -> str:
+    command = [str(_program()), "template", str(CHART), "--values", "-"]
+    text = json.dumps({**IMAGE, **values})
+    return subprocess.run(command, input=text, capture_output=True, text=True).stderr
 
 
 def _program() -> Path:

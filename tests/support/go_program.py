@@ -70,6 +70,8 @@ def _containerd(version: str, command: str = "containerd") -> GoProgram:
 
 
 CONTAINERDS = {version: _containerd(version) for version in ("v1.7.32", "v2.2.10", "v2.4.2")}
+SHIM = _containerd("v2.4.2", "containerd-shim-runc-v2")
+"""Only the tests in Kubernetes run containers with containerd 2."""
 CTR = _containerd("v2.4.2", "ctr")
 """A client that pulls through containerd's transfer service. Only benchmarks build it."""
 

@@ -101,7 +101,7 @@ def random_image(layout: Path, layer_sizes: Sequence[int], *, seed: str = "a") -
         write_random_layer(_blobs(layout), size=size, seed=f"{seed}-{number}")
         for number, size in enumerate(layer_sizes)
     ]
-    return _write_image(layout, layers, layer_type=PLAIN_LAYER_TYPE)
+    return _write_image(layout, layers)
 
 
 def many_layers_image(
@@ -116,14 +116,20 @@ def many_layers_image(
     return files_image(layout, sizes, seed=seed)
 
 
-def runnable_image(layout: Path) -> Image:
-    """A small image whose command, ``/bin/true``, runs: the program and its shared libraries."""
+def runnable_image(
+    layout: Path, command: Sequence[str] = ("/bin/true",), *, padding: int = 0, seed: str = "a"
+) -> Image:
+    """An image whose command runs: a layer with the program and its shared libraries.
+
+    With ``padding``, a second layer has so many random bytes, whole tar blocks.
+    """
     _blobs(layout).mkdir(parents=True, exist_ok=True)
-    listed = subprocess.run(["ldd", "/bin/true"], capture_output=True, text=True, check=True)
-    names = ["/bin/true", *re.findall(r"(/\S+) \(0x", listed.stdout)]
-    return _write_image(
-        layout, [write_layer(_blobs(layout), [(name, Path(name)) for name in names])]
-    )
+    listed = subprocess.run(["ldd", command[0]], capture_output=True, text=True, check=True)
+    names = [command[0], *re.findall(r"(/\S+) \(0x", listed.stdout)]
+    layers = [write_layer(_blobs(layout), [(name, Path(name)) for name in names])]
+    if padding:
+        layers.append(write_random_layer(_blobs(layout), size=padding, seed=seed))
+    return _write_image(layout, layers, command=command)
 
 
 async def push(image: Image, registry: Registry, repository: str, tag: str = "latest") -> str:
@@ -141,18 +147,21 @@ async def copy_image(source: str, target: str, *flags: str, **options: Any) -> N
     await run(argv, timeout=300, **options)
 
 
-def _write_image(layout: Path, layers: Sequence[Layer], *, layer_type: str = LAYER_TYPE) -> Image:
+def _write_image(
+    layout: Path, layers: Sequence[Layer], *, command: Sequence[str] = ("/bin/true",)
+) -> Image:
     """Config, manifest and index over ``layers`` that are in the layout already."""
     settings = {
         "architecture": ARCHITECTURES[platform.machine()],
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
-        "config": {"Cmd": ["/bin/true"]},
+        "config": {"Cmd": list(command)},
         "rootfs": {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]},
     }
     config = _write_json(layout, CONFIG_TYPE, settings)
     descriptors = tuple(
-        Descriptor(media_type=layer_type, digest=layer.digest, size=layer.size) for layer in layers
+        Descriptor(media_type=_layer_type(layer), digest=layer.digest, size=layer.size)
+        for layer in layers
     )
     document = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config.to_json()}
     document["layers"] = [layer.to_json() for layer in descriptors]
@@ -161,6 +170,10 @@ def _write_image(layout: Path, layers: Sequence[Layer], *, layer_type: str = LAY
     (layout / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [named]}))
     (layout / "oci-layout").write_text(json.dumps({"imageLayoutVersion": "1.0.0"}))
     return Image(layout=layout, manifest=manifest, config=config, layers=descriptors)
+
+
+def _layer_type(layer: Layer) -> str:
+    return PLAIN_LAYER_TYPE if layer.digest == layer.diff_id else LAYER_TYPE
 
 
 def _write_json(layout: Path, media_type: str, document: dict[str, Any]) -> Descriptor:

@@ -50,18 +50,21 @@ class Pod:
 
     async def init(self, action: str = "install") -> None:
         """Run the init container; the chart's hook and the README make ``uninstall`` of it."""
-        (container,) = POD["initContainers"]
+        _, container = POD["initContainers"]
         places = {"/host": str(self.machine.directory), "install": action}
         await run([*EAGLE_NODE, *(places.get(word, word) for word in container["args"])])
 
     def node(self) -> Any:
         """Run the container, until its readiness probe succeeds."""
-        (container,) = POD["containers"]
+        container, _ = POD["containers"]
         fields = {"status.hostIP": self.at.address}
         env = {
             each["name"]: fields.get(each["valueFrom"]["fieldRef"]["fieldPath"], "")
             for each in container["env"]
+            if "valueFrom" in each
         }
+        env["EAGLE_NODE_CONFIG"] = "/etc/eagle-node/config/config.toml"
+        env["EAGLE_NODE_CACHE_RESERVE"] = "0"  # this machine's disk may be 75 % full
         return running(
             [*EAGLE_NODE, *container["args"]],
             log=self.directory / "node.log",

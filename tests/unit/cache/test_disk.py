@@ -60,6 +60,18 @@ async def test_blobs_are_evicted_for_the_reserve_of_the_disk(root: Path) -> None
         assert list(cache.blobs()) == blobs[-4:]
 
 
+async def test_kept_blobs_give_way_to_other_programs_but_not_to_other_blobs(root: Path) -> None:
+    async with small_disk(root, "size=8m"), make_cache(root, reserve=3 * MIB) as cache:
+        kept = await ingest(cache, OTHER)
+        cache.protect([kept])
+        blobs = [await ingest(cache, content(MIB, seed)) for seed in range(2, 10)]
+        assert list(cache.blobs()) == [kept, *blobs[-3:]]
+        cache.set_reserve(6 * MIB)
+        assert list(cache.blobs()) == [kept]
+        cache.set_reserve(8 * MIB)
+        assert cache.blobs() == {}
+
+
 async def test_blobs_are_evicted_for_inodes_too(root: Path) -> None:
     """A disk full of small files has bytes left, and takes no other file."""
     async with small_disk(root, "nr_inodes=200"), make_cache(root) as cache:

@@ -16,7 +16,7 @@ from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import FILE_VARIABLE, load, parse_toml, service_file
-from eagle_node.config.values import RegistryConfig, Role
+from eagle_node.config.values import KeepEntry, RegistryConfig, Role
 
 PATH = Path("/etc/node.toml")
 TABLE = "[[registry]]\nname = 'a'\nurl = 'http://a'\n"
@@ -269,3 +269,25 @@ def test_any_file_is_parsed_or_refused_with_its_name(text: str) -> None:
 )
 def test_any_toml_value_is_parsed_or_refused_with_its_key(name: str, value: object) -> None:
     assert name in (refusal(lambda: parse_toml(f"{name} = {value}", PATH)) or name)
+
+
+def test_keep_takes_names_and_tables(tmp_path: Path) -> None:
+    text = 'keep = ["a", {name = "b", selector = {gpu = "yes"}, docker-config = "login.json"}]'
+    config = load({}, file=str(tmp_path / "config.toml"), environment={}, text=text)
+    selector = frozenset({("gpu", "yes")})
+    table = KeepEntry(name="b", selector=selector, docker_config=(tmp_path / "login.json",))
+    assert config.keep == (KeepEntry(name="a"), table)
+
+
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [
+        ('image = "a"', "has no name"),
+        ('name = "a", selektor = {}', "did you mean selector"),
+        ('name = "a", selector = {gpu = true}', "is not a table of strings"),
+        ('name = "a b"', "is not an image"),
+    ],
+)
+def test_a_wrong_entry_of_keep_is_named(table: str, message: str) -> None:
+    with pytest.raises(UsageError, match=f"config.toml:1: keep.*{message}"):
+        load({}, file="config.toml", environment={}, text=f"keep = [{{{table}}}]")

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -21,8 +22,10 @@ from eagle_node.runtimes.system_files import ALL_OTHERS, HostFiles, Mirror, Runt
 from tests.chart.manifests import (
     CHART,
     EXAMPLE,
+    SCHEMA,
     Document,
     commands,
+    config_schema,
     configuration,
     digest,
     rejected,
@@ -32,12 +35,18 @@ from tests.support import write
 FOUND = list(yaml.safe_load_all(EXAMPLE.read_text()))
 DOCUMENTS = {document["kind"]: document for document in FOUND}
 POD = DOCUMENTS["DaemonSet"]["spec"]["template"]["spec"]
-[CONTAINER], [INIT_CONTAINER] = POD["containers"], POD["initContainers"]
+CONTAINER, AGENT = POD["containers"]
+PREPARE, INIT_CONTAINER = POD["initContainers"]
 
 
 def test_the_manifests_are_made_of_the_present_chart() -> None:
     """After a change of the chart, `make chart` writes them anew."""
     assert digest() in EXAMPLE.read_text().partition("\n")[0], "run: make chart"
+
+
+def test_the_schema_has_the_present_options() -> None:
+    """After a change of an option, `make chart` writes it anew."""
+    assert json.loads(SCHEMA.read_text())["properties"]["config"] == config_schema(), "make chart"
 
 
 def test_the_chart_has_the_programs_version() -> None:
@@ -53,13 +62,12 @@ def test_the_program_takes_what_the_manifests_say() -> None:
 
 
 def test_wrong_manifests_are_found() -> None:
-    """The check names an unknown option, runtime and variable, also in a patch."""
+    """The check names an unknown option, runtime and variable."""
     container = {"args": ["run", "--rolle", "auto"], "env": [{"name": "EAGLE_NODE_ROLLE"}]}
     spec = {"template": {"spec": {"containers": [container]}}}
-    patch = '{"args": ["mirror", "uninstall", "--runtime", "contained"]}'
     wrong: list[Document] = [
         {"kind": "DaemonSet", "spec": spec},
-        {"kind": "Job", "command": ["kubectl", patch]},
+        {"kind": "Job", "args": ["mirror", "uninstall", "--runtime", "contained"]},
         {"kind": "ConfigMap", "data": {"config.toml": "rolle = 1"}},
     ]
     found = "\n".join(rejected(wrong))
@@ -86,7 +94,9 @@ def test_the_nodes_files_are_mounted() -> None:
     """Its configuration, the cluster key and its data directory."""
     mounts = {mount["mountPath"] for mount in CONTAINER["volumeMounts"]}
     config = tomllib.loads(DOCUMENTS["ConfigMap"]["data"]["config.toml"])
-    assert str(Path(parse_arguments(CONTAINER["args"]).config).parent) in mounts
+    state_dir = parse_arguments(PREPARE["args"]).state_dir
+    assert state_dir in mounts
+    assert {"name": "EAGLE_NODE_CONFIG", "value": f"{state_dir}/config.toml"} in CONTAINER["env"]
     assert str(Path(config["cluster-key-file"]).parent) in mounts
     assert "/var/lib/eagle-node" in mounts
 
@@ -140,11 +150,12 @@ def test_no_value_of_the_chart_opens_the_control_api() -> None:
     assert not re.search(r"api.(listen|token)", templates, re.IGNORECASE)
 
 
-def test_pods_have_no_rights() -> None:
-    """They cannot call the API server, and have no capability on the host."""
+def test_the_node_has_no_rights() -> None:
+    """It has neither a token nor the runtime's socket. No container has a capability."""
+    assert {"token", "socket"}.isdisjoint(each["name"] for each in CONTAINER["volumeMounts"])
     assert POD["serviceAccountName"] == DOCUMENTS["ServiceAccount"]["metadata"]["name"]
     assert POD["automountServiceAccountToken"] is False
-    for container in (INIT_CONTAINER, CONTAINER):
+    for container in (PREPARE, INIT_CONTAINER, CONTAINER, AGENT):
         context = container["securityContext"]
         assert context["capabilities"] == {"drop": ["ALL"]}
         assert context["readOnlyRootFilesystem"] is True

@@ -1,5 +1,30 @@
 {{- $service := printf "%s.%s.svc.%s" .Release.Name .Release.Namespace .Values.clusterDomain }}
 {{- $config := dict "role" "auto" "join" (list (print "dns:" $service)) "cluster-key-file" "/etc/eagle-node/secret/cluster.key" }}
+{{- if and .Values.mirror.check (ne .Values.mirror.action "uninstall") }}
+{{- $_ := set $config "mirror-check-file" "/run/eagle-node/mirror-check.json" }}
+{{- end }}
+{{- if .Values.containerdStore.enabled }}
+{{- $_ := set $config "containerd-store" "/host/containerd" }}
+{{- end }}
+{{- with .Values.preheat.pullSecrets }}
+{{- $_ := set $config "preheat-docker-config" (include "eagle-node.pullSecretFiles" . | fromJsonArray) }}
+{{- end }}
+{{- $keep := list }}
+{{- range .Values.keep }}
+{{- $entry := dict "name" .name }}
+{{- with .nodeSelector }}
+{{- if not $.Values.hostLabels }}{{ fail "keep: a nodeSelector needs hostLabels=true" }}{{ end }}
+{{- $_ := set $entry "selector" . }}
+{{- $_ := set $config "labels-file" "/run/eagle-node/labels.json" }}
+{{- end }}
+{{- with .pullSecrets }}
+{{- $_ := set $entry "docker-config" (include "eagle-node.pullSecretFiles" . | fromJsonArray) }}
+{{- end }}
+{{- with .include }}{{ $_ := set $entry "include" . }}{{ end }}
+{{- with .tokenSecret }}{{ $_ := set $entry "token-file" (printf "/etc/eagle-node/logins/%s.token" .) }}{{ end }}
+{{- $keep = append $keep $entry }}
+{{- $_ := set $config "keep" $keep }}
+{{- end }}
 {{- range $name, $value := .Values.config }}
 {{- /* Helm reads integers as floats, but TOML distinguishes them. */}}
 {{- if and (kindIs "float64" $value) (eq $value (floor $value)) }}{{ $value = int64 $value }}{{ end }}

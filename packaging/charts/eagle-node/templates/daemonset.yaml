@@ -1,3 +1,13 @@
+{{- $checks := and .Values.mirror.check (ne .Values.mirror.action "uninstall") }}
+{{- $followsLabels := false }}
+{{- $pullSecrets := .Values.preheat.pullSecrets }}
+{{- $tokenSecrets := list }}
+{{- range .Values.keep }}
+{{- with .tokenSecret }}{{ $tokenSecrets = append $tokenSecrets . }}{{ end }}
+{{- if .nodeSelector }}{{ $followsLabels = true }}{{ end }}
+{{- $pullSecrets = concat $pullSecrets (.pullSecrets | default list) }}
+{{- end }}
+{{- $socket := include "eagle-node.socket" . -}}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -15,7 +25,11 @@ spec:
     metadata:
       labels:
         {{- include "eagle-node.selector" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
+        kubectl.kubernetes.io/default-container: eagle-node
         # Pods restart when their configuration changes.
         checksum/config: {{ include (print $.Template.BasePath "/configmap.yaml") . | sha256sum }}
         {{- with .Values.podAnnotations }}
@@ -24,27 +38,11 @@ spec:
     spec:
       serviceAccountName: {{ .Release.Name }}
       automountServiceAccountToken: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      # The node would read service link variables as options.
-      enableServiceLinks: false
       # containerd reaches the node of its host at 127.0.0.1, and hosts reach each other directly.
       hostNetwork: true
-      dnsPolicy: ClusterFirstWithHostNet
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
+      dnsPolicy: {{ .Values.dnsPolicy }}
       terminationGracePeriodSeconds: 30
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "eagle-node.placement" (dict "tolerations" .Values.tolerations "root" .) | nindent 6 }}
       {{- with .Values.affinity }}
       affinity:
         {{- toYaml . | nindent 8 }}
@@ -58,19 +56,44 @@ spec:
         seLinuxOptions:
           {{- toYaml . | nindent 10 }}
         {{- end }}
-      {{- if ne .Values.mirror.action "none" }}
       initContainers:
+        # Completes the configuration with what only this host knows.
+        - name: prepare
+          {{- include "eagle-node.container" . | nindent 10 }}
+          args:
+            - kubernetes
+            - prepare
+            - --config=/etc/eagle-node/config/config.toml
+            - --state-dir=/run/eagle-node
+            {{- if .Values.hostLabels }}
+            - --host=$(HOST_NAME)
+            {{- end }}
+            {{- if .Values.hostCertificates }}
+            - --root=/host
+            {{- end }}
+            {{- if .Values.hostDNS }}
+            - --cluster-dns
+            {{- end }}
+          env:
+            - {name: HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/eagle-node/config, readOnly: true}
+            - {name: state, mountPath: /run/eagle-node}
+            {{- if .Values.hostLabels }}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- end }}
+            {{- if .Values.hostCertificates }}
+            - {name: etc, mountPath: /host/etc, readOnly: true}
+            {{- end }}
+        {{- if ne .Values.mirror.action "none" }}
         # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
-          image: {{ include "eagle-node.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "eagle-node.container" . | nindent 10 }}
           args: {{ include "eagle-node.mirror" (dict "action" .Values.mirror.action "root" .) }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: runtime, mountPath: /host{{ include "eagle-node.runtimePath" . }}}
             {{- if ne .Values.mirror.runtime "containerd" }}
@@ -78,13 +101,15 @@ spec:
             {{- end }}
             - {name: copies, mountPath: /host/etc/eagle-node}
             - {name: tmp, mountPath: /tmp}
-      {{- end }}
+        {{- end }}
       containers:
         - name: eagle-node
-          image: {{ include "eagle-node.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [run, --config, /etc/eagle-node/config/config.toml]
+          {{- include "eagle-node.container" . | nindent 10 }}
+          args: [run]
           env:
+            # Commands in the pod, such as doctor, read it too.
+            - name: EAGLE_NODE_CONFIG
+              value: /run/eagle-node/config.toml
             - name: EAGLE_NODE_ADVERTISE
               valueFrom:
                 fieldRef:
@@ -100,6 +125,19 @@ spec:
             - name: EAGLE_NODE_METRICS_LISTEN
               value: 0.0.0.0:14305
             {{- end }}
+            {{- if .Values.models.enabled }}
+            - name: EAGLE_NODE_MODELS_LISTEN
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.hostIP
+            {{- end }}
+            {{- if .Values.hostCertificates }}
+            - name: SSL_CERT_FILE
+              value: /run/eagle-node/ca.pem
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - {name: peer, containerPort: 14301, hostPort: 14301, protocol: TCP}
             - {name: peer-udp, containerPort: 14301, hostPort: 14301, protocol: UDP}
@@ -109,6 +147,9 @@ spec:
             {{- end }}
             {{- if .Values.metrics.enabled }}
             - {name: metrics, containerPort: 14305, hostPort: 14305, protocol: TCP}
+            {{- end }}
+            {{- if .Values.models.enabled }}
+            - {name: models, containerPort: 14308, hostPort: 14308, protocol: TCP}
             {{- end }}
           # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:
@@ -126,18 +167,57 @@ spec:
             timeoutSeconds: 5
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/eagle-node}
-            - {name: config, mountPath: /etc/eagle-node/config, readOnly: true}
+            - {name: state, mountPath: /run/eagle-node, readOnly: true}
             - {name: secret, mountPath: /etc/eagle-node/secret, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.hostDNS }}
+            - {name: resolver, mountPath: /etc/resolv.conf, readOnly: true}
+            {{- end }}
+            {{- if or $pullSecrets $tokenSecrets }}
+            - {name: logins, mountPath: /etc/eagle-node/logins, readOnly: true}
+            {{- end }}
+            {{- if .Values.containerdStore.enabled }}
+            - {name: content, mountPath: /host/containerd/io.containerd.content.v1.content, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- if or $checks $followsLabels .Values.podConditions }}
+        # It has the token and the runtime's socket, and listens on no port.
+        - name: agent
+          {{- include "eagle-node.container" . | nindent 10 }}
+          args:
+            - kubernetes
+            - agent
+            - --state-dir=/run/eagle-node
+            {{- if $followsLabels }}
+            - --host=$(HOST_NAME)
+            {{- end }}
+            {{- if .Values.podConditions }}
+            - --pod=$(POD_NAME)
+            {{- end }}
+            {{- if $checks }}
+            - --socket=/host/run/{{ base $socket }}
+            - --runtime={{ .Values.mirror.runtime }}
+            {{- include "eagle-node.registries" . | indent 12 }}
+            {{- end }}
+          env:
+            - {name: HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources:
+            {{- toYaml .Values.helpers.resources | nindent 12 }}
+          volumeMounts:
+            - {name: state, mountPath: /run/eagle-node}
+            {{- if or $followsLabels .Values.podConditions }}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- end }}
+            {{- if $checks }}
+            # The directory, because the runtime makes a new socket at each start.
+            - {name: socket, mountPath: /host/run, readOnly: true, mountPropagation: HostToContainer}
+            {{- end }}
+        {{- end }}
       volumes:
         - name: data
           hostPath: {path: {{ .Values.dataPath }}, type: DirectoryOrCreate}
@@ -147,6 +227,45 @@ spec:
           secret: {secretName: {{ include "eagle-node.secret" . }}, defaultMode: 0400}
         - name: tmp
           emptyDir: {sizeLimit: 64Mi}
+        - name: state
+          emptyDir: {medium: Memory, sizeLimit: 16Mi}
+        {{- if or .Values.hostLabels .Values.podConditions }}
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        {{- end }}
+        {{- if .Values.hostCertificates }}
+        - name: etc
+          hostPath: {path: /etc, type: Directory}
+        {{- end }}
+        {{- if .Values.hostDNS }}
+        - name: resolver
+          hostPath: {path: /etc/resolv.conf, type: File}
+        {{- end }}
+        {{- if $checks }}
+        - name: socket
+          hostPath: {path: {{ dir $socket }}, type: DirectoryOrCreate}
+        {{- end }}
+        {{- if .Values.containerdStore.enabled }}
+        - name: content
+          hostPath: {path: {{ .Values.containerdStore.path }}/io.containerd.content.v1.content, type: Directory}
+        {{- end }}
+        {{- if or $pullSecrets $tokenSecrets }}
+        # Optional: a missing Secret must not keep the node from starting.
+        - name: logins
+          projected:
+            defaultMode: 0400
+            sources:
+              {{- range uniq $pullSecrets }}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: .dockerconfigjson, path: {{ . }}.json}]}
+              {{- end }}
+              {{- range uniq $tokenSecrets }}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: token, path: {{ . }}.token}]}
+              {{- end }}
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -10,6 +10,8 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
+  # The alert rules and the dashboard expect job="eagle-node".
+  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
       {{- include "eagle-node.selector" . | nindent 6 }}

@@ -1,0 +1,278 @@
+"""Downloads the images and models of ``--keep``, and keeps them from eviction.
+
+Each node follows its own list, so a host that joins later needs no job. Manifests and blobs take
+the path of a pull: the cluster fetches one copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from eagle_node.api.schema import KeptImage
+from eagle_node.common.dial import NamedBy
+from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.net import error_text
+from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.values import Digest, digest_of
+from eagle_node.config.config import Config
+from eagle_node.config.values import KeepEntry
+from eagle_node.download.manager import DownloadManager
+from eagle_node.download.models import HubClient, Models
+from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.credentials import (
+    ANONYMOUS,
+    ClientCredentials,
+    Credentials,
+    credentials_in,
+)
+from eagle_node.registry.hub import HubReference, is_model, parse_model
+from eagle_node.registry.images import (
+    BlobDescriptor,
+    ManifestContent,
+    ManifestSelector,
+    all_image_blobs,
+    full_name,
+    parse_image,
+    parse_platform,
+)
+from eagle_node.registry.manifests import ManifestCache
+from eagle_node.registry.names import BadName, BlobRef, Reference, Repository
+from eagle_node.registry.responses import MANIFESTS, Manifest
+
+log = logging.getLogger(__name__)
+_TICK_S = 2.0
+"""Labels and lost blobs are noticed at this interval."""
+_REFRESH_S = 600.0
+"""A name is resolved again after about this time, because a tag may have moved."""
+_MAX_RETRY_S = 300.0
+_MAX_ERROR = 250
+
+
+class _Item(Struct):
+    """An entry of the list, and how far it is."""
+
+    entry: KeepEntry
+    name: str
+    blobs: Sequence[BlobDescriptor]
+    is_selected: bool = True
+    """It is true until the labels are known, so that no blob is evicted meanwhile."""
+    former: Sequence[BlobDescriptor] = ()
+    """The blobs that the name had before. They are kept until `blobs` are here."""
+    error: str = ""
+    retry_s: float = _TICK_S
+    due: float = 0.0
+    """0 until the first attempt has ended."""
+    work: asyncio.Task[None] | None = None
+
+
+class _Resolved(Struct, frozen=True):
+    """What a name stands for now, and the credentials that may read it."""
+
+    blobs: Mapping[BlobRef, BlobDescriptor]
+    credentials: Credentials
+
+
+class Keeper:
+    """Keeps the entries whose selector matches this host's labels.
+
+    ``known_blobs`` returns what an image had before the restart. ``on_image`` and ``on_model``
+    record that. Raises `UsageError` for a malformed entry.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        manager: DownloadManager,
+        manifests: ManifestCache,
+        models: Models,
+        *,
+        known_blobs: Callable[[str], Sequence[BlobDescriptor]],
+        on_image: Callable[[Repository, str, Digest, ManifestContent], None],
+        on_model: Callable[[HubReference, str, BlobDescriptor], None],
+        has_joined: Callable[[], bool],
+    ) -> None:
+        self._config = config
+        self._manager = manager
+        self._cache = manager.cache
+        self._manifests = manifests
+        self._models = models
+        self._on_image = on_image
+        self._on_model = on_model
+        self._has_joined = has_joined
+        self._labels_error = ""
+        self._download_lock = asyncio.Lock()
+        """One blob at a time, so that the pulls of clients get most of the link."""
+        names = [_checked_name(entry, config) for entry in config.keep]
+        self._items = [
+            _Item(entry, name, known_blobs(name))
+            for entry, name in zip(config.keep, names, strict=True)
+        ]
+        self._protect()
+
+    def states(self) -> tuple[KeptImage, ...]:
+        """The entries for this host. One that is here counts as kept while its registry is down."""
+        return tuple(self._state(item) for item in self._items if item.is_selected)
+
+    async def run(self) -> None:
+        """Follow the list until cancelled."""
+        async with TaskSet() as tasks:
+            while True:
+                await self._select()
+                for item in filter(self._is_due, self._items):
+                    item.work = tasks.spawn(self._refresh(item), name=f"keep-{item.name}")
+                await asyncio.sleep(_TICK_S)
+
+    def _state(self, item: _Item) -> KeptImage:
+        name = item.name
+        size = sum(blob.size for blob in item.blobs)
+        if item.due and self._is_here(item):
+            return KeptImage(name=name, state="kept", size=size)
+        error = item.error or (self._labels_error if item.entry.selector else "")
+        state = "failed" if error else "downloading"
+        return KeptImage(name=name, state=state, size=size, error=error)
+
+    def _is_here(self, item: _Item) -> bool:
+        return bool(item.blobs) and all(self._cache.is_whole(blob.digest) for blob in item.blobs)
+
+    def _is_due(self, item: _Item) -> bool:
+        if not item.is_selected or (item.work is not None and not item.work.done()):
+            return False
+        if not self._has_joined() or (item.entry.selector and self._labels_error):
+            return False
+        return monotonic() >= item.due or not (item.error or self._is_here(item))
+
+    async def _select(self) -> None:
+        """Apply the selectors. While the labels cannot be read, the selection stays."""
+        if (path := self._config.labels_file) is None:
+            return
+        try:
+            labels = await asyncio.to_thread(_read_labels, path)
+        except Unavailable as error:
+            self._labels_error = str(error)
+            return
+        self._labels_error = ""
+        for item in self._items:
+            is_selected = item.entry.selector <= labels.items()
+            if is_selected != item.is_selected:
+                item.is_selected = is_selected
+                self._protect()
+            if not is_selected and item.work is not None:
+                item.work.cancel()
+
+    def _protect(self) -> None:
+        selected = (item for item in self._items if item.is_selected)
+        self._cache.protect(
+            blob.digest for each in selected for blob in (*each.blobs, *each.former)
+        )
+
+    async def _refresh(self, item: _Item) -> None:
+        """Resolve the name, and download what is missing."""
+        try:
+            await self._download(item)
+        except EagleError as error:
+            text = str(error)[:_MAX_ERROR]
+            if text != item.error:
+                log.warning("keep %s: %s; trying again", item.name, text)
+            item.error = text
+            item.due = monotonic() + item.retry_s
+            item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
+        else:
+            item.error = ""
+            item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
+            item.retry_s = _TICK_S
+        finally:
+            if item.former and (item.error or self._is_here(item)):
+                item.former = ()  # they may be what leaves no room
+                self._protect()
+
+    async def _download(self, item: _Item) -> None:
+        resolve = self._resolve_model if is_model(item.name) else self._resolve_image
+        resolved = await resolve(item)
+        item.former = item.former or item.blobs
+        item.blobs = list(resolved.blobs.values())
+        self._protect()
+        if self._is_here(item):
+            return
+        for blob in resolved.blobs:
+            async with self._download_lock:
+                await self._manager.fetch(blob, resolved.credentials)
+        log.info("keep %s: it is in the cache", item.name)
+
+    async def _resolve_model(self, item: _Item) -> _Resolved:
+        model = parse_model(item.name)
+        credentials = await asyncio.to_thread(_read_token, item.entry.token_file)
+        client = HubClient(credentials, NamedBy.THIS_HOST)
+        blobs = {}
+        for found in await self._models.select(model, item.entry.include, client):
+            blob = await self._models.blob(found)
+            blobs[blob] = BlobDescriptor(digest=blob.digest, size=found.file.size)
+            self._on_model(model, found.commit.revision, blobs[blob])
+        return _Resolved(blobs, credentials)
+
+    async def _resolve_image(self, item: _Item) -> _Resolved:
+        """The blobs for this host's platform."""
+        image = parse_image(item.name, default_registry=self._config.default_registry)
+        paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
+        credentials = await asyncio.to_thread(credentials_in, paths, image.registry)
+
+        async def read(reference: Reference) -> Manifest:
+            query = ManifestQuery(image.repository, reference, "GET", MANIFESTS, credentials)
+            return await self._manifests.get(query)
+
+        async def no_config(_: Manifest) -> bytes:
+            """Runtimes choose by the platforms in the index, and so does this."""
+            return b""
+
+        top = await read(image.reference)
+        selector = ManifestSelector(image=str(image), read=read, read_config=no_config)
+        blobs = [
+            blob
+            for manifest in await selector.select(top, parse_platform(""), strict=False)
+            for blob in all_image_blobs(manifest.body, image=str(image))
+        ]
+        if not blobs:
+            raise Unavailable("its manifest names no blobs")
+        content = ManifestContent(blobs=blobs)
+        self._on_image(image.repository, image.reference, digest_of(top.body), content)
+        named = {BlobRef(image.repository, blob.digest): blob for blob in blobs}
+        return _Resolved(named, credentials)
+
+
+def _checked_name(entry: KeepEntry, config: Config) -> str:
+    try:
+        name = full_name(entry.name, default_registry=config.default_registry)
+    except BadName as error:
+        raise UsageError(f"keep: {error}") from error
+    if entry.selector and config.labels_file is None:
+        raise UsageError(f"keep: {name} has a selector; set labels-file")
+    if is_model(name) and entry.docker_config:
+        raise UsageError(f"keep: {name} is a model; replace docker-config by token-file")
+    if not is_model(name) and (entry.include or entry.token_file):
+        raise UsageError(f"keep: {name} is an image; include and token-file are for models")
+    return name
+
+
+def _read_token(path: Path | None) -> Credentials:
+    if path is None:
+        return ANONYMOUS
+    try:
+        token = path.read_text(errors="replace").strip()
+    except OSError as error:
+        raise Unavailable(f"cannot read its token {path}: {error.strerror}") from error
+    if not (token and token.isascii() and token.isprintable()):
+        raise Unavailable(f"{path} holds no token")
+    return ClientCredentials(f"Bearer {token}")
+
+
+def _read_labels(path: Path) -> Mapping[str, str]:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, str])
+    except (OSError, msgspec.DecodeError) as error:
+        raise Unavailable(f"the host's labels are unknown: {path}: {error_text(error)}") from error

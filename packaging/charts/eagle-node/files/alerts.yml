@@ -1,0 +1,81 @@
+# Alert rules for Prometheus. Each says what is wrong for whom, and what to look at.
+groups:
+  - name: eagle-node
+    rules:
+      - alert: EagleNodeDown
+        expr: up{job="eagle-node"} == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          description: "Runtimes on this host pull straight from the registry. On the host: systemctl status eagle-node, eagle-node doctor."
+      - alert: EagleWrongContent
+        expr: increase(eagle_digest_mismatches_total[15m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has discarded content with a wrong digest from {{ $labels.source }}"
+          description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob and the sender."
+      - alert: EagleWrongPieces
+        expr: increase(eagle_piece_hash_failures_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has discarded pieces with a wrong hash from other nodes"
+          description: "No client got them; pulls may take longer. A node's disk or memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
+      - alert: EagleFetchesFail
+        expr: sum by (instance, cause) (rate(eagle_blob_fetch_failures_total[10m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch blobs: {{ $labels.cause }}"
+          description: "Clients get errors and fall back to their registry. eagle-node status names unavailable registries."
+      - alert: EagleProxyErrors
+        expr: sum by (instance) (rate(eagle_proxy_requests_total{status=~"5.."}[10m])) / sum by (instance) (rate(eagle_proxy_requests_total[10m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of requests with an error of its own"
+          description: "Its log and eagle-node status say why."
+      - alert: EagleStaleAnswers
+        expr: sum(rate(eagle_stale_responses_total[10m])) > 0
+        for: 10m
+        labels:
+          severity: info
+        annotations:
+          summary: "A registry is down or limits the rate; pulls use its cached answers"
+          description: "eagle-node status on any node names it. Answers get too old after --stale-if-error."
+      - alert: EagleSavesLittle
+        expr: sum(rate(eagle_registry_bytes_total[1h])) / sum(rate(eagle_served_bytes_total[1h])) > 0.5 and sum(rate(eagle_served_bytes_total[1h])) > 1e6
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: "Registries send more than half as much as clients get"
+          description: "Seeders or trackers are out of reach, or limits are too tight: eagle-node doctor on a node."
+      - alert: EagleMembersDead
+        expr: max(increase(eagle_member_deaths_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node was declared dead within the last 15 minutes"
+          description: "eagle-node tui, page 2, lists dead nodes first."
+      - alert: EagleNodeSlow
+        expr: eagle_gossip_health_score > 2
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} answers late"
+          description: "The process gets too little processor time or its network loses packets."
+      - alert: EagleCacheThrashes
+        expr: rate(eagle_cache_evictions_total[30m]) > 0.2 and eagle_cache_limit_bytes > 0 and eagle_cache_used_bytes / eagle_cache_limit_bytes > 0.9
+        for: 30m
+        labels:
+          severity: info
+        annotations:
+          summary: "{{ $labels.instance }} evicts blobs all the time"
+          description: "Raise --cache-size: what is evicted is fetched again."

@@ -1,0 +1,93 @@
+"""The list of ``--keep`` on real nodes, with a real registry."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support import MIB, http, write
+from tests.support.certificates import issue
+from tests.support.hub import TOKEN, running_hub
+from tests.support.images import push, random_image
+from tests.support.node import eagle_node
+from tests.support.origin import NAME
+from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal
+from tests.support.registry import USER
+from tests.support.site import site
+
+IMAGE = f"{NAME}/{REPOSITORY}:latest"
+
+
+def states(status: dict[str, Any]) -> list[str]:
+    return [each["state"] for each in status["kept"]]
+
+
+@pytest.mark.slow
+async def test_a_kept_image_outlasts_other_pulls_also_after_a_restart(tmp_path: Path) -> None:
+    """The registry sends it once, and need not answer after the restart."""
+    image = random_image(tmp_path / "kept", [2 * MIB])
+    others = [random_image(tmp_path / seed, [2 * MIB], seed=seed) for seed in "bc"]
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--keep", IMAGE, "--cache-size", "5MiB")
+        await node.until_status(lambda status: states(status) == ["kept"])
+        for number, other in enumerate(others):
+            await push(other, here.registry, REPOSITORY, str(number))
+            await pull_image(node, other, tag=str(number))
+        await pull_image(node, image)
+        assert (await here.registry.blob_requests())[image.layers[0].digest] == 1
+        await here.registry.process.kill()
+        await node.restart()
+        await node.until_status(lambda status: states(status) == ["kept"])
+
+
+async def test_an_entry_follows_the_labels_and_its_login_serves_no_client(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "kept", [MIB])
+    login = {"auths": {NAME: {"username": USER.user, "password": USER.password}}}
+    write(tmp_path / "login.json", json.dumps(login))
+    labels = write(tmp_path / "labels.json", '{"pool": "web"}')
+    entry = f'name = "{IMAGE}"\nselector = {{pool = "gpu"}}\ndocker-config = "login.json"\n'
+    config = write(tmp_path / "config.toml", f'labels-file = "labels.json"\n[[keep]]\n{entry}')
+    async with site(tmp_path, image=image, auth=USER) as here:
+        node = await here.node("a", "--config", str(config))
+        await node.until_status(lambda status: states(status) == [])
+        assert await here.registry.blob_requests() == {}
+        write(labels, '{"pool": "gpu", "other": "label"}')
+        await node.until_status(lambda status: states(status) == ["kept"])
+        await refusal(blob_url(node, image.layers[0].digest), status=401)
+
+
+async def test_the_remedy_for_a_failure_follows_its_cause(tmp_path: Path) -> None:
+    remedies = {
+        f"{NAME}/a:1": "add the registry's CA",
+        "closed.test/a:1": "route and firewall",
+        "nowhere.invalid/a:1": "DNS",
+    }
+    flags = [f"--keep={name}" for name in remedies]
+    async with site(tmp_path, tls=issue(tmp_path / "tls")) as here:
+        node = await here.node("a", "--registry=closed.test=https://127.0.0.1:1", *flags)
+        status = await node.until_status(lambda status: states(status) == ["failed"] * 3)
+    problems = [each for each in status["problems"] if each["subject"] == "keep"]
+    for problem, remedy in zip(problems, remedies.values(), strict=True):
+        assert remedy in problem["remedy"]
+
+
+async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_path: Path) -> None:
+    """The entry's token serves no client."""
+    write(tmp_path / "token", f"{TOKEN}\n")
+    entry = 'name = "hf://org/model"\ninclude = "*.safetensors"\ntoken-file = "token"\n'
+    config = write(tmp_path / "config.toml", f"[[keep]]\n{entry}")
+    flags = ("--config", str(config), "--models-listen", "127.0.0.1:0")
+    weights = bytes(MIB)
+    async with running_hub() as hub, eagle_node(tmp_path, *flags, *hub.flags) as node:
+        hub.commit("org/model", {"a.safetensors": weights, "b.bin": b"other"}, access="gated")
+        await node.until_status(lambda status: states(status) == ["kept"])
+        port = f"http://127.0.0.1:{node.port('models')}"
+        url = f"{port}/hf/org/model/resolve/main/a.safetensors"
+        assert (await http.get(url, headers={"Authorization": f"Bearer {TOKEN}"})).body == weights
+        assert hub.sent == len(weights)
+        assert (await http.get(url)).status == 401
+        assert (await http.get(f"{port}/v2/")).status == 403
+        assert (await http.get(f"{hub.url}/hf/", proxy=port)).status == 403
