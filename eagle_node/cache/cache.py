@@ -341,6 +341,16 @@ class BlobCache:
             use.users += 1
         return use is not None
 
+    def keep_open(self, file: BlobFile, seconds: float) -> None:
+        """Keep an open file for a while, if it would not outlast its use."""
+        use = self._open.get(file.digest, {}).get(file)
+        if use is not None and use.place is not _Place.EXTERNAL and not self.is_kept(file):
+            self.acquire(file)
+            waiting = self._tasks.spawn(
+                asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
+            )
+            waiting.add_done_callback(lambda _: self.release(file))
+
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""
         if digest in self._blobs:

@@ -80,8 +80,10 @@ class Prefetcher:
             each: (length, at) for each, (length, at) in self._prefetched.items() if at > oldest
         }
         unused = sum(size for size, _ in self._prefetched.values())
-        if unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS:
-            log.debug("%s is not prefetched: %s are still unused", blob, format_size(unused))
+        is_full = unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS
+        if is_full or self._manager.cache.problem:
+            why = self._manager.cache.problem or f"{format_size(unused)} are still unused"
+            log.debug("%s is not prefetched: %s", blob, why)
             self._metrics.prefetches.labels("no_space").inc()
             return
         self._prefetched[digest] = size, self._clock()

@@ -57,6 +57,8 @@ from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
 _TICK_S = 0.8 * HEARTBEAT_S
+_TRANSFER_S = 5.0
+"""The caller asks for the bytes within this time after the last root."""
 
 
 class SeederService(Struct, frozen=True):
@@ -180,6 +182,7 @@ class RootService:
             async with aclosing(stream.replies(header)) as replies:
                 async for reply in replies:
                     yield reply
+            self._cache.keep_open(opened.file, _TRANSFER_S)
 
     async def _holders(self, call: FetchCall) -> tuple[PeerAddress, ...]:
         """The nodes that have the whole blob, unless this one is fetching all of it anyway."""

@@ -8,11 +8,12 @@ from time import monotonic
 
 import pytest
 
+from eagle_node.registry.responses import OCI_MANIFEST
 from tests.support import MIB, http
 from tests.support.images import random_image
 from tests.support.node import PATIENT, UNMEASURED
 from tests.support.origin import Behaviour
-from tests.support.pulls import blob_url, pull_blob, traffic
+from tests.support.pulls import blob_url, manifest_url, pull_blob, traffic
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until
 
@@ -144,3 +145,14 @@ async def test_rate_limits_cover_all_traffic_of_a_node(tmp_path: Path, transport
             pull.cancel()
         await asyncio.wait(pulls)
     assert max(rates) <= MAX_RATIO * LIMIT
+
+
+async def test_nodes_without_any_room_cost_no_more_than_no_mirror(tmp_path: Path) -> None:
+    """The seeder has a small blob in memory before the host asks for its bytes."""
+    image = random_image(tmp_path / "image", [4096, MIB])
+    async with site(tmp_path, "--cache-reserve=100%", PATIENT, image=image) as here:
+        _, host = await here.nodes("seeder", "host")
+        await http.get(manifest_url(host, "latest"), headers={"Accept": OCI_MANIFEST})
+        for blob in image.blobs:
+            await pull_blob(host, blob.digest)
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
