@@ -91,6 +91,10 @@ animation: $(STAMP) ## record the wave of demo --tui as the README's picture (on
 docs: $(STAMP) ## regenerate docs/options.md and examples/config/reference.toml from the options
 	$(BIN)/python -m eagle_node.config.documents
 
+.PHONY: record
+record: $(STAMP) ## record messages, names and a data directory for tests/wire (docs/stability.md)
+	$(BIN)/python -m tests.wire
+
 .PHONY: bench
 bench: $(STAMP) test-tools ## all benchmarks, one after the other
 	@for name in $(BENCHES); do echo "== $$name"; $(AS_ROOT) $(BIN)/python -m tests.bench.$$name; done

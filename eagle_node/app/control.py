@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import asdict, replace
 
-from eagle_node import __version__
+from eagle_node import build_version
 from eagle_node.api import schema
 from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.routes import BlobQuery, ImageQuery
@@ -151,7 +151,7 @@ class NodeControl:
             address=parts.own.host,
             roles=tuple(sorted(parts.own.roles)),
             zone=parts.config.zone,
-            version=__version__,
+            version=build_version(),
             uptime_s=round(monotonic() - self._started_at, 3),
             rack=parts.config.rack,
             name=parts.config.name,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import ClientSession, TCPConnector
 
-from eagle_node import __version__
+from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
 from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
@@ -116,7 +116,7 @@ class Parts:
         identifier = node_id(config.data_dir, host)
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
-        log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
+        log.info("eagle-node %s starts on %s; roles: %s", build_version(), name, roles)
         self.key_file = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
         self.identity = self._open_identity(self.key_file) if self.key_file else None
         """Certificates derived from the cluster key."""
@@ -301,7 +301,7 @@ class Parts:
             ) from error
         about = {
             "service.name": "eagle-node",
-            "service.version": __version__,
+            "service.version": build_version(),
             "service.instance.id": self.own.node_id,
             "eagle.cluster": self.config.cluster,
             "eagle.zone": self.config.zone,

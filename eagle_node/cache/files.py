@@ -41,7 +41,8 @@ from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_
 
 log = logging.getLogger(__name__)
 FORMAT = 7
-"""It changes with the files, the layout or the hash function."""
+"""It changes with the files, the layout or the hash function. A whole blob of another format is
+hashed again at its first use, so ``data`` and the header must stay as they are."""
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
 BUFFER_SIZE = 1 << 20
@@ -196,7 +197,9 @@ def load(
     files = BlobFiles(disk, data)
     with suppress(OSError), disk.reading():
         files = BlobFiles(disk, data, _open(directory / _HASHES, os.O_RDWR | os.O_CREAT))
-    if not is_verified or (header is not None and header.checksum == root_of(hashes)):
+    is_other_format = header is not None and header.format != FORMAT
+    is_intact = header is not None and header.checksum == root_of(hashes)
+    if not is_verified or (is_intact and not is_other_format):
         return files, PieceHashes(layout_of(size), hashes, is_complete=is_verified), False
     hasher = FileHasher(files, size)
     while hasher.step():
@@ -205,7 +208,7 @@ def load(
         raise OSError(0, "its bytes and its hashes are damaged")
     with suppress(DiskFailure):
         files.save_verified(size, header.origin if header else UNKNOWN, hasher.hashes)
-    return files, PieceHashes(layout_of(size), hasher.hashes, is_complete=True), True
+    return files, PieceHashes(layout_of(size), hasher.hashes, is_complete=True), not is_other_format
 
 
 class FileHasher:
@@ -323,9 +326,9 @@ def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
         if not 0 < data.st_size <= MAX_SIZE:
             raise ValueError("no data")
         return data.st_mtime_ns, StoredBlob(digest, data.st_size, UNKNOWN, True, data.st_size)
-    if header.format != FORMAT:
-        raise ValueError("another format")
     is_verified = header.checksum is not None
+    if header.format != FORMAT and not is_verified:
+        raise ValueError("a partial blob of another format")
     stored = header.size if is_verified else min(header.size, data.st_blocks * 512)
     used_ns = (directory / _HASHES).stat().st_mtime_ns
     return used_ns, StoredBlob(digest, header.size, header.origin, is_verified, stored)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from eagle_node import __version__
+from eagle_node import __version__, build_version
 from eagle_node.cli.help_texts import OPTIONS_MARK, TEXTS
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import parse_size
@@ -131,7 +131,7 @@ def build_parser(words: Sequence[str] | None = None) -> Parser:
     """The parser of the command line. For speed, only commands among ``words`` get arguments."""
     parser = Parser()
     parser.usage = "%(prog)s COMMAND [OPTION ...]"
-    line = f"eagle-node {__version__}"
+    line = f"eagle-node {build_version()}"
     parser.add_argument("-V", "--version", action="version", version=line, help="Print the version")
     for name, command in parser.add_commands("command", required=False).items():
         if words is None or name in words:

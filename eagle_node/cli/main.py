@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 
-from eagle_node import __version__
+from eagle_node import build_version
 from eagle_node.cli.arguments import COMMANDS, parse_arguments
 from eagle_node.cli.help_texts import START
 from eagle_node.cli.output import Exit
@@ -85,5 +85,5 @@ def show_help(arguments: argparse.Namespace) -> None:
 
 def version(arguments: argparse.Namespace) -> None:
     """Print the program's version; with ``--json`` that of Python too."""
-    document = {"version": __version__, "python": ".".join(map(str, sys.version_info[:3]))}
-    print(json.dumps(document) if arguments.json else f"eagle-node {__version__}")
+    document = {"version": build_version(), "python": ".".join(map(str, sys.version_info[:3]))}
+    print(json.dumps(document) if arguments.json else f"eagle-node {build_version()}")

@@ -29,6 +29,7 @@ _COLOURS = {
 """Okabe and Ito's colour-blind safe palette."""
 _STATES = {"dead": "red", "suspect": "yellow", "alive": "green"}
 """Colour by member state, in sort order."""
+_MAX_VERSIONS = 4
 _RANKS = {state: rank for rank, state in enumerate(_STATES)}
 _FIGURES = ("served", "in", "out", "cache")
 _MARGIN_LINES = 3
@@ -146,6 +147,15 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
     nodes = ["this node alone" if live == 1 else f"{live:,} nodes"]
     nodes += [f"{states[state]:,} {state}" for state in ("suspect", "dead") if states[state]]
     yield "cluster", f"{status.cluster.name}: {', '.join(nodes)}; {_leader(status, readiness)}"
+    members = [each for each in status.cluster.members if each.state in _STATES and each.version]
+    versions = Counter(each.version for each in members)
+    if len(versions) > 1:
+        listed = [
+            f"{name} on {count(n, 'node')}" for name, n in versions.most_common(_MAX_VERSIONS)
+        ]
+        if len(versions) > _MAX_VERSIONS:
+            listed.append(f"{len(versions) - _MAX_VERSIONS} more")
+        yield "versions", f"mixed: {', '.join(listed)}"
 
 
 def _leader(status: Status, readiness: Readiness) -> str:

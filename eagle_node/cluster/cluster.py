@@ -12,7 +12,7 @@ from typing import Self
 
 from msgspec import Struct
 
-from eagle_node import __version__
+from eagle_node import build_version
 from eagle_node.cluster.discovery import Discovery, LocalNode
 from eagle_node.cluster.etcd import EtcdLeases
 from eagle_node.cluster.fitness import Fitness, Impairment
@@ -38,6 +38,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, interface_addresses
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, rendezvous
+from eagle_node.common.wire import SPOKEN, mismatch, upgrade_advice
 from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
@@ -124,11 +125,12 @@ def node_metadata(
         zone=config.zone,
         rack=config.rack,
         name=config.name,
-        version=__version__,
+        version=build_version(),
         upload_rate=min(rates, default=0),
         vip="" if config.vip is None else str(config.vip.ip),
         impairments=tuple(sorted(fitness.recent)),
         lasting_impairments=tuple(sorted(fitness.lasting)),
+        wire_versions=SPOKEN,
     )
 
 
@@ -388,6 +390,9 @@ class Cluster:
             text = "this node is short of CPU, so pulls through it are slow"
             remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
             found.append(warning("cpu", text, remedy))
+        for host, theirs in self._membership.incompatible_hosts().items():
+            text = f"the node at {host} cannot be a member: it {mismatch(theirs)}"
+            found.append(warning("version", text, upgrade_advice(theirs)))
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""
@@ -426,10 +431,7 @@ class Cluster:
     # Leases
 
     async def run(self) -> None:
-        """Run the lease store until cancelled, then release the leases and the virtual IP.
-
-        Raises `StartError` if the raft log is from a newer version.
-        """
+        """Run the lease store until cancelled, then release the leases and the virtual IP."""
         while True:
             async with (
                 background(self._run_leases(), name="leases") as leases,

@@ -6,6 +6,7 @@
 ``errors``         errors that several packages handle; results of checks
 ``files``          atomic file writes
 ``json``           typed messages from other hosts
+``wire``           the versions of the wire between nodes
 ``text``           size formats, masking of secrets
 ``bencode``        the encoding of BitTorrent
 ``tasks``          background tasks, shared work, rate limits

@@ -55,17 +55,19 @@ def write_atomically(
         raise OSError(error.errno, error.strerror, str(path)) from error
 
 
-def set_aside(path: Path, reason: str, *, suffixes: tuple[str, ...] = ()) -> None:
-    """Rename a damaged file to ``NAME.damaged``, and log that. Raises `OSError`.
+def set_aside(
+    path: Path, reason: str, *, suffixes: tuple[str, ...] = (), state: str = "damaged"
+) -> None:
+    """Rename a file that cannot be read to ``NAME.STATE``, and log that. Raises `OSError`.
 
     An earlier file of that name is replaced. ``suffixes`` name the files that belong to it.
     """
-    aside = f"{path}.damaged"
+    aside = f"{path}.{state}"
     for suffix in (*suffixes, ""):
         Path(aside + suffix).unlink(missing_ok=True)
         with suppress(FileNotFoundError):
             os.rename(f"{path}{suffix}", aside + suffix)
-    log.warning("%s is damaged: %s; it is now %s, and a new one is made", path, reason, aside)
+    log.warning("%s is %s: %s; it is now %s, and a new one is made", path, state, reason, aside)
 
 
 def file_version(path: Path | None) -> tuple[int, ...] | None:

@@ -41,8 +41,10 @@ _ERRORS = (sqlite3.Error, UnicodeDecodeError, msgspec.DecodeError)
 """Python cannot decode an error message of SQLite that quotes a damaged schema."""
 _PRIMARY_CODE = 0xFF
 """Bits of an extended result code that hold the primary one (sqlite.org/rescode.html)."""
-_MAX_VERSION = 0xFFFF
-"""A higher version of a schema is damage, not the work of a newer release."""
+_VERSIONS = 1 << 16
+"""``PRAGMA user_version`` is the schema's version, plus this for each of the latest migrations that
+have only added tables or indexes. A release that lacks only those can use the file."""
+_ADDITIONS = ("CREATE TABLE ", "CREATE INDEX ")
 _MIN_FREE_BYTES = 256 << 10
 """Disk space needed to open a database: the WAL, its index and a few pages."""
 Migration = Sequence[str]
@@ -55,6 +57,10 @@ class Damaged(StartError):
 
 class _BadContent(sqlite3.DatabaseError):
     """The file holds what no node has written."""
+
+
+class _TooNew(_BadContent):
+    """A newer release has changed tables that this one uses."""
 
 
 class _File:
@@ -71,9 +77,10 @@ class Database:
     """A SQLite file whose every use runs in one thread, in order, each in one transaction.
 
     ``migrations`` is append-only: a file at version ``n`` (``PRAGMA user_version``) gets those
-    after the n-th, each in one transaction with its number. A file of a newer version is refused
-    with `StartError`, untouched. SQLite's own errors are `NoSpace` when the disk is full, else
-    `Unavailable`; while opening they are `StartError`.
+    after the n-th, each in one transaction with its number. A file of a newer version is used if
+    the unknown migrations have only added tables or indexes; else it is treated like a damaged one.
+    SQLite's own errors are `NoSpace` when the disk is full, else `Unavailable`; while opening they
+    are `StartError`.
 
     A damaged file is set aside when the damage is noticed. The work then runs on an empty one.
 
@@ -183,7 +190,8 @@ class Database:
         assert self._path is not None
         with self._file.lock:
             if self._opened == self._file.generation:  # else the other connection has done it
-                set_aside(self._path, str(error), suffixes=("-wal", "-shm"))
+                state = "incompatible" if isinstance(error, _TooNew) else "damaged"
+                set_aside(self._path, str(error), suffixes=("-wal", "-shm"), state=state)
                 self._file.generation += 1
 
     def _open(self) -> None:
@@ -194,7 +202,7 @@ class Database:
                 if self._path is None or not _is_damage(error):
                     raise
                 if self._durable:
-                    raise Damaged(f"the database {self._name} is damaged: {error}") from error
+                    raise Damaged(f"the database {self._name} cannot be read: {error}") from error
                 self._set_aside(error)
                 self._connect()
         except (sqlite3.Error, OSError) as error:
@@ -223,22 +231,31 @@ class Database:
         """Check the file and migrate it."""
         if self._durable:  # without shared memory, which a full disk could not back
             execute("PRAGMA locking_mode = EXCLUSIVE")
-        (version,) = execute("PRAGMA user_version").fetchone()
-        if not 0 <= version <= _MAX_VERSION:
-            raise _BadContent(f"its schema has the version {version}")
-        if version > len(self._migrations):
-            raise StartError(
-                f"{self._name} was written by a newer eagle-node (schema {version}, this one knows "
-                f"{len(self._migrations)}); upgrade, or choose another --data-dir"
-            )
+        (user_version,) = execute("PRAGMA user_version").fetchone()
+        oldest, version = schema_versions(user_version)
+        if not 0 <= oldest <= version:
+            raise _BadContent(f"its schema has the version {user_version}")
+        known = len(self._migrations)
+        if oldest > known:
+            raise _TooNew(f"a newer eagle-node wrote schema {version}, and this one knows {known}")
+        additions = version - oldest
         execute("PRAGMA journal_mode = WAL")
         execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
         if self._durable and (found := execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
             raise Damaged(f"the database {self._name} is damaged: {found}")
         for number, statements in enumerate(self._migrations[version:], version + 1):
+            is_addition = number > 1 and all(each.startswith(_ADDITIONS) for each in statements)
+            additions = additions + 1 if is_addition else 0
+            record = f"PRAGMA user_version = {additions * _VERSIONS + number}"
             with self._connection:
-                for each in ("BEGIN IMMEDIATE", *statements, f"PRAGMA user_version = {number}"):
+                for each in ("BEGIN IMMEDIATE", *statements, record):
                     execute(each)
+
+
+def schema_versions(user_version: int) -> tuple[int, int]:
+    """The oldest version of a schema whose release can use a file, and the file's own version."""
+    additions, version = divmod(user_version, _VERSIONS)
+    return version - additions, version
 
 
 def _is_damage(error: Exception) -> bool:

@@ -25,11 +25,11 @@ from eagle_node.common.tracing import (
     trace_headers,
 )
 from eagle_node.common.values import Digest
+from eagle_node.common.wire import SPOKEN
 from eagle_node.peer.liveness import SILENCE_S, Backlog, Liveness, require_acknowledgements
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
     MAX_REPLY,
-    MAX_VERSION,
     BlobName,
     Call,
     CheckCall,
@@ -187,9 +187,7 @@ class SeederClient:
         A `Header` has the address at which the node has answered.
         """
         authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
-        call = replace(
-            call, version=MAX_VERSION, node_id=self._node_id, authorization=authorization
-        )
+        call = replace(call, versions=SPOKEN, node_id=self._node_id, authorization=authorization)
         self.liveness.paths.require(node)
         call = replace(call, served_elsewhere=self.refusals.take_reports(node))
         called_at = self._clock()

@@ -2,6 +2,7 @@
 
 The first byte of a connection chooses the protocol (`common.listener`). Gossip, raft and the
 tracker have their own messages. This file has the two protocols of the data path.
+`common.wire` has the versions of all of them.
 
 **Calls** ask a seeder: ``POST /v1/seeder/NAME`` with a `Call` as JSON. The response has status 200
 and one `Reply` per line. A second without a reply is filled with a `Heartbeat`. An `Error` is the
@@ -21,7 +22,7 @@ BitTorrent.
 **Transfers** carry the bytes, from any node to any other. They need no permission: as with an
 info-hash, who knows the root of a span gets it (`cache.hashes`). After the preface the receiver
 sends `TransferRequest`s, several at a time. The sender answers each in order with frames: a `Frame`
-byte, a length of 32 bits, and so many bytes.
+byte, a length of 32 bits, and so many bytes. Short frames of unknown kinds are skipped.
 
     WAITING*  HASHES  (WAITING | DATA)*     the reply ends with the last wanted byte
     ...       MISSING                       or here
@@ -52,6 +53,7 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, NodeId, digest_hex
+from eagle_node.common.wire import FIRST, SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.files import GitBlob
 from eagle_node.registry.names import BlobRef
@@ -67,9 +69,6 @@ from eagle_node.tracker.messages import (
     Text,
 )
 
-MIN_VERSION = 1
-MAX_VERSION = 1
-"""The versions that this node speaks. `common.layout` and `cache.hashes` are part of a version."""
 HEARTBEAT_S = 1.0
 MAX_CALL = 256 << 10
 """Bytes of a call."""
@@ -112,7 +111,7 @@ class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What all calls have."""
 
     PATH: ClassVar[str]
-    version: int = 0
+    versions: Versions = FIRST
     node_id: Text = ""
     """The caller, for the logs."""
     authorization: Annotated[bytes, Meta(max_length=MAX_FIELD)] = b""
@@ -378,13 +377,14 @@ def decode_reply(line: bytes) -> Reply | None:
         raise Malformed(str(error)) from error
 
 
-def check_version(version: int) -> None:
-    """Raise `Unavailable` unless this node speaks ``version``."""
-    if not MIN_VERSION <= version <= MAX_VERSION:
+def common_version(caller: Versions) -> int:
+    """The version in which to answer. Raises `Unavailable`, for the caller, if there is none."""
+    version = SPOKEN.highest_common(caller)
+    if version is None:
         raise Unavailable(
-            f"the caller speaks version {version}, and this node {MIN_VERSION} to {MAX_VERSION}: "
-            "upgrade the older one"
+            f"the caller speaks {caller}, and the called node {SPOKEN}: upgrade the older one"
         )
+    return version
 
 
 def age_on_wire(age_s: float) -> float:
@@ -426,7 +426,8 @@ class Child(Struct, frozen=True):
 class TransferRequest(Struct, frozen=True, kw_only=True):
     """Asks for the ``wanted`` pieces of a span."""
 
-    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!B?32sQQQ32sQQ16sBB")
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBB16x")
+    """The last bytes are for new fields, whose default is zero. Its size never changes."""
     digest: Digest
     size: int
     """Bytes of the blob. They decide its layout."""
@@ -435,7 +436,7 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     has_hashes: bool = False
     child: Child | None = None
     """The sender reports a child that falls behind (`peer.lag`). None has 0 stripes on the wire."""
-    version: int = MAX_VERSION
+    versions: Versions = SPOKEN
 
     def encode(self) -> bytes:
         """Its bytes, always ``LAYOUT.size`` of them."""
@@ -445,13 +446,14 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
         child = b"", 0, 0
         if self.child is not None:
             child = bytes.fromhex(self.child.node_id), self.child.stripe, self.child.stripes
-        return self.LAYOUT.pack(self.version, self.has_hashes, *blob, *span, *wanted, *child)
+        versions = self.versions.lowest, self.versions.highest
+        return self.LAYOUT.pack(*versions, self.has_hashes, *blob, *span, *wanted, *child)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
         *fields, node_id, stripe, stripes = cls.LAYOUT.unpack(data)
-        version, has_hashes, digest, size, *span, start, stop = fields
+        lowest, highest, has_hashes, digest, size, *span, start, stop = fields
         return cls(
             digest=Digest(f"sha256:{digest.hex()}"),
             size=size,
@@ -459,5 +461,5 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
             wanted=ByteRange(start, stop),
             has_hashes=has_hashes,
             child=Child(NodeId(node_id.hex()), stripe, stripes) if stripes else None,
-            version=version,
+            versions=Versions(lowest, highest),
         )

@@ -45,6 +45,9 @@ _PING_AFTER_S = 1.0
 """A silent peer is pinged: a frozen process keeps its connections."""
 _POLL_S = 0.25
 _MAX_TEXT = 1000
+_KNOWN_FRAMES = frozenset(Frame)
+_MAX_SKIPPED = 16
+"""Frames of unknown kinds in one reply."""
 _BATCHES = 256
 """A batch is 1/N of the blob: each hop of a chain waits for one batch, but each costs CPU time."""
 _BATCH_S = (0.01, 0.045)
@@ -321,6 +324,7 @@ class _Download:
     def _receive_reply(self, queue: deque[tuple[Writer, Root]]) -> None:
         writer, root = queue[0]
         has_hashes = self._sent[0].has_hashes
+        skipped = 0
         while writer.left:
             kind, length = FRAME_HEAD.unpack(self._read(FRAME_HEAD.size))
             if kind == Frame.WAITING and not length:
@@ -333,6 +337,9 @@ class _Download:
             elif kind == Frame.MISSING and length <= _MAX_TEXT:
                 reason = printable(self._read(length).decode(errors="replace"))
                 raise Missing(f"node {self._peer}: {reason}")
+            elif kind not in _KNOWN_FRAMES and length <= _MAX_TEXT and skipped < _MAX_SKIPPED:
+                self._read(length)
+                skipped += 1
             else:
                 raise Unavailable(f"node {self._peer} sent an unexpected frame")
             self._send_requests(queue)

@@ -24,7 +24,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.common.threads import start_thread
 from eagle_node.peer.lag import LagReporter, UploadWatch
-from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, check_version
+from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, common_version
 from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
 
@@ -164,7 +164,7 @@ class _Upload:
 
     def _find(self, request: TransferRequest, files: Sequence[BlobFile]) -> BlobFile:
         """The file whose span has the request's root. It may still be on its way."""
-        check_version(request.version)
+        common_version(request.versions)
         span = request.root.span
         files = [file for file in files if _is_valid(request, file)]
         while True:

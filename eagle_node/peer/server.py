@@ -32,7 +32,7 @@ from eagle_node.peer.protocol import (
     Error,
     Heartbeat,
     Reply,
-    check_version,
+    common_version,
     encode_reply,
 )
 from eagle_node.registry.client import RegistryClient
@@ -177,7 +177,7 @@ async def _read_call(request: web.Request, kind: type[C]) -> C:
         raise Unavailable(f"a call needs a Content-Length of at most {MAX_CALL} bytes")
     body = await request.read()
     try:
-        check_version(json.decode(body, Call).version)
+        common_version(json.decode(body, Call).versions)
         return json.decode(body, kind)
     except ValueError as error:
         raise Unavailable(f"the call is malformed: {error}") from error

@@ -37,6 +37,7 @@ from eagle_node.cluster.swim.messages import (
 from eagle_node.cluster.swim.transport import PacketCipher, dial
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address
+from eagle_node.common.wire import SPOKEN
 from tests.bench.gossip_member import META
 from tests.bench.report import Limit, Report, bench
 from tests.support import http
@@ -128,7 +129,7 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
         with closing(writer), suppress(EOFError, OSError):
             if await reader.readexactly(1) != Preface.RAFT:
                 return
-            writer.write(raft.frame(raft.Hello(raft.PROTOCOL, "default", node)))
+            writer.write(raft.frame(raft.Hello(SPOKEN, "default", node)))
             for _ in ("hello", "message"):
                 length = raft.frame_length(await reader.readexactly(raft.HEADER))
                 body = await reader.readexactly(length)

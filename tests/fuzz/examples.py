@@ -40,7 +40,7 @@ def _examples(about: Any) -> list[Any]:
             return [each for kind in about.types for each in _examples(kind)]
         case inspect.StructType() | inspect.DataclassType():
             return _filled(about)
-        case inspect.VarTupleType() | inspect.FrozenSetType():
+        case inspect.VarTupleType() | inspect.FrozenSetType() | inspect.ListType():
             return [[each for each in _examples(about.item_type) if each is not None]]
         case inspect.DictType():
             return [{_examples(about.key_type)[0]: _examples(about.value_type)[0]}]

@@ -10,7 +10,15 @@ import random
 from contextlib import suppress
 
 from eagle_node.cluster.swim import messages
-from eagle_node.cluster.swim.messages import Member, Packet, PushPull, RawId, decode, encode
+from eagle_node.cluster.swim.messages import (
+    Member,
+    Packet,
+    PushPull,
+    RawId,
+    decode,
+    decode_packet,
+    encode,
+)
 from eagle_node.cluster.swim.node import SwimNode
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.cluster.swim.transport import PacketCipher, RejectedPacket
@@ -29,7 +37,7 @@ def one_input(data: bytes) -> None:
     with suppress(RejectedPacket):
         PacketCipher("fuzz", None).open(data, b"datagram")
     with suppress(Malformed):
-        packet = decode(data, Packet)
+        packet = decode_packet(data)
         assert decode(encode(packet), Packet) == packet
         swim.receive(packet, Address("192.0.2.9", 7946), 0.0)
     with suppress(Malformed):

@@ -22,6 +22,7 @@ from eagle_node.cluster.raft.messages import (
     frame,
     frame_length,
     parse,
+    parse_message,
 )
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -39,6 +40,8 @@ def one_input(data: bytes) -> None:
     """An exception is a finding."""
     with suppress(Malformed):
         assert 0 < frame_length(data[:HEADER]) <= 1 << 20
+    with suppress(Malformed):
+        parse_message(data)
     for kind in _KINDS:
         with suppress(Malformed):
             value = parse(data, kind)

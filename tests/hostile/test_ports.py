@@ -22,12 +22,13 @@ import aiohttp
 import msgspec
 import pytest
 
-from eagle_node.cluster.raft.messages import HEADER, PROTOCOL, Hello, frame
+from eagle_node.cluster.raft.messages import HEADER, Hello, frame
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, PushPull, RawId, decode, encode
 from eagle_node.cluster.swim.transport import PacketCipher
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
+from eagle_node.common.wire import SPOKEN
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.bench.usage import cpu_seconds, resident_mib
@@ -187,7 +188,7 @@ async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
 ) -> None:
     tls = NodeIdentity(KEY).ssl_context(server=False) if has_key else None
     cipher = PacketCipher("default", KEY if has_key else None)
-    hello = frame(Hello(protocol=PROTOCOL, name="default", node=NodeId("9" * 32)))
+    hello = frame(Hello(versions=SPOKEN, name="default", node=NodeId("9" * 32)))
     async with eagle_node(tmp_path, *flags(tmp_path, has_key=has_key)) as node:
         work = []
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:

@@ -16,12 +16,12 @@ from typing import Self, cast
 from eagle_node.cluster.raft.events import PeerLost, Received
 from eagle_node.cluster.raft.messages import (
     HEADER,
-    PROTOCOL,
     Hello,
     Message,
     frame,
     frame_length,
     parse,
+    parse_message,
 )
 from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
@@ -30,6 +30,7 @@ from eagle_node.common.listener import PeerListener, Preface, connect
 from eagle_node.common.net import Address, detached, peer_address
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
+from eagle_node.common.wire import SPOKEN, mismatch, upgrade_advice
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
@@ -179,7 +180,7 @@ class RaftConnections:
         identity: NodeIdentity | None,
         on_event: Callable[[Received | PeerLost], None],
     ) -> None:
-        self._hello = Hello(protocol=PROTOCOL, name=cluster, node=node_id)
+        self._hello = Hello(versions=SPOKEN, name=cluster, node=node_id)
         self._host = host
         self._listener = listener
         self._identity = identity
@@ -249,7 +250,8 @@ class RaftConnections:
     def on_frame(self, connection: _Connection, body: bytes) -> None:
         """Handle a hello or a message; raises `Malformed`."""
         if connection.node is not None:
-            self._on_event(Received(connection.node, parse(body, Message)))
+            if (message := parse_message(body)) is not None:
+                self._on_event(Received(connection.node, message))
             return
         hello = parse(body, Hello)
         if reason := self._why_refused(hello):
@@ -324,9 +326,8 @@ class RaftConnections:
         """Why the other side cannot be a node of this cluster; empty if it can."""
         if hello.name != self._hello.name:
             return f"it is in cluster {hello.name!r}, not {self._hello.name!r} (--cluster)"
-        if hello.protocol != PROTOCOL:
-            remedy = "run the same version everywhere"
-            return f"it speaks raft protocol {hello.protocol}, not {PROTOCOL}; {remedy}"
+        if SPOKEN.highest_common(hello.versions) is None:
+            return f"it {mismatch(hello.versions)}; {upgrade_advice(hello.versions)}"
         if hello.node == self._hello.node:
             return "it has this node's id; is its data directory a copy?"
         return ""

@@ -1,12 +1,13 @@
 """The structs that nodes store and send, encoded as MessagePack.
 
 The types contain the bounds, so a parsed value is valid. A frame is a 4-byte big-endian length and
-a message.
+a message. Unknown messages are skipped. An unknown `Command` is not: all voters must apply it.
 """
 
 from __future__ import annotations
 
 import functools
+from contextlib import suppress
 from random import Random
 from typing import Annotated, Any, Literal, NewType
 
@@ -16,9 +17,8 @@ from msgspec import Meta
 from eagle_node.common.errors import Malformed
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
+from eagle_node.common.wire import Versions, is_unknown_kind
 
-PROTOCOL = 4
-"""Changes when an older node could not read what a newer one sends."""
 HEADER = 4
 MAX_FRAME = 1 << 20
 """Bytes that a frame may have; a full snapshot has less."""
@@ -359,7 +359,7 @@ Message = (
 class Hello(Record, frozen=True):
     """The first frame of either end of a connection."""
 
-    protocol: Count
+    versions: Versions
     name: Text
     """The configured cluster name."""
     node: NodeName
@@ -390,6 +390,27 @@ def parse(body: bytes, kind: Any) -> Any:
         return _decoder(kind).decode(body)
     except (msgspec.DecodeError, RecursionError) as error:
         raise Malformed(f"not a {getattr(kind, '__name__', 'message')}: {error}") from error
+
+
+class _RawEnvelope(Record, frozen=True, tag="Envelope"):
+    cluster_id: msgspec.Raw
+    sender: msgspec.Raw
+    target: msgspec.Raw
+    body: msgspec.Raw
+
+
+def parse_message(body: bytes) -> Message | None:
+    """The message in a frame; None for one that only newer nodes know. Raises `Malformed`."""
+    try:
+        message: Message = parse(body, Message)
+    except Malformed:
+        if is_unknown_kind(body, Message):
+            return None
+        with suppress(Malformed):
+            if is_unknown_kind(parse(body, _RawEnvelope).body, RaftMessage):
+                return None
+        raise
+    return message
 
 
 @functools.cache

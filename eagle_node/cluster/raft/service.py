@@ -52,7 +52,6 @@ class RaftLeases(LeaseStore):
     """Leases and settings in the built-in raft. Others reach ``listener`` at ``address``.
 
     Without ``has_settings``, settings in the log are neither shown nor followed.
-    Entering raises `StartError` if the log is from a newer version.
     """
 
     def __init__(

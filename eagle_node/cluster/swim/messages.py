@@ -1,13 +1,15 @@
 """Members, their metadata, and SWIM's messages as MessagePack. No I/O, no encryption.
 
 A `Packet` is the content of a datagram. A `PushPull` is what each side sends over TCP. Structs are
-encoded as arrays. New fields come last, with a default; older nodes ignore them.
+encoded as arrays. New fields come last, with a default; older nodes ignore them, and do not pass
+them on. Messages and updates with an unknown tag are skipped.
 """
 
 from __future__ import annotations
 
 import enum
 import socket
+from contextlib import suppress
 from typing import Annotated, ClassVar, NewType, TypeVar
 
 import msgspec
@@ -18,6 +20,7 @@ from eagle_node.common.errors import Malformed, UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
+from eagle_node.common.wire import FIRST, Versions, is_unknown_kind
 
 MAX_META = 512
 """Bytes of an encoded `NodeMetadata`. Two members with this much fit into a datagram."""
@@ -93,6 +96,7 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     """`Fitness.recent`. Unknown names are ignored."""
     lasting_impairments: Roles = ()
     """`Fitness.lasting`."""
+    wire_versions: Versions = FIRST
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():
@@ -240,6 +244,22 @@ class Packet(Struct, frozen=True, array_like=True):
     message: Message | None
     """None: it carries updates only."""
     updates: tuple[Update, ...] = ()
+
+
+class _RawPacket(Struct, array_like=True):
+    sender: msgspec.Raw
+    message: msgspec.Raw
+    updates: Annotated[tuple[msgspec.Raw, ...], Meta(max_length=MAX_DATAGRAM // 2)] = ()
+
+
+def decode_packet(data: bytes) -> Packet:
+    """The packet without the parts that only newer nodes know; raises `Malformed`."""
+    with suppress(Malformed):
+        return decode(data, Packet)
+    raw = decode(data, _RawPacket)
+    message = None if is_unknown_kind(raw.message, Message) else raw.message
+    updates = [each for each in raw.updates if not is_unknown_kind(each, Update)]
+    return decode(encode([raw.sender, message, updates]), Packet)
 
 
 class PushPull(Struct, frozen=True, array_like=True):

@@ -28,7 +28,7 @@ from eagle_node.cluster.swim.messages import (
     PingReq,
     PushPull,
     RawId,
-    decode,
+    decode_packet,
     encode,
 )
 from eagle_node.cluster.swim.node import (
@@ -44,6 +44,7 @@ from eagle_node.cluster.swim.node import (
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.cluster.swim.transport import (
     Endpoint,
+    OtherVersions,
     PacketCipher,
     RejectedPacket,
     RejectReason,
@@ -58,7 +59,8 @@ from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.tasks import TaskSet
-from eagle_node.common.values import NodeId
+from eagle_node.common.values import BoundedDict, NodeId
+from eagle_node.common.wire import Versions, mismatch, upgrade_advice
 from eagle_node.security.cluster_key import KeyRing
 
 log = logging.getLogger(__name__)
@@ -75,6 +77,8 @@ _MERGE_BATCH = 25
 _MAX_LOGGED_JOINS = 100
 """A node that joins a larger cluster logs only the number of members."""
 _MAX_LOGGED_ADDRESSES = 3
+_INCOMPATIBLE_S = 120.0
+"""A node without a common wire version is reported for this long after its last message."""
 _CHECK_TIMEOUT_S = 1.0
 """Timeout of the TCP connection that checks a member's process."""
 MAX_CHECKS = 64
@@ -84,13 +88,11 @@ _LATE_S = 0.01
 _HAS_EVENT = {"has_event": True}
 """Marks the log lines for which the control API has its own event."""
 
-_SAME_RELEASE = "run the same release on all nodes"
 _SAME_KEY = "give all nodes the same --cluster-key-file"
 _REJECTIONS: Mapping[RejectReason, tuple[str, str]] = {
-    "garbage": ("something that is not an eagle-node", "correct address and port"),
-    "version": (
-        "a node of another release, with another gossip protocol, or no node at all",
-        _SAME_RELEASE,
+    "garbage": (
+        "something that is not an eagle-node, or one before 0.2.0",
+        "correct address and port, or upgrade it",
     ),
     "cluster": ("a node of a cluster with another name", "give all nodes the same --cluster"),
     "key": ("a node with another cluster key", _SAME_KEY),
@@ -100,7 +102,10 @@ _REJECTIONS: Mapping[RejectReason, tuple[str, str]] = {
         "a message that was altered, or whose sender does not have the cluster key",
         _SAME_KEY,
     ),
-    "malformed": ("a message of this cluster that cannot be read", _SAME_RELEASE),
+    "malformed": (
+        "a message of this cluster that cannot be read",
+        "run the same release on all nodes",
+    ),
 }
 """What has sent a rejected message, and the remedy."""
 
@@ -112,6 +117,13 @@ class JoinFailure(Struct, frozen=True):
     remedy: str
     is_foreign: bool = True
     """Whether something answered that does not belong to this cluster."""
+
+
+def _explained(error: RejectedPacket) -> JoinFailure:
+    if isinstance(error, OtherVersions):
+        theirs = error.versions
+        return JoinFailure(f"a node that {mismatch(theirs)}", upgrade_advice(theirs))
+    return JoinFailure(*_REJECTIONS[error.reason])
 
 
 def next_incarnation(path: Path) -> int:
@@ -190,6 +202,8 @@ class Membership:
         self._bytes = cache(metrics.gossip_bytes.labels)
         self._logged_reasons: set[RejectReason] = set()
         self._is_logged_alone = False
+        self._incompatible = BoundedDict[str, tuple[Versions, float]](_MAX_LOGGED_ADDRESSES)
+        """By host: its versions, and when its last message came."""
 
     async def __aenter__(self) -> Self:
         self._endpoint.start()
@@ -221,6 +235,11 @@ class Membership:
     def silent_addresses(self) -> set[Address]:
         """The members, live or dead, that have answered none of the latest probes."""
         return self._swim.silent_addresses(monotonic())
+
+    def incompatible_hosts(self) -> dict[str, Versions]:
+        """Some hosts with this cluster's name that have no wire version in common with this."""
+        oldest = monotonic() - _INCOMPATIBLE_S
+        return {host: theirs for host, (theirs, at) in self._incompatible.items() if at > oldest}
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
@@ -327,11 +346,11 @@ class Membership:
 
     def _on_datagram(self, data: bytes, source: Address) -> None:
         try:
-            packet = decode(self._cipher.open(data, _DATAGRAM), Packet)
+            packet = decode_packet(self._cipher.open(data, _DATAGRAM))
         except RejectedPacket as error:
-            self._reject(error.reason, source)
+            self._reject(error, source)
         except Malformed:
-            self._reject("malformed", source)
+            self._reject(RejectedPacket("malformed"), source)
         else:
             self._bytes("udp", "received").inc(len(data))
             self._perform(self._swim.receive(self._filtered(packet), source, monotonic()))
@@ -356,8 +375,8 @@ class Membership:
         try:
             reply = await dial(address, request, self._cipher, self._count_tcp)
         except RejectedPacket as error:
-            self._reject(error.reason, address)
-            self._dial_failed(address, JoinFailure(*_REJECTIONS[error.reason]))
+            self._reject(error, address)
+            self._dial_failed(address, _explained(error))
         except Unavailable as error:
             log.debug("no member answers at %s: %s", address, error)
             remedy = (
@@ -400,7 +419,7 @@ class Membership:
         try:
             await answer(reader, writer, self._cipher, self._count_tcp, reply, self._large)
         except RejectedPacket as error:
-            self._reject(error.reason, source)
+            self._reject(error, source)
         except Unavailable as error:
             log.debug("%s from %s", error, source)
         finally:
@@ -426,12 +445,15 @@ class Membership:
     def _count_tcp(self, direction: str, count: int) -> None:
         self._bytes("tcp", direction).inc(count)
 
-    def _reject(self, reason: RejectReason, source: Address) -> None:
+    def _reject(self, error: RejectedPacket, source: Address) -> None:
         """Count a rejected message. Each reason is logged once."""
-        self.metrics.gossip_rejected.labels(reason).inc()
-        if reason not in self._logged_reasons:
-            self._logged_reasons.add(reason)
-            log.warning("ignoring gossip from %s: %s; %s", source, *_REJECTIONS[reason])
+        self.metrics.gossip_rejected.labels(error.reason).inc()
+        if isinstance(error, OtherVersions):
+            self._incompatible[source.host] = error.versions, monotonic()
+        if error.reason not in self._logged_reasons:
+            self._logged_reasons.add(error.reason)
+            why = _explained(error)
+            log.warning("ignoring gossip from %s: %s; %s", source, why.reason, why.remedy)
 
     def _dial_failed(self, address: Address, failure: JoinFailure) -> None:
         if address not in self._swim.join_addresses:

@@ -4,10 +4,11 @@ Packets belong to one cluster: AES-256-GCM under the cluster key, or the cluster
 
 ::
 
-    version (1) │ mode (1) │ cluster (4) │ content                                       clear
-    version (1) │ mode (1) │ cluster (4) │ key id (4) │ salt (12) │ counter (6) │
-                                             encrypted content, tag (16)                 sealed
+    versions (2) │ mode (1) │ cluster (4) │ content                                      clear
+    versions (2) │ mode (1) │ cluster (4) │ key id (4) │ salt (12) │ counter (6) │
+                                              encrypted content, tag (16)                sealed
 
+``versions`` are the lowest and the highest that the sender speaks (`common.wire`).
 ``cluster`` is a digest of the cluster's name, to tell other clusters from damage. The full name is
 associated data, with the header and what the bytes are for. Each process draws a salt and derives
 its own encryption key from the key ring's and the salt, so its nonces are a plain counter: random
@@ -44,19 +45,19 @@ from eagle_node.common import patience
 from eagle_node.common.errors import EagleError, Malformed, Unavailable
 from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.net import Address, error_text
+from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.security.cluster_key import KeyRing
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-VERSION = 3
-OVERHEAD = 1 + 1 + 4 + 4 + 12 + 6 + 16
+OVERHEAD = 2 + 1 + 4 + 4 + 12 + 6 + 16
 """The maximum number of bytes that `PacketCipher.seal` adds."""
 _CLEAR = 0
 _SEALED = 1
-_CLEAR_HEAD = 6
-"""Bytes of version, mode and cluster."""
-_SEALED_HEAD = 28
+_CLEAR_HEAD = 7
+"""Bytes of versions, mode and cluster."""
+_SEALED_HEAD = 29
 """Bytes of the clear head, key id, salt and counter."""
 _TAG = 16
 _CIPHERS = 4096
@@ -75,10 +76,19 @@ class RejectedPacket(EagleError):
         self.reason = reason
 
 
+class OtherVersions(RejectedPacket):
+    """The sender and this node have no wire version in common."""
+
+    def __init__(self, versions: Versions) -> None:
+        super().__init__("version")
+        self.versions = versions
+
+
 class PacketCipher:
     """AEAD seal and open for one process. Without keys only the cluster name is checked."""
 
-    def __init__(self, cluster: str, keys: KeyRing | None) -> None:
+    def __init__(self, cluster: str, keys: KeyRing | None, versions: Versions = SPOKEN) -> None:
+        self._versions = versions
         self._name = cluster.encode()
         self._tag = hashlib.sha256(self._name).digest()[:4]
         self._salt = secrets.token_bytes(12)
@@ -93,23 +103,26 @@ class PacketCipher:
 
     def seal(self, content: bytes, use: bytes) -> bytes:
         """Encrypt ``content``. ``use`` is associated data, which `open` needs as well."""
+        mode = _SEALED if self._keys else _CLEAR
+        head = bytes((self._versions.lowest, self._versions.highest, mode)) + self._tag
         if not self._keys:
-            return bytes((VERSION, _CLEAR)) + self._tag + content
+            return head + content
         self._counter += 1
         counter = self._counter.to_bytes(6)
-        head = bytes((VERSION, _SEALED)) + self._tag + self._primary + self._salt + counter
+        head += self._primary + self._salt + counter
         cipher = _cipher(self._keys[self._primary], self._salt)
         return head + cipher.encrypt(_nonce(head), content, self._associated(head, use))
 
     def open(self, data: bytes, use: bytes) -> bytes:
         """Decrypt a packet of this cluster; raises `RejectedPacket`."""
-        if len(data) < _CLEAR_HEAD or data[1] not in (_CLEAR, _SEALED):
+        if len(data) < _CLEAR_HEAD or data[0] > data[1] or data[2] not in (_CLEAR, _SEALED):
             raise RejectedPacket("garbage")
-        if data[0] != VERSION:
-            raise RejectedPacket("version")
-        if data[2:_CLEAR_HEAD] != self._tag:
+        if data[3:_CLEAR_HEAD] != self._tag:
             raise RejectedPacket("cluster")
-        if data[1] == _CLEAR:
+        theirs = Versions(data[0], data[1])
+        if self._versions.highest_common(theirs) is None:
+            raise OtherVersions(theirs)
+        if data[2] == _CLEAR:
             if self._keys:
                 raise RejectedPacket("clear")
             return data[_CLEAR_HEAD:]
@@ -122,13 +135,13 @@ class PacketCipher:
 
         if len(data) < _SEALED_HEAD + _TAG:
             raise RejectedPacket("garbage")
-        key = self._keys.get(data[6:10])
+        key = self._keys.get(data[7:11])
         if key is None:
             raise RejectedPacket("key")
         head = data[:_SEALED_HEAD]
         content = data[_SEALED_HEAD:]
         try:
-            return _cipher(key, data[10:22]).decrypt(
+            return _cipher(key, data[11:23]).decrypt(
                 _nonce(head), content, self._associated(head, use)
             )
         except InvalidTag as error:
@@ -140,7 +153,7 @@ class PacketCipher:
 
 def _nonce(head: bytes) -> bytes:
     """The 12 bytes that AES-GCM takes: the counter, with zeros before it."""
-    return head[22:].rjust(12, b"\0")
+    return head[23:].rjust(12, b"\0")
 
 
 @lru_cache(_CIPHERS)

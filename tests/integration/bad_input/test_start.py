@@ -77,19 +77,22 @@ async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path)
         )
 
 
-@pytest.mark.parametrize("name", ["cache/index", "manifests", "permissions", "tracker", "raft"])
-async def test_a_database_of_a_newer_release_is_named_and_kept(tmp_path: Path, name: str) -> None:
-    flags, path = ELECTED if name == "raft" else (), tmp_path / "data" / f"{name}.sqlite"
-    async with eagle_node(tmp_path, *flags) as node:
+async def test_databases_of_a_newer_release_are_set_aside_and_the_cache_stays(
+    tmp_path: Path,
+) -> None:
+    async with scripted_origin() as origin, eagle_node(tmp_path, *origin.flags, *ELECTED) as node:
+        digest = origin.add_random(1 << 20)
+        await pull_blob(node, digest)
+        await node.until_cached(1)
         await node.terminate()
-    with closing(sqlite3.connect(path)) as connection:
-        connection.execute("PRAGMA user_version = 9999")
-    before = path.read_bytes()
-    line = await _failure(tmp_path / "data", *flags)
-    assert str(path) in line
-    assert "--data-dir" in line
-    assert "newer eagle-node" in line
-    assert path.read_bytes() == before
+        databases = list((tmp_path / "data").rglob("*.sqlite"))
+        for path in databases:
+            with closing(sqlite3.connect(path)) as connection:
+                connection.execute("PRAGMA user_version = 9999")
+        await node.start()
+        await pull_blob(node, digest)
+        await node.until_logged("a newer eagle-node wrote schema 9999", count=len(databases))
+        assert len(origin.gets(digest)) == 1
 
 
 @pytest.mark.parametrize("kept_bytes", [pytest.param(0, marks=pytest.mark.slow), 4096])

@@ -75,6 +75,8 @@ async def outcome(peers: Peers, script: Script, timeout_s: float = 30) -> tuple[
         pytest.param(frame(Frame.HASHES), WrongPiece, 0, id="empty hashes"),
         pytest.param(frame(Frame.HASHES, length=1 << 31), WrongPiece, 0, id="huge hashes"),
         pytest.param(frame(Frame.HASHES, hashes_of(DATA[::-1])), WrongPiece, 0, id="other hashes"),
+        pytest.param(frame(1, b"new") + ONE_PIECE, Disconnected, PIECE, id="unknown frame"),
+        pytest.param(frame(1) * 99 + ONE_PIECE, Unavailable, 0, id="many unknown frames"),
         pytest.param(HASHES * 2, Unavailable, 0, id="hashes twice"),
         pytest.param(HASHES + frame(Frame.DATA), Unavailable, 0, id="empty data"),
         pytest.param(HASHES + frame(Frame.DATA, DATA[:9]), Unavailable, 0, id="part of a piece"),

@@ -18,7 +18,8 @@ from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import digest_of
-from eagle_node.peer.protocol import FRAME_HEAD, MAX_VERSION, Frame, Root, TransferRequest
+from eagle_node.common.wire import Versions
+from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
 from eagle_node.peer.receiver import Missing
 from eagle_node.peer.sender import MAX_THREADS_OF_HOST
 from eagle_node.security.cluster_key import KeyRing, new_key
@@ -219,7 +220,7 @@ async def test_only_who_knows_the_root_of_a_span_gets_its_pieces(holder: Peer) -
 
 @only_plain
 async def test_a_request_of_another_version_is_told_so(holder: Peer) -> None:
-    async with asking(holder, replace(REQUEST, version=MAX_VERSION + 1)) as reader:
+    async with asking(holder, replace(REQUEST, versions=Versions(200, 201))) as reader:
         assert b"upgrade the older one" in (await read_frame(reader))[1]
 
 

@@ -19,6 +19,7 @@ from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address
+from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.integration.raft.member import raft_leases
@@ -27,7 +28,7 @@ from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import entry, member, node_id, voter
 
 OTHER = node_id(2)
-HELLO = wire.frame(wire.Hello(wire.PROTOCOL, "test", OTHER))
+HELLO = wire.frame(wire.Hello(SPOKEN, "test", OTHER))
 REQUEST = wire.Request(1, "colour", "red")
 PORT = 14301
 
@@ -140,9 +141,9 @@ async def test_an_invalid_address_does_not_block_later_dials() -> None:
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (wire.Hello(wire.PROTOCOL, "red", OTHER), "it is in cluster 'red'"),
-        (wire.Hello(wire.PROTOCOL - 1, "test", OTHER), "run the same version everywhere"),
-        (wire.Hello(wire.PROTOCOL, "test", node_id(1)), "is its data directory a copy?"),
+        (wire.Hello(SPOKEN, "red", OTHER), "it is in cluster 'red'"),
+        (wire.Hello(Versions(200, 201), "test", OTHER), "upgrade this node"),
+        (wire.Hello(SPOKEN, "test", node_id(1)), "is its data directory a copy?"),
     ],
 )
 async def test_a_wrong_hello_ends_the_connection(

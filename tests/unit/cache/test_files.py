@@ -116,7 +116,23 @@ async def test_a_blob_and_its_origin_are_kept_even_if_the_index_fails(
         assert await read_back(cache, DIGEST) == DATA
 
 
-async def test_blobs_of_other_formats_are_removed_with_one_line(
+async def test_a_whole_blob_of_another_format_is_kept(
+    root: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its hashes are computed again, even if their checksum is right. That is no damage."""
+    async with make_cache(root) as cache:
+        await ingest(cache, DATA)
+    path = blob_directory(root, DIGEST) / "hashes"
+    header = Header(size=len(DATA)).encode()
+    hashes = path.read_bytes()[len(header) :][::-1]
+    newer = Header(size=len(DATA), origin=ORIGIN, checksum=root_of(hashes), format=FORMAT + 1)
+    path.write_bytes(newer.encode() + hashes)
+    async with make_cache(root) as cache:
+        assert await read_back(cache, DIGEST) == DATA
+    assert not caplog.messages
+
+
+async def test_partial_blobs_of_other_formats_are_removed_with_one_line(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Other files are left alone. The next start logs nothing."""

@@ -8,7 +8,7 @@ import shlex
 
 import pytest
 
-from eagle_node import __version__
+from eagle_node import build_version
 from eagle_node.cli.arguments import parse_arguments
 from eagle_node.cli.help_texts import START, TEXTS
 from eagle_node.config.config import OPTIONS
@@ -18,8 +18,8 @@ EXAMPLES = re.findall(r"^  eagle-node (.*?)(?:  | [|>] |$)", START + "".join(TEX
 
 
 def test_the_version_is_one_line(cli: Cli) -> None:
-    assert cli("version") == cli("--version") == cli("-V") == f"eagle-node {__version__}\n"
-    assert json.loads(cli("version --json"))["version"] == __version__
+    assert cli("version") == cli("--version") == cli("-V") == f"eagle-node {build_version()}\n"
+    assert json.loads(cli("version --json"))["version"] == build_version()
 
 
 def test_no_arguments_show_where_to_start(cli: Cli) -> None:

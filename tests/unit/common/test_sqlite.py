@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -57,13 +56,23 @@ async def test_each_migration_runs_once_and_completely_or_not_at_all(path: Path)
             assert await database.read(names) == ["first", "second"]
 
 
-def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
-    with closing(sqlite3.connect(path)) as connection:
-        connection.execute("PRAGMA user_version = 7")
-    before = path.read_bytes()
-    with pytest.raises(StartError, match=r"newer eagle-node \(schema 7"):
-        asyncio.run(Database(path, (MAKE_FIRST,)).__aenter__())
-    assert [each.read_bytes() for each in path.parent.iterdir()] == [before]
+async def test_a_newer_file_is_used_if_it_only_has_more_tables(path: Path) -> None:
+    async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as newer:
+        await newer.write(insert(1))
+    async with Database(path, (MAKE_FIRST,)) as older:
+        await older.write(insert(2))
+    async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as newer:
+        assert await newer.read(values) == [1, 2]
+
+
+async def test_a_newer_file_with_a_changed_table_is_set_aside(path: Path) -> None:
+    changed = (MAKE_FIRST, ("ALTER TABLE first ADD COLUMN more",), MAKE_SECOND)
+    async with Database(path, changed):
+        pass
+    async with Database(path, (MAKE_FIRST,)) as older:
+        assert await older.read(names) == ["first"]
+    async with Database(path.with_name(f"{path.name}.incompatible"), changed) as kept:
+        assert await kept.read(names) == ["first", "second"]
 
 
 def rewrite(path: Path, damage: Callable[[bytes], bytes]) -> None:

@@ -16,12 +16,12 @@ from msgspec.structs import asdict, replace
 from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, Unreachable
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
+from eagle_node.common.wire import SPOKEN
 from eagle_node.peer.client import AVOID_S, SeederClient
 from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.protocol import (
     EXPIRED_S,
     MAX_PREFETCHED,
-    MAX_VERSION,
     FetchCall,
     Header,
     Heartbeat,
@@ -109,7 +109,7 @@ async def test_a_call_and_its_replies_arrive_unchanged(client: SeederClient) -> 
     async with serving(seeder) as at:
         assert await fetch_all(client, at) == replies
     ((call, caller),) = seeder.calls
-    assert replace(call, authorization=b"") == replace(FETCH, version=MAX_VERSION, node_id="caller")
+    assert replace(call, authorization=b"") == replace(FETCH, versions=SPOKEN, node_id="caller")
     assert (caller.host, caller.credentials) == ("127.0.0.1", RIGHT)
 
 

@@ -13,7 +13,6 @@ from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import (
     MAX_CALL,
-    MAX_VERSION,
     BlobName,
     CheckCall,
     Error,
@@ -28,7 +27,7 @@ from tests.support import http
 from tests.unit.peer.examples import BLOB, FIRST, Seeder, serving
 
 NAME = {"registry": BLOB.registry, "repository": BLOB.repository.name, "digest": BLOB.digest}
-CHECK = {"version": MAX_VERSION, "blob": NAME}
+CHECK = {"versions": [1, 200], "blob": NAME}
 
 
 async def last_reply(seeder: Seeder, call: Any) -> Reply | None:
@@ -58,7 +57,7 @@ async def test_a_call_without_credentials_is_anonymous_and_may_have_newer_fields
             "authorization",
             id="long credentials",
         ),
-        pytest.param({"version": MAX_VERSION + 1}, "upgrade the older one", id="newer"),
+        pytest.param({"versions": [200, 201]}, "upgrade the older one", id="newer"),
         pytest.param({"blob": NAME}, "version 0", id="no version"),
     ],
 )

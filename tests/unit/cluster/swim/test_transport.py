@@ -36,7 +36,7 @@ def test_encryption_round_trips(content: bytes, keys: KeyRing | None, use: bytes
         (OLD, sealed(None), "clear"),
         (None, sealed(OLD), "sealed"),
         (OLD, sealed(OLD, use=b"a datagram cannot pass for a push-pull"), "forged"),
-        (OLD, b"\xff" + sealed(OLD)[1:], "version"),
+        (OLD, b"\xfe\xff" + sealed(OLD)[2:], "version"),
         (OLD, b"d1:ad2:id20:", "garbage"),
         (OLD, b"", "garbage"),
         (OLD, sealed(OLD)[:20], "garbage"),
@@ -67,7 +67,7 @@ def test_random_bytes_are_rejected(data: bytes, keys: KeyRing | None) -> None:
 def test_no_two_datagrams_share_a_nonce() -> None:
     one, two = PacketCipher("one", OLD), PacketCipher("one", OLD)
     packets = [cipher.seal(b"hello", USE) for cipher in (one, one, two, two)]
-    assert len({data[10:28] for data in packets}) == len({data[28:] for data in packets}) == 4
+    assert len({data[11:29] for data in packets}) == len({data[29:] for data in packets}) == 4
 
 
 def test_nodes_before_and_after_each_step_of_a_key_rotation_understand_each_other() -> None:
