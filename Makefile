@@ -123,12 +123,14 @@ test-tools:
 
 PACK := build/packaging-venv
 PACK_STAMP := $(PACK)/stamp
-KINDS := wheel pex pyz executable deb image sbom
+KINDS := wheel pex pyz executable deb rpm image chart sbom
+NFPM_VERSION := v2.48.0
+NFPM := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/eagle-node-tests/nfpm-$(NFPM_VERSION)/nfpm
 NATIVE := $(shell uname -m)
 ARCH ?= $(NATIVE)
 ifeq ($(ARCH),$(NATIVE))
 ARTEFACTS := $(KINDS)
-PROVEN := wheel pex pyz executable deb image engines systemd hosts installer
+PROVEN := wheel pex pyz executable deb rpm image engines systemd hosts installer
 PROOF_TOOLS := packaging/apt/package.txt
 DIST ?= dist
 else
@@ -137,7 +139,8 @@ PROVEN := pex pyz
 PROOF_TOOLS := packaging/apt/package.txt packaging/apt/foreign.txt
 DIST ?= dist/$(ARCH)
 endif
-EAGLE_PACKAGING = PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging --arch $(ARCH) --dist $(DIST)
+PACK_PYTHON = PATH="$(dir $(NFPM)):$$PATH" PYTHONPATH=packaging $(PACK)/bin/python
+EAGLE_PACKAGING = $(PACK_PYTHON) -m eagle_packaging --arch $(ARCH) --dist $(DIST)
 
 .PHONY: package
 package: $(PACK_STAMP) package-check ## build and test the artefacts for ARCH (root)
@@ -147,6 +150,38 @@ package: $(PACK_STAMP) package-check ## build and test the artefacts for ARCH (r
 .PHONY: $(KINDS:%=package-%)
 $(KINDS:%=package-%): package-%: $(PACK_STAMP)
 	$(EAGLE_PACKAGING) $*
+
+package package-deb package-rpm package-twice release-files: $(NFPM)
+
+# A release packs conda-forge's Python, which runs on old systems. docs/release.md has the settings.
+RELEASE_PYTHON := build/release/python
+OLD_GLIBC := build/packaging/glibc-2.28
+AS_RELEASE := PACK=build/release/venv PYTHON=$(CURDIR)/$(RELEASE_PYTHON)/bin/python DIST=build/release/dist
+CONDA_CREATE = $(or $(shell command -v micromamba),$(error a release needs micromamba: see docs/release.md)) \
+	create --quiet --yes --override-channels --channel conda-forge --prefix $(CURDIR)/$@
+
+.PHONY: release release-files
+release: | $(RELEASE_PYTHON) ## all artefacts, checksums and notes, in dist/release (docs/release.md)
+	@git diff --quiet HEAD || { echo "error: commit your changes first; the version names the commit" >&2; exit 1; }
+	$(MAKE) release-files $(AS_RELEASE)
+
+release-files: $(PACK_STAMP)
+	$(EAGLE_PACKAGING) --release dist/release $(KINDS)
+
+.PHONY: release-test
+release-test: | $(OLD_GLIBC) ## pull a real image through each artefact of make release, also on glibc 2.28 (root)
+	$(MAKE) package-test DIST=build/release/dist
+
+$(RELEASE_PYTHON):
+	$(CONDA_CREATE) python=3.13 libstdcxx
+
+$(OLD_GLIBC):
+	$(CONDA_CREATE) sysroot_linux-$(if $(filter x86_64,$(NATIVE)),64,$(NATIVE))=2.28 libzlib
+
+$(NFPM): | $(PACK_STAMP)
+	@.ci/install $(PACK) tests/chart/requirements.txt 300
+	@echo "building nFPM $(NFPM_VERSION) (some minutes) …"
+	GOBIN=$(@D) CGO_ENABLED=0 $(PACK)/bin/go install github.com/goreleaser/nfpm/v2/cmd/nfpm@$(NFPM_VERSION)
 
 .PHONY: package-test
 package-test: $(STAMP) test-tools ## pull a real image through each artefact in dist/ (root)
@@ -171,7 +206,7 @@ chart: $(STAMP) $(PACK_STAMP) ## lint the Helm chart, regenerate examples/kubern
 
 .PHONY: package-twice
 package-twice: $(PACK_STAMP) ## build all artefacts twice and compare the bytes
-	PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging.twice --arch $(ARCH) --dist $(DIST) $(ARTEFACTS)
+	$(PACK_PYTHON) -m eagle_packaging.twice --arch $(ARCH) --dist $(DIST) $(ARTEFACTS)
 
 $(PACK_STAMP): packaging/requirements.txt .ci/requirements.txt
 	@.ci/apt-install binutils ca-certificates

@@ -35,7 +35,7 @@ class Versions(Struct, frozen=True, array_like=True, gc=False):
 SPOKEN = Versions(1, 1)
 """Those of this node. A release speaks its own version and that of the release before it."""
 FIRST = Versions(1, 1)
-"""The default in messages. It never changes."""
+"""The default in gossip. It never changes."""
 
 
 def mismatch(theirs: Versions) -> str:

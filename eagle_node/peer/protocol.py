@@ -53,7 +53,7 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, NodeId, digest_hex
-from eagle_node.common.wire import FIRST, SPOKEN, Versions
+from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.files import GitBlob
 from eagle_node.registry.names import BlobRef
@@ -83,6 +83,7 @@ MAX_REPORTED = 8
 EXPIRED_S = 1e9
 """The age of a permission that grants nothing."""
 _MAX_ERROR_TEXT = 1000
+_NO_VERSIONS = Versions(0, 0)
 
 Age = Annotated[float, Meta(ge=0, le=EXPIRED_S)]
 Peers = Annotated[tuple[PeerAddress, ...], Meta(max_length=MAX_PEERS)]
@@ -111,7 +112,7 @@ class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What all calls have."""
 
     PATH: ClassVar[str]
-    versions: Versions = FIRST
+    versions: Versions = _NO_VERSIONS
     node_id: Text = ""
     """The caller, for the logs."""
     authorization: Annotated[bytes, Meta(max_length=MAX_FIELD)] = b""

@@ -164,7 +164,7 @@ spec:
             - {name: etc, mountPath: /host/etc, readOnly: true}
         # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
-          image: registry.example/eagle-node:0.1.0
+          image: registry.example/eagle-node:0.2.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -183,7 +183,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       containers:
         - name: eagle-node
-          image: registry.example/eagle-node:0.1.0
+          image: registry.example/eagle-node:0.2.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,4 +1,4 @@
-"""Builds the artefacts of ``make package`` into ``dist/``. It does not import the program.
+"""Builds the artefacts of ``make package`` into ``dist/``.
 
 ``python -m eagle_packaging ARTEFACT …`` (see `__main__`) runs in a virtual environment with only
 ``packaging/requirements.txt``. The modules, in dependency order:
@@ -11,10 +11,10 @@
     bootstrap    the entry point of eagle-node.pyz: unpack once, then start
     pex          eagle-node.pex: the same by pex
     executable   eagle-node: built by PyInstaller, with Python; one file and a directory
-    deb          the Debian package around that directory
+    packages     the .deb and the .rpm around that directory, by nFPM
     image        the OCI image around that directory, with the C library that it needs
     sbom         eagle-node.cdx.json: the bill of materials, in CycloneDX
-    helpers      man page and shell completions
+    release      the chart's archive; names, notes and checksums of a release
 
 ``start`` and ``frozen_start`` run inside the executable. ``elf`` finds its system libraries.
 ``twice`` builds twice, and ``difference`` lists what differs. ``manifests`` validates Kubernetes

@@ -11,16 +11,17 @@ from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 
-from eagle_packaging.deb import build_deb
+from eagle_packaging import release
 from eagle_packaging.executable import build_executable
 from eagle_packaging.image import build_image
+from eagle_packaging.packages import build_package
 from eagle_packaging.pex import build_pex
-from eagle_packaging.place import DEBIAN_ARCHITECTURES, BuildError, Place, epoch_of
+from eagle_packaging.place import DEBIAN_ARCHITECTURES, NAME, BuildError, Place, epoch_of
 from eagle_packaging.sbom import build_sbom
 from eagle_packaging.wheels import build_project
 from eagle_packaging.zipapp import build_zipapp
 
-ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "image", "sbom")
+ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "rpm", "image", "chart", "sbom")
 
 
 class Build:
@@ -40,8 +41,10 @@ class Build:
                 return [build_zipapp(self.place, self.wheel)]
             case "executable":
                 return [self.executable[0]]
-            case "deb":
-                return [build_deb(self.place, self.executable[1])]
+            case "deb" | "rpm":
+                return [build_package(self.place, self.executable[1], artefact)]
+            case "chart":
+                return [release.build_chart(self.place, os.environ.get("IMAGE", ""))]
             case "image":
                 return [build_image(self.place, self.executable[1])]
             case "sbom":
@@ -77,11 +80,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     place.dist.mkdir(parents=True, exist_ok=True)
     build = Build(place)
+    built = []
     try:
+        if arguments.release:
+            release.check_program(place, build.executable[1])
         for artefact in arguments.artefacts:
             for path in build.make(artefact):
                 digest = hashlib.sha256(path.read_bytes()).hexdigest()
                 print(f"{digest}  {path.stat().st_size:>11,}  {path}", flush=True)
+                built.append(path)
+        if arguments.release:
+            release.collect(place, built, arguments.release)
+            print(f"{NAME} {place.version} is in {arguments.release}")
     except BuildError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
@@ -95,6 +105,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--work", type=Path, default=root / "build" / "packaging")
     parser.add_argument("--dist", type=Path, default=root / "dist")
     parser.add_argument("--arch", choices=DEBIAN_ARCHITECTURES, default=platform.machine())
+    parser.add_argument("--release", type=Path, help="also write the files to publish here")
     parser.add_argument("artefacts", nargs="+", choices=ARTEFACTS)
     return parser.parse_args(argv)
 

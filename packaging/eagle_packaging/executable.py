@@ -36,13 +36,19 @@ def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
     )
     argv: list[str | Path] = [sys.executable, "-c", shim, site, "--noconfirm"]
     argv += ["--log-level", "WARN", "--distpath", out, "--workpath", work, HERE / "eagle-node.spec"]
-    run(argv, epoch=place.epoch)
+    run(argv, epoch=place.epoch, variables=_library_path())
     warnings = (work / NAME / f"warn-{NAME}.txt").read_text()
     if missing := excluded_but_needed(warnings):
         raise BuildError(f"eagle-node.spec excludes imported modules: {'; '.join(missing)}")
     target = place.dist / NAME
     shutil.copy2(out / NAME, target)
     return target, out / "tree"
+
+
+def _library_path() -> dict[str, str]:
+    """Prefer conda-forge's libraries, if this is its Python. They run on an older glibc."""
+    prefix = Path(sys.base_prefix)
+    return {"LD_LIBRARY_PATH": str(prefix / "lib")} if (prefix / "conda-meta").exists() else {}
 
 
 def excluded_but_needed(warnings: str) -> list[str]:

@@ -4,12 +4,12 @@ The bootloader points ``LD_LIBRARY_PATH`` at the bundled libraries, which other 
 helpers) must not load. The dynamic linker has already read the variable. A bootloader variable
 makes a new instance of this program start from scratch.
 
-The bundled OpenSSL looks for CA certificates at the build system's path. Other systems use other
-paths (the list is from Go's crypto/x509, root_linux.go).
+The bundled OpenSSL looks for its configuration and for CA certificates at the build system's path.
+On another host that path is missing, or may belong to any user, so it is never used. The list of
+the systems' paths is from Go's crypto/x509, root_linux.go.
 """
 
 import os
-import ssl
 
 AUTHORITIES = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Arch, Gentoo
@@ -27,8 +27,14 @@ else:
 
 os.environ["PYINSTALLER_RESET_ENVIRONMENT"] = "1"
 
-paths = ssl.get_default_verify_paths()
-if paths.cafile is None and not (paths.capath and os.listdir(paths.capath)):
-    found = next((path for path in AUTHORITIES if os.path.exists(path)), None)
-    if found is not None:
-        os.environ.setdefault("SSL_CERT_FILE", found)
+found = next((path for path in AUTHORITIES if os.path.exists(path)), AUTHORITIES[0])
+os.environ.setdefault("SSL_CERT_FILE", found)
+os.environ.setdefault("SSL_CERT_DIR", "/etc/ssl/certs")
+
+has_configuration = "OPENSSL_CONF" in os.environ
+os.environ.setdefault("OPENSSL_CONF", os.devnull)
+import ssl  # noqa: E402
+
+ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # OpenSSL reads its configuration once, by now
+if not has_configuration:
+    del os.environ["OPENSSL_CONF"]

@@ -96,7 +96,7 @@ def layout(place: Place, layers: list[bytes]) -> bytes:
     packed = [add(LAYER, gzipped(layer)) for layer in layers]
     platform = {"architecture": place.debian_arch, "os": "linux"}
     config = add(CONFIG, _json(_config(place, layers, platform)))
-    name = f"eagle-node:{place.version}"
+    name = f"eagle-node:{place.release}"
     manifest = add(
         MANIFEST,
         _json({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": packed}),

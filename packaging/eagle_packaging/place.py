@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import os
 import platform
+import runpy
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 NAME = "eagle-node"
@@ -26,7 +27,7 @@ class BuildError(Exception):
     """An artefact cannot be built; the text says why."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Place:
     """One build's directories and constants."""
 
@@ -42,21 +43,29 @@ class Place:
     """The kernel's name of the architecture that artefacts are for."""
 
     @property
+    def release(self) -> str:
+        """The latest release's version. The chart and the image's tag have it."""
+        return self.version.partition("+")[0]
+
+    @cached_property
     def version(self) -> str:
-        """The program's version, read from its source. Raises `BuildError` if it is not there."""
-        source = (self.root / "eagle_node" / "__init__.py").read_text()
-        for node in ast.parse(source).body:
-            match node:
-                case ast.Assign(
-                    targets=[ast.Name(id="__version__")], value=ast.Constant(value=str(version))
-                ):
-                    return version
-        raise BuildError("eagle_node/__init__.py does not set __version__")
+        """The version of this build, as the program reports it."""
+        package = runpy.run_path(str(self.root / "eagle_node" / "__init__.py"))
+        return str(package["build_version"](self.root))
 
     @property
     def debian_arch(self) -> str:
         """Debian's and OCI's name of `arch`."""
         return DEBIAN_ARCHITECTURES[self.arch]
+
+    def remove(self, pattern: str) -> None:
+        """Remove artefacts of earlier builds, whose names have other versions."""
+        for path in self.dist.glob(pattern):
+            path.unlink()
+
+    def note_version(self, copy: Path) -> None:
+        """Give a copy of the sources this build's version, as an sdist has it."""
+        (copy / "PKG-INFO").write_text(f"Name: {NAME}\nVersion: {self.version}\n")
 
     def make_native(self, artefact: str) -> None:
         """Raise `BuildError` in a cross-build, because ``artefact`` needs a native one."""
@@ -77,7 +86,13 @@ def epoch_of(root: Path, environment: Mapping[str, str]) -> int:
     return int(asked.stdout) if asked.returncode == 0 and asked.stdout.strip() else OLDEST
 
 
-def run(argv: Sequence[str | Path], *, epoch: int, cwd: Path | None = None) -> str:
+def run(
+    argv: Sequence[str | Path],
+    *,
+    epoch: int,
+    cwd: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> str:
     """Run a tool with the build's date and hash seed. Return its output or raise `BuildError`."""
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTHON")},
@@ -85,6 +100,7 @@ def run(argv: Sequence[str | Path], *, epoch: int, cwd: Path | None = None) -> s
         "PYTHONHASHSEED": "0",
         "TZ": "UTC",
         "LC_ALL": "C.UTF-8",
+        **(variables or {}),
     }
     done = subprocess.run(
         [str(word) for word in argv],

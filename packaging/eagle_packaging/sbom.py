@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from email.message import Message
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from eagle_packaging.lock import Pin, normalized, runtime_pins
 from eagle_packaging.place import NAME, PYTHONS, Place
@@ -129,7 +130,7 @@ def _component(
 
 
 def _purl(name: str, version: str) -> str:
-    return f"pkg:pypi/{name}@{version}"
+    return f"pkg:pypi/{name}@{quote(version)}"
 
 
 def _wheel_name(path: Path) -> str:

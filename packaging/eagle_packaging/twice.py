@@ -21,7 +21,7 @@ from pathlib import Path
 
 from eagle_packaging.__main__ import ARTEFACTS
 from eagle_packaging.difference import difference
-from eagle_packaging.place import DEBIAN_ARCHITECTURES, epoch_of
+from eagle_packaging.place import DEBIAN_ARCHITECTURES, Place, epoch_of
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -53,6 +53,7 @@ def main(argv: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="eagle-twice-") as name:
         root = Path(name) / ELSEWHERE
         shutil.copytree(ROOT, root, ignore=NOT_SOURCE, symlinks=True)
+        Place(root=ROOT, work=here, dist=here, epoch=0).note_version(root)
         there = root / "dist"
         if status := _build(root, there, wanted, _other_environment(root)):
             return status

@@ -31,6 +31,7 @@ def build_project(place: Place) -> tuple[Path, Path]:
             shutil.copytree(place.root / name, source / name, ignore=ignored)
         elif (place.root / name).exists():
             shutil.copy(place.root / name, source)
+    place.note_version(source)
     out = place.work / "project"
     shutil.rmtree(out, ignore_errors=True)
     argv = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(source)]
@@ -39,6 +40,7 @@ def build_project(place: Place) -> tuple[Path, Path]:
     (sdist,) = out.glob("*.tar.gz")
     _normalise_sdist(sdist, place.epoch)
     place.dist.mkdir(parents=True, exist_ok=True)
+    place.remove("eagle_node-*")
     return Path(shutil.copy(wheel, place.dist)), Path(shutil.copy(sdist, place.dist))
 
 

@@ -31,7 +31,7 @@ async def check_program(program: Sequence[str], directory: Path, *, user: int = 
     ``user``.
     """
     output = (await run([*program, "version"], timeout=FIRST_START_S)).stdout
-    assert output.split() == ["eagle-node", __version__], output
+    assert output.partition("+")[0].split() == ["eagle-node", __version__], output
     image = files_image(directory / "image", (4 * MIB, MIB, 64 * KIB))
     key = cluster_key(directory / "cluster.key")
     for name in ("one", "two"):

@@ -32,10 +32,13 @@ from tests.artefacts.system import (
 from tests.support.clients.dockerd import mounts_below
 from tests.support.process import run
 
-ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "image")
+ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "rpm", "image")
 
 PORTABLE = ("pex", "pyz")
 """Artefacts that any machine can build for any architecture."""
+
+OLD_GLIBC = "glibc-2.28"
+"""``make release-test`` puts conda-forge's copy of that C library, and zlib, there."""
 
 Start = Callable[[Path], AbstractAsyncContextManager[Sequence[str]]]
 """Takes a working directory and yields the command that starts the program."""
@@ -65,7 +68,12 @@ def environments(name: str, dist: Dist, arch: str = platform.machine()) -> list[
         return [Environment(f"{name}, {arch} under qemu", start)]
     match name:
         case "executable":
-            return [Environment("executable, no Python on the host", partial(_alone, dist))]
+            found = [Environment("executable, no Python on the host", partial(_alone, dist))]
+            if (dist.work / OLD_GLIBC).exists():
+                found.append(Environment("executable, glibc 2.28", partial(_on_old_glibc, dist)))
+            return found
+        case "rpm":
+            return [Environment("rpm, a minimal Debian with rpm", partial(_rpm, dist), None)]
         case "deb":
             return [Environment("deb, a minimal Debian", partial(_package, dist), None)]
         case "image":
@@ -129,6 +137,24 @@ async def _alone(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
 
 
 @asynccontextmanager
+async def _on_old_glibc(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
+    """As `_alone`, with the C library of RHEL 8."""
+    root = directory / "root"
+    unpack_layers(dist.file("eagle-node.oci.tar"), 1, root)
+    for name in ("lib", "lib64", "usr/lib"):
+        shutil.rmtree(root / name, ignore_errors=True)
+    (old,) = (dist.work / OLD_GLIBC).glob("*-conda-linux-gnu/sysroot/lib64")
+    shutil.copytree(old, root / "lib64", symlinks=True)
+    (root / "lib").symlink_to("lib64")
+    shutil.copy(dist.work / OLD_GLIBC / "lib" / "libz.so.1", root / "lib64")
+    assert (root / "lib64" / "libc.so.6").resolve().name == "libc-2.28.so"
+    (root / "usr" / "bin").mkdir(parents=True, exist_ok=True)
+    shutil.copy(dist.file("eagle-node"), root / "usr" / "bin")
+    with mounted(root, directory):
+        yield [*bare(directory / "home"), CHROOT, str(root), "/usr/bin/eagle-node"]
+
+
+@asynccontextmanager
 async def _image(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
     """Run with the image's file system and user, after skopeo has checked the image."""
     archive = f"oci-archive:{dist.file('eagle-node.oci.tar')}"
@@ -159,6 +185,31 @@ async def _package(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
         user = f"--userspec={owner.st_uid}:{owner.st_gid}"
         yield [*bare(directory / "home"), CHROOT, user, str(root), "/usr/bin/eagle-node"]
         await _remove(root, inside, f"/tmp/{deb.name}")
+
+
+@asynccontextmanager
+async def _rpm(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
+    """The .rpm, installed, replaced and erased by rpm. Debian's rpm knows no dependencies."""
+    root = directory / "root"
+    base = await debian(dist.work, f"rpm-{RELEASE}", "--include=rpm,ca-certificates")
+    await run(["cp", "-a", str(base), str(root)], timeout=300)
+    shutil.copy(dist.file("eagle-node-*.rpm"), root / "tmp" / "new.rpm")
+    rpm = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", CHROOT, str(root), "rpm"]
+    install = [*rpm, "--upgrade", "--replacepkgs", "--nodeps", "--force-debian", "/tmp/new.rpm"]
+    config, data = root / "etc/eagle-node/config.toml", root / "var/lib/eagle-node"
+    with mounted(root, directory):
+        await run(install, timeout=300)
+        assert (root / "usr/lib/systemd/system/eagle-node.service").exists()
+        user = f"--userspec={data.stat().st_uid}:{data.stat().st_gid}"
+        yield [*bare(directory / "home"), CHROOT, user, str(root), "/usr/bin/eagle-node"]
+        config.write_text("zone = 'edited'\n")
+        await run(install, timeout=300)
+        assert config.read_text() == "zone = 'edited'\n", (
+            "a new package overwrites the configuration"
+        )
+        await run([*rpm, "--erase", "--force-debian", "eagle-node"], timeout=300)
+        assert data.exists(), "a removal deletes the cache"
+        assert not (root / "usr/lib/eagle-node").exists()
 
 
 async def _remove(root: Path, inside: Sequence[str], deb: str) -> None:

@@ -33,6 +33,7 @@ FILES = {
     "pyz": "eagle-node.pyz",
     "executable": "eagle-node",
     "deb": "eagle-node_*.deb",
+    "rpm": "eagle-node-*.rpm",
     "image": "eagle-node.oci.tar",
 }
 REST_S = 2.0

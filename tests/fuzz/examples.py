@@ -19,6 +19,7 @@ def messages_of(module: ModuleType) -> Iterator[type[Struct]]:
     """The messages that ``module`` defines and that are no part of another one."""
     classes = [each for each in vars(module).values() if isinstance(each, type)]
     kinds = [c for c in classes if issubclass(c, Struct) and c.__module__ == module.__name__]
+    kinds = [kind for kind in kinds if not kind.__name__.startswith("_")]
     parts = {name for kind in kinds for name in _parts(kind)}
     return (kind for kind in kinds if kind.__name__ not in parts)
 

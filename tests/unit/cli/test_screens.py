@@ -48,7 +48,7 @@ def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: 
         "last pull  3 s ago",
         "31.0 MiB from registries, 310.0 MiB from peers",
         "◆ this node  ★ leader",
-        "mixed: 0.2.0 on 10 nodes, 0.1.0 on 1 node",
+        "mixed: 0.2.0 on 11 nodes, 0.1.0 on 1 node",
     ):
         assert expected in output
     assert len(output.splitlines()) <= 30

@@ -7,9 +7,9 @@ from email.parser import Parser
 from pathlib import Path
 
 import pytest
-from eagle_packaging.deb import examples
 from eagle_packaging.executable import excluded_but_needed
 from eagle_packaging.lock import Pin, runtime_pins
+from eagle_packaging.packages import examples
 from eagle_packaging.sbom import describe, licence_of
 
 from tests.support import ROOT, write

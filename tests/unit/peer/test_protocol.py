@@ -138,5 +138,5 @@ def test_a_permission_never_gets_younger_on_the_wire(age_s: float) -> None:
     )
 )
 def test_a_transfer_request_has_one_length_and_arrives_unchanged(request: TransferRequest) -> None:
-    assert len(request.encode()) == 124
+    assert len(request.encode()) == 141
     assert TransferRequest.decode(request.encode()) == request

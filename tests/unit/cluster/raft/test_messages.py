@@ -14,6 +14,7 @@ from eagle_node.cluster.raft import messages
 from eagle_node.cluster.raft.log import MAX_SETTINGS, applied
 from eagle_node.cluster.raft.messages import ClusterState, MemberId, Message, SetSetting
 from eagle_node.common.values import NodeId
+from eagle_node.common.wire import Versions
 from tests.fuzz.leases import one_input
 from tests.unit.cluster.raft.builders import member, voters
 
@@ -26,6 +27,7 @@ st.register_type_strategy(float, st.floats(0, 1e9))
 st.register_type_strategy(
     ClusterState, st.builds(ClusterState, leases=..., settings=..., epoch=...)
 )
+st.register_type_strategy(Versions, st.builds(Versions, st.integers(0, 255), st.integers(0, 255)))
 KINDS: Any = (Message, messages.Hello, messages.PersistentState)
 VALUES = {kind: st.from_type(kind) for kind in KINDS}
 """They are built once: Hypothesis needs 40 ms to resolve `Message`."""
