@@ -91,6 +91,22 @@ animation: $(STAMP) ## record the wave of demo --tui as the README's picture (on
 docs: $(STAMP) ## regenerate docs/options.md and examples/config/reference.toml from the options
 	$(BIN)/python -m eagle_node.config.documents
 
+SITE_VENV := build/site-venv
+MKDOCS ?= build
+
+.PHONY: site
+site: $(SITE_VENV)/stamp ## the documentation as a web site, in build/site; a warning fails
+	NO_MKDOCS_2_WARNING=1 $(SITE_VENV)/bin/mkdocs $(MKDOCS)
+
+.PHONY: check-workflows
+check-workflows: $(SITE_VENV)/stamp ## the GitHub workflows, with zizmor and actionlint (which must be on the PATH)
+	$(SITE_VENV)/bin/zizmor --offline --strict-collection .github
+	actionlint
+
+$(SITE_VENV)/stamp: .ci/site/requirements.txt
+	@.ci/install $(SITE_VENV) $< 200
+	@touch $@
+
 .PHONY: record
 record: $(STAMP) ## record messages, names and a data directory for tests/wire (docs/stability.md)
 	$(BIN)/python -m tests.wire
@@ -109,7 +125,7 @@ LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --pyth
 
 .PHONY: lock
 lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--upgrade)
-	for tools in .ci packaging tests/chart tests/fuzz tests/integration/models; do \
+	for tools in .ci .ci/site packaging tests/chart tests/fuzz tests/integration/models; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --extra postgresql --extra dev --constraints requirements.lock \

@@ -73,6 +73,11 @@ def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
             assert anchor in map(_anchor, re.findall(r"^#+ (.+)$", target.read_text(), re.M)), link
 
 
+def test_each_finding_is_listed() -> None:
+    listed = re.findall(r"\]\((.+?\.sh)\)", (ROOT / "findings" / "README.md").read_text())
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "findings").glob("*.sh"))
+
+
 def test_operations_names_options_that_exist() -> None:
     named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", OPERATIONS.read_text()))
     assert named - {"eagle-node"} <= set(OPTIONS), named - set(OPTIONS)

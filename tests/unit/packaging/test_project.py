@@ -20,6 +20,7 @@ LOCKS = (
     "requirements.lock",
     "requirements-dev.lock",
     ".ci/requirements.txt",
+    ".ci/site/requirements.txt",
     "packaging/requirements.txt",
     "tests/fuzz/requirements.txt",
 )
