@@ -18,9 +18,12 @@ def build_version(root: Path = Path(__file__).parent.parent) -> str:
     ``root`` holds the package. In a clone git is asked, and uncommitted changes do not count.
     Elsewhere the package's metadata has the answer, because setuptools has called this function.
     """
-    if (root / ".git").exists() and (root / "pyproject.toml").exists():
-        return _version_of_commit(root / ".git")
-    for path in (*root.glob("PKG-INFO"), *root.glob(f"eagle_node-{__version__}*-info/METADATA")):
+    metadata = f"eagle_node-{__version__}*.dist-info/METADATA"
+    if (root / "pyproject.toml").exists():
+        if (root / ".git").exists():
+            return _version_of_commit(root / ".git")
+        metadata = "PKG-INFO"
+    for path in root.glob(metadata):
         for line in path.read_text(encoding="utf-8").splitlines():
             if line.startswith("Version: "):
                 return line.removeprefix("Version: ")
