@@ -1,6 +1,8 @@
 # PyInstaller's specification: one analysis, packed as one file (eagle-node) and as a directory.
 # Run by eagle_packaging.executable, with the unpacked wheels as the only search path.
 import os
+import subprocess
+import sys
 
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules, copy_metadata
 
@@ -27,10 +29,23 @@ analysis = Analysis(
     hiddenimports=hidden,
     datas=data + copy_metadata("eagle-node", recursive=True),
     runtime_hooks=[os.path.join(here, "frozen_start.py")],
-    excludes=["tkinter", "pydoc_data", "lib2to3", "setuptools", "pip", "IPython"],
+    excludes=["tkinter", "pydoc_data", "lib2to3", "setuptools", "pip", "IPython", "readline"],
 )
+
+
+def without_debug_information(name, source, kind):
+    """Two thirds of conda-forge's libraries are debug information. The wheels stay as they are."""
+    if kind == "SYMLINK" or not source.startswith(os.path.join(sys.base_prefix, "lib", "")):
+        return name, source, kind
+    stripped = os.path.join(workpath, "stripped", name)
+    os.makedirs(os.path.dirname(stripped), exist_ok=True)
+    subprocess.run(["strip", "--strip-debug", "-o", stripped, source], check=True)
+    return name, stripped, kind
+
+
+binaries = [without_debug_information(*each) for each in analysis.binaries]
 code = PYZ(analysis.pure)
 common = dict(name="eagle-node", console=True, strip=False, upx=False)
-EXE(code, analysis.scripts, analysis.binaries, analysis.datas, **common)
+EXE(code, analysis.scripts, binaries, analysis.datas, **common)
 starter = EXE(code, analysis.scripts, exclude_binaries=True, contents_directory="lib", **common)
-COLLECT(starter, analysis.binaries, analysis.datas, name="tree", strip=False, upx=False)
+COLLECT(starter, binaries, analysis.datas, name="tree", strip=False, upx=False)
