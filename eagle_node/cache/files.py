@@ -34,6 +34,7 @@ from eagle_node.cache.disk import Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure
+from eagle_node.common.files import memory_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore, tables
@@ -176,7 +177,7 @@ def create_in_memory() -> BlobFiles:
     """A file in memory. Raises `DiskFailure`."""
     memory = Disk(None)
     with memory.writing():
-        return BlobFiles(memory, Descriptor(os.memfd_create("blob", os.MFD_CLOEXEC)))
+        return BlobFiles(memory, Descriptor(memory_file("blob")))
 
 
 def load(

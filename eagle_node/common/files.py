@@ -1,7 +1,8 @@
-"""Atomic file writes, setting a damaged file aside, and noticing that a file has changed."""
+"""Atomic writes, files in memory, setting a file aside, and noticing that a file has changed."""
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import shutil
@@ -13,6 +14,7 @@ import msgspec
 from eagle_node.common.errors import Finding, warning
 
 log = logging.getLogger(__name__)
+_MFD_CLOEXEC = 1
 
 
 def write_atomically(
@@ -68,6 +70,17 @@ def set_aside(
         with suppress(FileNotFoundError):
             os.rename(f"{path}{suffix}", aside + suffix)
     log.warning("%s is %s: %s; it is now %s, and a new one is made", path, state, reason, aside)
+
+
+def memory_file(name: str) -> int:
+    """The descriptor of a new file in memory (memfd_create(2)). Raises `OSError`.
+
+    A Python that was built for an old glibc, like conda-forge's, has no ``os.memfd_create``.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def file_version(path: Path | None) -> tuple[int, ...] | None:

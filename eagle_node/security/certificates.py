@@ -17,6 +17,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from eagle_node.common.errors import StartError
+from eagle_node.common.files import memory_file
 from eagle_node.security.cluster_key import KeyRing
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ def load_chain(context: ssl.SSLContext, pem: bytes) -> None:
 
     The ssl module needs a path. A memfd provides one without writing the key to disk.
     """
-    descriptor = os.memfd_create("eagle-node-identity", os.MFD_CLOEXEC)
+    descriptor = memory_file("eagle-node-identity")
     with os.fdopen(descriptor, "wb") as file:
         file.write(pem)
         file.flush()
