@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct, inspect
 
 _TEXTS = ("192.0.2.7", "peer", "ab" * 16, "sha256:" + "5f" * 32, "ab" * 16 + "-1", "ab" * 20)
-"""One for each pattern that a text may have to match."""
+"""They match the common patterns. Hypothesis finds a text for any other."""
 
 
 def messages_of(module: ModuleType) -> Iterator[type[Struct]]:
@@ -47,7 +47,10 @@ def _examples(about: Any) -> list[Any]:
             return [{_examples(about.key_type)[0]: _examples(about.value_type)[0]}]
         case inspect.StrType():
             long_enough = [each for each in _TEXTS if len(each) >= (about.min_length or 0)]
-            return [next(each for each in long_enough if re.search(about.pattern or "", each))]
+            fitting = [each for each in long_enough if re.search(about.pattern or "", each)]
+            return fitting[:1] or [_shortest_match(about.pattern)]
+        case inspect.TupleType():
+            return [[_examples(kind)[0] for kind in about.item_types]]
         case inspect.BytesType():
             return [b"\x80".ljust(about.min_length or 1, b"\0")]
         case inspect.LiteralType():
@@ -63,6 +66,13 @@ def _examples(about: Any) -> list[Any]:
         case inspect.NoneType():
             return [None]
     raise TypeError(f"no value is known for {about}")
+
+
+def _shortest_match(pattern: str) -> str:
+    from hypothesis import find, settings, strategies
+
+    same = settings(database=None, derandomize=True)
+    return find(strategies.from_regex(pattern), bool, settings=same)
 
 
 def _filled(about: Any) -> list[Any]:
