@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect
 
+from eagle_node.api.routes import ROUTES
 from eagle_node.cluster import etcd
 from eagle_node.security import join, rotation
 from tests.fuzz.examples import examples
@@ -28,8 +29,10 @@ _OPEN_UNIONS = {"Packet": ("message", "updates"), "Envelope": ("body",)}
 
 
 def messages() -> dict[str, type[Struct]]:
-    """All messages, and all structs that they hold, by name."""
+    """All messages and documents of the API, and all structs that they hold, by name."""
     roots: list[type[Struct]] = list(_ELSEWHERE)
+    for route in ROUTES:
+        roots += filter(None, (route.query, route.body, route.answer))
     for path in (ROOT / "eagle_node").rglob("*.py"):
         if path.name in _FILES:
             module = importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
