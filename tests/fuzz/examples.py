@@ -48,7 +48,7 @@ def _examples(about: Any) -> list[Any]:
         case inspect.StrType():
             long_enough = [each for each in _TEXTS if len(each) >= (about.min_length or 0)]
             fitting = [each for each in long_enough if re.search(about.pattern or "", each)]
-            return fitting[:1] or [_shortest_match(about.pattern)]
+            return fitting[:1] or [_shortest_match(about.pattern or "")]
         case inspect.TupleType():
             return [[_examples(kind)[0] for kind in about.item_types]]
         case inspect.BytesType():

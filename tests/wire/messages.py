@@ -40,7 +40,7 @@ def messages() -> dict[str, type[Struct]]:
                 is_struct = isinstance(each, type) and issubclass(each, Struct)
                 if is_struct and each.__module__ == module.__name__ and not name.startswith("_"):
                     roots.append(each)
-    found = {}
+    found: dict[str, type[Struct]] = {}
     for root in roots:
         if _name(root) not in _BINARY:
             found |= {_name(each): each for each in _structs(inspect.type_info(root))}
