@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart 0244a495e42f6ee6cd9d5b208e04e0ef2fee4293a9471284b152f237df7adb72.
+# `make chart` makes this file of the Helm chart 3b30132879de2e5387767ec887072ee5b9635419636ea0fb66f3d5cdb8dc8ecf.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
@@ -135,7 +135,7 @@ spec:
       initContainers:
         # Completes the configuration with what only this host knows.
         - name: prepare
-          image: registry.example/eagle-node:0.1.0
+          image: registry.example/eagle-node:0.2.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -236,7 +236,7 @@ spec:
             - {name: resolver, mountPath: /etc/resolv.conf, readOnly: true}
         # It has the token and the runtime's socket, and listens on no port.
         - name: agent
-          image: registry.example/eagle-node:0.1.0
+          image: registry.example/eagle-node:0.2.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
