@@ -40,7 +40,7 @@ test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH 
 	$(PYTEST) -m "not slow" $(SIDE_BY_SIDE) --durations=10 --durations-min=1 $(if $(ONLY),$(PART))
 
 .PHONY: test-slow
-test-slow: $(STAMP) test-tools ## the tests that take minutes each
+test-slow: $(STAMP) test-tools ## the tests that are too long for make test
 	@.ci/apt-install chromium || echo "without a browser, its tests are skipped"
 	@command -v promtool >/dev/null || .ci/apt-install prometheus || echo "without promtool, its test is skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program

@@ -139,6 +139,7 @@ async def test_the_members_permission_opens_nothing(victim: Victim, status: int)
             assert (await http.request(method, url(victim.node, digest))).status == status
 
 
+@pytest.mark.slow
 async def test_a_member_that_stalls_for_ever_is_given_up(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as here:
         node = await here.node("victim", *NO_ROLES, "--source-timeout=0.3")

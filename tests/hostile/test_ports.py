@@ -139,6 +139,7 @@ async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
 
 
 @pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.slow
 async def test_a_node_is_joined_after_garbage_behind_each_preface_and_beside_silent_connections(
     tmp_path: Path, has_key: bool
 ) -> None:
@@ -183,6 +184,7 @@ def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.slow
 async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
     tmp_path: Path, has_key: bool
 ) -> None:

@@ -13,6 +13,7 @@ from tests.sim.test_plan import slow, took
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), (40, 2), (1000, 1), *(slow(1000, seed) for seed in range(2, 6))]
 )
+@pytest.mark.slow
 def test_one_slow_host_in_forty_delays_the_others_little(count: int, seed: int) -> None:
     assert wave_with_slow_hosts(count, seed) <= 1.4
 
@@ -26,12 +27,14 @@ def test_the_first_host_is_left_within_a_second_when_it_becomes_slow(fault: str)
     assert last_healthy(hosts) <= 1.1 + 1.0 / FAST.direct_s
 
 
+@pytest.mark.slow
 def test_a_slow_registry_causes_no_report() -> None:
     wave = Simulation(fast_fleet(40), replace(FAST, origin_rate=FAST.rate / 3)).run(20)
     assert (len(wave.finished), wave.report_count) == (40, 0)
 
 
 @pytest.mark.parametrize("count", [1, 2, 8, 40])
+@pytest.mark.slow
 def test_a_seeder_that_is_the_bottleneck_uploads_one_copy(count: int) -> None:
     """Its registry is faster than its uplink, so each of its children falls behind it."""
     hosts = fast_fleet(count)

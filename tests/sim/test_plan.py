@@ -84,6 +84,7 @@ def test_each_border_is_crossed_once(count: int, zones: int, border_rate: float)
 
 
 @pytest.mark.parametrize("late", [range(101, 201), range(2, 201, 2)], ids=str)
+@pytest.mark.slow
 def test_nodes_that_join_halfway_are_not_slower_and_delay_no_other(late: range) -> None:
     hosts = fleet(200)
     for at in late:
@@ -99,6 +100,7 @@ def test_nodes_that_join_one_by_one_each_take_one_direct_download() -> None:
     assert wave.seeder_copies <= 1.01
 
 
+@pytest.mark.slow
 def test_nodes_that_announce_a_low_rate_do_not_delay_fast_ones() -> None:
     hosts = fleet(200)
     for host in hosts[3::4]:
@@ -113,6 +115,7 @@ def test_nodes_that_announce_a_low_rate_do_not_delay_fast_ones() -> None:
     [(20, 0), (200, 1), slow(20, 1), slow(20, 2), slow(1000, 1)]
     + [slow(200, seed) for seed in range(2, 8)],
 )
+@pytest.mark.slow
 def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None:
     hosts, fast = unequal(count, count // 4, seed)
     wave = run(hosts, replace(EVEN, is_measured=True, seed=seed))
@@ -126,6 +129,7 @@ def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None
     [(20, 0, 1, 1.08), (20, 5, 1, 1.6), slow(200, 4, 1, 1.3)]
     + [slow(20, 5, seed, 1.6) for seed in (2, 3)],
 )
+@pytest.mark.slow
 def test_unprobed_slow_nodes_are_detected_during_the_wave(
     count: int, slow_count: int, seed: int, limit: float
 ) -> None:
@@ -137,6 +141,7 @@ def test_unprobed_slow_nodes_are_detected_during_the_wave(
     assert wave.seeder_copies <= 1.15
 
 
+@pytest.mark.slow
 def test_slow_nodes_add_no_traffic_between_zones() -> None:
     hosts, fast = unequal(40, 10, 1, zones=2)
     wave = run(hosts, replace(EVEN, is_measured=True))

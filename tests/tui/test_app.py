@@ -72,6 +72,7 @@ async def test_the_current_row_stays_visible_after_sorting() -> None:
             assert name in ui.row
 
 
+@pytest.mark.slow
 async def test_enter_shows_the_details_of_a_row() -> None:
     async with dashboard() as ui:
         for page, fact in (
@@ -95,6 +96,7 @@ async def test_the_keys_of_a_row_do_nothing_in_an_empty_table() -> None:
         assert (ui.app.screen.is_modal, ui.node.changes) == (False, [])
 
 
+@pytest.mark.slow
 async def test_an_image_leads_to_its_blobs_and_back() -> None:
     async with dashboard("5") as ui:
         await ui.press("enter")
@@ -135,6 +137,7 @@ async def test_evicting_a_blob_needs_confirmation() -> None:
         assert ui.node.changes == [(digest, "evict")]
 
 
+@pytest.mark.slow
 async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
     async with dashboard("6") as ui:
         await ui.press("down", "p")
@@ -143,6 +146,7 @@ async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
         await ui.shows("unpin it first")
 
 
+@pytest.mark.slow
 async def test_the_node_searches_and_sorts_blobs() -> None:
     """Brackets in a search are no markup."""
     async with dashboard("6", FakeNode(blobs=900)) as ui:
@@ -154,6 +158,7 @@ async def test_the_node_searches_and_sorts_blobs() -> None:
         assert "0 blobs with 'postgres[/x]'" in ui.text
 
 
+@pytest.mark.slow
 async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
     async with FakeNode(blobs=3, at=5) as other, dashboard("2", size=(120, 40)) as ui:
         ui.node.others = {node_id(5): other.url}
@@ -205,6 +210,7 @@ async def test_duplicate_node_names_get_an_id_suffix() -> None:
             assert f"{member.name}·{member.id[:4]}" in ui.text
 
 
+@pytest.mark.slow
 async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
     async with dashboard("9") as ui:
         await ui.press("enter", "ctrl+u", *"soon", "enter")
@@ -217,6 +223,7 @@ async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
         assert "limit 3.0 MiB/s" in ui.text
 
 
+@pytest.mark.slow
 async def test_a_preheat_job_is_started_and_cancelled() -> None:
     async with dashboard("7") as ui:
         await ui.press(*"nnginx", "enter", "enter", "enter")
@@ -260,6 +267,7 @@ async def test_details_replace_control_characters() -> None:
         assert not {"\x1b", "\x07"} & set(ui.text)
 
 
+@pytest.mark.slow
 async def test_the_command_palette_finds_members_and_their_actions() -> None:
     async with dashboard(node=FakeNode(members=200)) as ui:
         for query, shown in (("0123", "│▌● alive   eu-1-web-0123"), ("Descr", node_id(123))):
@@ -269,6 +277,7 @@ async def test_the_command_palette_finds_members_and_their_actions() -> None:
             await ui.shows(shown)
 
 
+@pytest.mark.slow
 async def test_themes_are_toggled_and_chosen() -> None:
     async with dashboard() as ui:
         for name in (LIGHT, DARK):
@@ -298,6 +307,7 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
             await ui.app.node.api.act("sha256:" + "0" * 64, "evict")
 
 
+@pytest.mark.slow
 async def test_a_lost_connection_is_shown_and_recovers() -> None:
     """Totals stay, rates and readiness do not."""
     async with dashboard(size=(120, 40)) as ui:

@@ -25,6 +25,7 @@ async def test_every_page_matches_its_golden() -> None:
 @pytest.mark.parametrize(
     "name", sorted({*PICTURES, *(p.stem for p in GOLDENS.iterdir())} - {*PAGES})
 )
+@pytest.mark.slow
 async def test_dialogs_and_other_sizes_match_their_goldens(name: str) -> None:
     text, _ = await drawn(PICTURES[name])
     assert text == (GOLDENS / f"{name}.txt").read_text()

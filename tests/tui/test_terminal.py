@@ -55,6 +55,7 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
     [("", "works "), ("--json", '{"node": {'), ("--cluster", "saved ")],
     ids=["text", "json", "cluster"],
 )
+@pytest.mark.slow
 async def test_status_is_watched_through_a_pipe(arguments: str, line: str) -> None:
     """Output is flushed, and a closed pipe ends the command."""
     async with FakeNode() as node:
@@ -63,6 +64,7 @@ async def test_status_is_watched_through_a_pipe(arguments: str, line: str) -> No
     assert len(shown.stdout.splitlines()) == 3
 
 
+@pytest.mark.slow
 async def test_status_is_watched_until_interrupted(tmp_path: Path) -> None:
     """It shows that the node works, then since when it does not answer, and ends with 130."""
     watch = [*PROGRAM, "status", "--watch", "0.2"]

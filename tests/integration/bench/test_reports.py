@@ -50,6 +50,7 @@ async def _report(name: str, *flags: str) -> Any:
     "name",
     [pytest.param(name, marks=() if name == "single" else pytest.mark.slow) for name in SMALL],
 )
+@pytest.mark.slow
 async def test_a_benchmark_prints_its_report_last(name: str) -> None:
     await _report(name, *SMALL[name])
 
@@ -74,6 +75,7 @@ async def test_the_fast_benchmark_takes_relative_limits_from_another_version() -
     assert report["result"]["limits"][name] == pytest.approx(0.4 * report["baseline"][name], 0.01)
 
 
+@pytest.mark.slow
 async def test_a_benchmark_prints_only_json_when_asked() -> None:
     await _report("idle", *SMALL["idle"], "--json")
 

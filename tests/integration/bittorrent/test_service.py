@@ -48,6 +48,7 @@ def _info_hash(metainfo: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("size", [1000, SIZE])
+@pytest.mark.slow
 async def test_qbittorrent_downloads_a_cold_blob(tmp_path: Path, size: int) -> None:
     """The unary call fetches the blob. An unmodified client finds the node, and gets one file."""
     async with scripted_site(tmp_path, BITTORRENT) as site:

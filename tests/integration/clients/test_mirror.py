@@ -58,6 +58,7 @@ async def _compressed(image: Image, kind: str) -> Image:
 
 
 @pytest.mark.parametrize("name", LINUX_CLIENTS)
+@pytest.mark.slow
 async def test_a_client_tells_registries_apart_and_outlives_the_node(
     name: str, tmp_path: Path
 ) -> None:
@@ -126,6 +127,7 @@ async def test_different_clients_share_one_swarm(tmp_path: Path) -> None:
             assert (await traffic(node))["peer_download_bytes"] >= image.size
 
 
+@pytest.mark.slow
 async def test_clients_read_the_example_files(tmp_path: Path) -> None:
     """A node listens on its default port, before Docker Hub. Each blob is sent to it once."""
     image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:14302"

@@ -71,6 +71,7 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
         assert f"has changed from {b.address} to {moved}" in second.log()
 
 
+@pytest.mark.slow
 async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
     """One host has only IPv6, and the join targets are IPv6 addresses."""
     image, directory = random_image(tmp_path / "image", [MIB]), tmp_path / "registry"

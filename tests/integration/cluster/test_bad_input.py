@@ -52,6 +52,7 @@ async def test_nodes_of_other_clusters_are_rejected(
     assert "the same --cluster" in problem["remedy"]
 
 
+@pytest.mark.slow
 async def test_a_silent_join_address_is_logged_once_and_retried(start: Start) -> None:
     early = await start("a", join="b")
     await early.until_logged("still trying")
@@ -77,6 +78,7 @@ async def test_a_clock_in_the_past(wrong: str, start: Start, tmp_path: Path) -> 
     assert any(line.startswith("201") for line in nodes[wrong].log().splitlines())
 
 
+@pytest.mark.slow
 async def test_two_clusters_become_one_through_a_node_that_knows_both(start: Start) -> None:
     nodes = [await start(name) for name in "ab"]
     for node in nodes:
@@ -84,6 +86,7 @@ async def test_two_clusters_become_one_through_a_node_that_knows_both(start: Sta
     await until_converged(*nodes, await start("c", join="ab"))
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
     """It reports the error. The others continue, and it returns when the disk has space."""
     async with AsyncExitStack() as stack:

@@ -84,6 +84,7 @@ async def test_roles_outlive_the_leader_of_etcd(tmp_path: Path) -> None:
             await until_held(nodes, 6, since=uptime())
 
 
+@pytest.mark.slow
 async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
     """All leases expire. Nodes keep using the last holders, and recover when etcd returns."""
     async with (
@@ -100,6 +101,7 @@ async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
         await until_held(nodes, 5)
 
 
+@pytest.mark.slow
 async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(tmp_path: Path) -> None:
     tls = issue(tmp_path / "tls")
     async with etcd(tmp_path, tls=tls) as [server]:

@@ -159,6 +159,7 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
 
 
 @pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
+@pytest.mark.slow
 async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
     nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))
     origin = hosts.site.registry
@@ -188,6 +189,7 @@ async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, trans
     assert not [node for node in nodes if "Traceback" in node.log()]
 
 
+@pytest.mark.slow
 async def test_a_rotation_names_the_nodes_that_have_not_followed(hosts: Hosts) -> None:
     first, _, third = await hosts.cluster("a", "b", "c")
     await third.kill()

@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
@@ -40,6 +42,7 @@ async def member(directory: Path, number: int) -> AsyncIterator[Cluster]:
             yield cluster
 
 
+@pytest.mark.slow
 async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Path) -> None:
     """Gossip reports only other members, so the leader must apply its own rate itself."""
     async with member(tmp_path, 0) as leader:

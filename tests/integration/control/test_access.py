@@ -27,7 +27,7 @@ async def test_the_metrics_listener_serves_metrics_and_health_checks_only(tmp_pa
     ) as node:
         url = f"http://127.0.0.1:{node.port('metrics')}"
         for route in ROUTES:
-            path = route.path_with({"digest": "d", "action": "pin", "job": "1"})
+            path = route.path_with({"digest": "d", "action": "pin", "job": "1", "rollout": "1"})
             for prefix in ("", "/v1/nodes/127.0.0.1"):
                 answer = await http.request(
                     route.method, url + prefix + path, headers=bearer("secret")

@@ -6,6 +6,8 @@ import asyncio
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from eagle_node.download.downloads import LINGER_S
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
@@ -26,6 +28,7 @@ def _bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
+@pytest.mark.slow
 async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
     """A range with a new token succeeds, although the download started with an expired one."""
     image, scopes = random_image(tmp_path / "image", [12 * MIB]), [f"repository:{REPOSITORY}:pull"]

@@ -89,6 +89,7 @@ async def test_the_bucket_outlives_its_seeder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("outage_s", [0, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.slow
 async def test_a_large_site_pulls_without_its_stores(tmp_path: Path, outage_s: int) -> None:
     """The servers share PostgreSQL and etcd. After their outage the table is right again."""
     image = files_image(tmp_path / "image", [MIB, MIB])

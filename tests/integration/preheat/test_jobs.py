@@ -80,6 +80,7 @@ async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
     assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
 
 
+@pytest.mark.slow
 async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], image: Image) -> None:
     """A cancelled job does not. Ctrl-C ends the command, not the job."""
     node, log = await here.node("a", *SLOW), here.directory / "log"

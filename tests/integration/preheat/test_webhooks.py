@@ -67,6 +67,7 @@ async def test_a_push_warms_the_seeders_before_anybody_pulls(
         assert await here.registry.blob_bytes() == once
 
 
+@pytest.mark.slow
 async def test_harbor_sees_the_true_job_state(tmp_path: Path, image: Image, base: str) -> None:
     """A job is PENDING until all nodes have verified all blobs, then SUCCESS or FAILURE."""
 

@@ -24,6 +24,7 @@ SLOW_RATE = 500_000
 @pytest.mark.parametrize(
     "has_key", [pytest.param(False, marks=pytest.mark.slow), True], ids=["plain", "cluster key"]
 )
+@pytest.mark.slow
 async def test_children_leave_a_parent_that_falls_behind(tmp_path: Path, has_key: bool) -> None:
     image = random_image(tmp_path / "image", [SIZE])
     digest = image.layers[0].digest

@@ -62,6 +62,7 @@ async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path)
         assert all(len(origin.gets(digest)) == 1 for digest in (*digests, large))
 
 
+@pytest.mark.slow
 async def test_hosts_share_a_blob_of_three_times_their_caches(tmp_path: Path) -> None:
     """The seeder's cache is as small. Each client has verified the digest.
 
@@ -109,6 +110,7 @@ async def test_a_disconnect_stops_its_range_and_harms_no_other_client(tmp_path: 
 
 
 @pytest.mark.parametrize("transport", ["http", "bittorrent"])
+@pytest.mark.slow
 async def test_rate_limits_cover_all_traffic_of_a_node(tmp_path: Path, transport: str) -> None:
     """Download and upload are counted at the same time, at separate network interfaces.
 

@@ -102,6 +102,7 @@ async def test_a_cached_image_is_served_while_connections_fail(
     await here.heal()
 
 
+@pytest.mark.slow
 async def test_only_the_first_requests_wait_for_a_silent_registry(here: Mirrors) -> None:
     await here.link.set(Fault.SILENT)
     await asyncio.gather(*map(here.assert_stale, here.nodes))

@@ -43,6 +43,7 @@ async def test_more_connections_fetch_each_byte_once_from_the_storage(tmp_path: 
     ],
     ids=["429", "403", "503", "no ranges", "cut"],
 )
+@pytest.mark.slow
 async def test_a_refused_connection_does_not_harm_the_first(
     tmp_path: Path, refusal: Behaviour
 ) -> None:

@@ -117,6 +117,7 @@ async def _evict(node: Node, digest: Digest) -> bool:
     return (await http.request("POST", url, json={})).status == 200
 
 
+@pytest.mark.slow
 async def test_a_node_offers_all_of_five_thousand_blobs(tmp_path: Path) -> None:
     """It finds them in its cache at the start. The seeder has none, and the registry sends none."""
     async with scripted_site(tmp_path, UNMEASURED) as here:
@@ -163,6 +164,7 @@ async def test_segments_come_out_of_containerds_files(tmp_path: Path, has_key: b
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP], ids=lambda end: end.name)
+@pytest.mark.slow
 async def test_the_seeder_replaces_a_holder_that_ends(tmp_path: Path, end: signal.Signals) -> None:
     """The holder has the blob in containerd's files. The blob takes 5 s on these links."""
     image = random_image(tmp_path / "image", [12 * MIB])

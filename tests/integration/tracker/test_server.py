@@ -297,6 +297,7 @@ async def test_a_request_without_the_current_revision_is_answered_at_once(chain:
         assert await soon(chain.service.plan(request(3, known_revision=revision))) == [[2, 1]]
 
 
+@pytest.mark.slow
 async def test_a_long_poll_returns_the_same_plan_before_the_client_times_out(chain: Chain) -> None:
     began, revision = time.monotonic(), chain.revisions[3]
     async with TrackerClient([chain.server.url], timeout_s=LONG_POLL_S - 1) as client:

@@ -168,6 +168,7 @@ async def test_neighbours_follow_a_failover_without_asking(hosts: Hosts, vip: st
         await assert_reaches(third, vip)
 
 
+@pytest.mark.slow
 async def test_the_kernel_removes_the_address_of_a_paused_holder(hosts: Hosts, vip: str) -> None:
     """The next holder waits for that. The paused one does not add it again when it resumes."""
     first, second, _ = hosts

@@ -193,6 +193,7 @@ def write_blob(root: Path, data: bytes) -> Digest:
     return digest_of(data)
 
 
+@pytest.mark.slow
 async def test_5000_blobs_are_offered_soon_after_the_start(root: Path) -> None:
     digests = [write_blob(root, b"%d" % number) for number in range(5000)]
     began = time.process_time()

@@ -126,6 +126,7 @@ async def test_incomplete_requests_and_idle_connections_time_out() -> None:
         assert await is_answered(slow)
 
 
+@pytest.mark.slow
 async def test_a_client_has_a_limited_time_to_read_its_last_response(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -141,6 +142,7 @@ async def test_a_client_has_a_limited_time_to_read_its_last_response(
     assert not caplog.records
 
 
+@pytest.mark.slow
 async def test_a_client_that_ends_tls_with_an_unread_response_is_disconnected() -> None:
     identity = NodeIdentity(KeyRing(primary=bytes(32)))
 

@@ -259,6 +259,7 @@ async def test_a_range_of_untrusted_bytes_is_forwarded(start: Start) -> None:
     assert proxy.origin.requests[-1].headers["Range"] == "bytes=0-1"
 
 
+@pytest.mark.slow
 async def test_a_disconnect_ends_the_wish_for_a_range(proxy: RunningProxy) -> None:
     proxy.node.origins.add(DATA, hold_at=CHUNK)
     async with proxy.client.get(proxy.url + PATH, headers={"Range": "bytes=1-"}) as answer:

@@ -238,6 +238,7 @@ def test_the_announce_interval_grows_with_the_number_of_nodes() -> None:
     assert (tracker.expire(69.0), tracker.expire(71.0)) == ([], [1])
 
 
+@pytest.mark.slow
 def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     """Swarms without a downloader make room for new ones."""
     state = TrackerState(interval_s=10.0)
