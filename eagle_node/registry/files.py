@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import sqlite3
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct, convert
 from msgspec.structs import asdict
@@ -122,27 +121,24 @@ class FileStore(TableStore):
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
-        if (row := await self._find("seen", name)) is None:
+        row = await self._row("SELECT digest, size, validator FROM seen WHERE name = ?", name)
+        if row is None:
             return None
+        digest, size, validator = row
         is_same = state is None or (
-            bool(state.validator)
-            and state.validator == row["validator"]
-            and state.size in (None, row["size"])
+            bool(state.validator) and state.validator == validator and state.size in (None, size)
         )
-        return convert(row, FileDigest) if is_same else None
+        return FileDigest(digest=digest, size=size) if is_same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
         """Replace the last fetch of ``name``, and drop the oldest records beyond the limit.
 
         `last_fetch` compares ``validator`` with the server's; an empty one never matches.
         """
-        row = {"name": name, "validator": validator, **asdict(found)}
-
-        def record(connection: sqlite3.Connection) -> None:
-            seen = tables(connection).table("seen").insert(row, replace=True)
-            seen.delete_where("rowid <= (SELECT max(rowid) FROM seen) - ?", [_MAX_SEEN])
-
-        await self.write(record)
+        insert = "INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)"
+        trim = "DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?"
+        row = (name, found.digest, found.size, validator)
+        await self._execute((insert, [row]), (trim, [(_MAX_SEEN,)]))
 
     async def git_blob(self, file: FileRef) -> FileDigest | None:
         """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
@@ -165,14 +161,10 @@ class FileStore(TableStore):
 
     async def trusted(self, name: str) -> TrustedDigest | None:
         """The trusted digest, or None if the file was never resolved."""
-        row = await self._find("trusted", name)
-        return None if row is None else convert(row, TrustedDigest)
+        rows = await self.read(lambda db: [*tables(db)["trusted"].rows_where("name = ?", [name])])
+        return convert(rows[0], TrustedDigest) if rows else None
 
     async def trust(self, name: str, trusted: TrustedDigest) -> None:
         """Record the digest that ``name`` must have from now on, in place of an earlier one."""
         row = {"name": name, **asdict(trusted)}
         await self.write(lambda db: tables(db).table("trusted").upsert(row, pk="name"))
-
-    async def _find(self, table: str, name: str) -> dict[str, Any] | None:
-        rows = await self.read(lambda db: [*tables(db).table(table).rows_where("name = ?", [name])])
-        return rows[0] if rows else None
