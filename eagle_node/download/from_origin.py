@@ -11,6 +11,7 @@ import logging
 from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
+from eagle_node.common import patience
 from eagle_node.common.errors import Denied, DiskFailure, Unavailable
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, background, monotonic
@@ -65,6 +66,8 @@ class OriginFetch:
         self._connections: dict[asyncio.Task[None], ResumingStream] = {}
         self._added: set[ResumingStream] = set()
         """Those that only speed it up."""
+        self._short: set[ResumingStream] = set()
+        """Those of one parallel range. Others are left early, and lose their socket's buffer."""
 
     async def run(self, age_s: float = 0.0) -> None:
         """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission."""
@@ -108,17 +111,27 @@ class OriginFetch:
         run = file.next_wanted(rest) if file.is_windowed else next(iter(file.needed(rest)), None)
         stops = [each.offset for each in self._connections.values() if each.offset > offset]
         stops += [each.start for each in file.wanted() if each.start >= offset + _SOON]
-        return self._stream(RequestedRange(offset, min([run.stop if run else file.size, *stops])))
+        stop = min([run.stop if run else file.size, *stops])
+        if file.size < MIN_SIZE or self._parallelism.limit == 1 or self._whole is not None:
+            return self._stream(RequestedRange(offset, stop))
+        size = self._parallelism.range_size(file.size - offset)
+        return self._short_stream(file.layout.aligned(ByteRange(offset, min(stop, offset + size))))
+
+    def _short_stream(self, run: ByteRange) -> ResumingStream:
+        stream = self._stream(RequestedRange(run.start, run.stop))
+        self._short.add(stream)
+        return stream
 
     def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
         parallelism = self._parallelism
         needed = file.needed(file.range)
         left = sum(run.length for run in needed)
-        parallelism.update(monotonic(), left=left, is_link_full=self._scheduler.is_link_full)
+        is_saturated = self._scheduler.is_link_full or patience.is_late()
+        parallelism.update(monotonic(), left=left, is_saturated=is_saturated)
         while parallelism.limit > max(1, parallelism.connections):
             if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
                 return
-            stream = self._stream(RequestedRange(run.start, run.stop))
+            stream = self._short_stream(run)
             stream.retries = 0
             self._added.add(stream)
             self._connect(tasks, stream, 0.0)
@@ -128,8 +141,8 @@ class OriginFetch:
         covered = IntervalSet()
         for each in self._connections.values():
             stop = max(each.offset + _SOON, each.offset_after(_STRAGGLER_S))
-            stop = min(stop, each.stop)
-            if each not in self._added:  # it has requested all the rest
+            stop = each.stop if patience.is_late() else min(stop, each.stop)  # no fault of its own
+            if each not in self._short:  # it has requested all the rest
                 stop = min(stop, each.offset + size)
             if stop > each.offset:
                 covered.add(file.layout.aligned(ByteRange(each.offset, stop)))
@@ -151,7 +164,9 @@ class OriginFetch:
         task.add_done_callback(self._disconnected)
 
     def _disconnected(self, task: asyncio.Task[None]) -> None:
-        self._added.discard(self._connections.pop(task))
+        stream = self._connections.pop(task)
+        self._added.discard(stream)
+        self._short.discard(stream)
         self._parallelism.connections -= 1
         self._download.notify()
 

@@ -67,8 +67,11 @@ class Parallelism:
         seconds = 2 * _MEASURE_S if is_first_trial else _RANGE_S  # a failure must cost little
         return int(max(smallest, min(self._rate * seconds, left / self.limit, largest)))
 
-    def update(self, now: float, *, left: int, is_link_full: bool) -> None:
-        """Adjust `limit`. A download calls this many times a second, with its missing bytes."""
+    def update(self, now: float, *, left: int, is_saturated: bool) -> None:
+        """Adjust `limit`. A download calls this many times a second, with its missing bytes.
+
+        No trial begins while this host's link or CPU ``is_saturated``.
+        """
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
             self._pause_s = _PAUSES_S[0]
@@ -85,7 +88,7 @@ class Parallelism:
             return
         self._trial = None
         self._rate = rate / max(1, self.delivering)
-        is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_link_full
+        is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_saturated
         doubled = min(MAX_CONNECTIONS, 2 * self.connections)
         if is_worth_it and rate and doubled > self.limit and now >= self._no_trial_until:
             before = _Trial(self.limit, rate)

@@ -66,7 +66,7 @@ _NO_HEAD = frozenset({405, 501})
 _NOT_FOUND = frozenset({404, 410})
 _MAX_SIZES = 65536
 _MAX_REDIRECTS_KEPT = 256
-_REDIRECT_TTL_S = 30.0
+_REDIRECT_TTL_S = 240.0
 _NOT_FORWARDED = ("host", "expect")
 
 

@@ -28,7 +28,7 @@ class Run:
             parallelism.connections = parallelism.delivering = parallelism.limit
             parallelism.received += int(self.rate(parallelism.limit) * TICK_S)
             self.now += TICK_S
-            parallelism.update(self.now, left=left, is_link_full=is_full)
+            parallelism.update(self.now, left=left, is_saturated=is_full)
             limits.append(parallelism.limit)
         return limits
 
