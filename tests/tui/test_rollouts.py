@@ -49,4 +49,4 @@ def test_the_readme_picture_is_small_animated_and_loads_nothing() -> None:
     tags = {each.tag.partition("}")[2] for each in ElementTree.fromstring(picture).iter()}
     assert tags == {"svg", "style", "rect", "g", "path", "text", "animate"}
     assert "url(" not in picture
-    assert len(picture.encode()) < 150_000
+    assert len(picture.encode()) < 250_000

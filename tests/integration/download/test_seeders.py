@@ -96,7 +96,7 @@ async def test_a_digest_mismatch_at_the_seeder_discards_the_received_pieces(node
     source.may_send.set()
     with pytest.raises(DigestMismatch):
         await reading
-    assert not child.cache.has_any(BLOB.digest)
+    await until(lambda: not child.cache.has_any(BLOB.digest))  # the download ends a moment later
 
 
 @pytest.mark.parametrize("size", [1000, SIZE])
