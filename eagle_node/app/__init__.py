@@ -8,6 +8,7 @@
 ``keys``          gives the cluster key to new hosts; takes the steps of a rotation
 ``reload``        reads the configuration again
 ``control``       answers of the control API; settings that can change at run time
+``problems``      what is wrong with this node, and the remedies
 ``health``        checks the paths to other nodes; tells the cluster what this node cannot do
 ``cluster_view``  members and leases as the control API shows them
 ``activity``      transfer rates and events

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from eagle_node.api.schema import NodeProblem
-from eagle_node.app.control import Problems
+from eagle_node.app.problems import Problems
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.security.trust import Trust
 from tests.integration.registry.builders import client_for

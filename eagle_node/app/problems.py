@@ -1,0 +1,171 @@
+"""What is wrong with this node at this moment, each with its remedy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+from msgspec.structs import asdict
+
+from eagle_node.api import schema
+from eagle_node.app.health import NetworkMonitor
+from eagle_node.app.identity import missing_family
+from eagle_node.cache.cache import BlobCache
+from eagle_node.common.errors import (
+    Finding,
+    Level,
+    error,
+    warning,
+)
+from eagle_node.common.files import read_findings
+from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
+from eagle_node.common.tasks import failed_tasks
+from eagle_node.preheat.keeper import Keeper
+from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.health import remedy_for
+from eagle_node.registry.hub import is_model
+from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.trust import Trust
+
+if TYPE_CHECKING:
+    from eagle_node.cluster.cluster import Cluster
+    from eagle_node.runtimes.external_files import ExternalFiles
+
+_CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
+
+
+class Problems(Struct, frozen=True, kw_only=True):
+    """Finds the node's current problems.
+
+    An error makes pulls fail or hang: a failed task, no cluster yet. Everything else
+    is a warning, and the node stays ready.
+    """
+
+    data_dir: Path
+    host: Callable[[], str]
+    cache: BlobCache
+    cluster: Cluster | None
+    upstream: RegistryClient
+    external_files: ExternalFiles | None
+    failed_pulls: Callable[[], Mapping[str, str]]
+    trust: Trust
+    key_file: ClusterKeyFile | None
+    configuration: Callable[[], Iterator[Finding]]
+    clones: Callable[[], Iterator[Finding]]
+    network: NetworkMonitor | None = None
+    keeper: Keeper | None = None
+    mirror_check_file: Path | None = None
+    failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
+    """The failed tasks of the context in which it is created."""
+
+    def now(self) -> tuple[schema.NodeProblem, ...]:
+        """The current problems, errors first."""
+        found = sorted(self._check(), key=lambda each: each.level is not Level.ERROR)
+        return tuple(schema.NodeProblem(**asdict(each)) for each in found)
+
+    def _check(self) -> Iterator[Finding]:
+        for name, why in self.failed.items():
+            yield error("node", f"a background task failed: {name}: {why}", "restart the node")
+        yield from self.clones()
+        if problem := self.cache.problem:
+            remedy = (
+                f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
+                "disk; pulls pass through meanwhile, and this node shares no new blobs"
+            )
+            yield warning("disk", problem, remedy)
+        if self.cluster is not None:
+            yield from self.cluster.problems()
+            yield from self._check_address(self.cluster)
+        if self.network is not None:
+            yield from self.network.problems()
+        unusable = {each.registry: each for each in self.upstream.health.unusable()}
+        for registry, failure in unusable.items():
+            remedy = (
+                "check this host's route, firewall and proxy (curl -v), or ask the registry's "
+                "owner whether its address is banned or limited"
+            )
+            text = f"it serves other nodes, but not this one: {failure.reason}"
+            yield warning(f"registry {registry}", text, remedy)
+        for failure in self.upstream.health.failures():
+            if failure.registry in unusable:
+                continue
+            remedy = remedy_for(failure.reason) or _CHECK_REGISTRY
+            remedy += "; cached images are served meanwhile"
+            yield warning(f"registry {failure.registry}", failure.reason, remedy)
+        for quota in self.upstream.pull_limits.now():
+            if quota.is_low:
+                yield warning(
+                    f"registry {quota.registry}",
+                    f"it allows only {quota.remaining} more pulls, of {quota.limit} in "
+                    f"{quota.window_s / 3600:g} hours",
+                    "give the node an account with a higher limit (--docker-config); images that "
+                    "are cached cost no pull",
+                )
+        for store in self.external_files.problems() if self.external_files else ():
+            yield warning("content store", f"no blobs are offered: {store.reason}", store.remedy)
+        for image, why in self.failed_pulls().items():
+            remedy = self._image_remedy(image, why, "--docker-config")
+            yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
+        yield from self._check_kept()
+        if self.mirror_check_file is not None:
+            for each in read_findings(self.mirror_check_file):
+                if each.level is not Level.OK:
+                    yield warning(each.subject, each.text, each.remedy)
+        yield from self.configuration()
+        if self.key_file is not None and self.key_file.error:
+            remedy = "restore the file from another host before this node restarts"
+            yield warning("cluster key", self.key_file.error, remedy)
+        if no_key := self.trust.finding():
+            yield no_key
+
+    def _check_kept(self) -> Iterator[Finding]:
+        for each in self.keeper.states() if self.keeper else ():
+            if each.error:
+                login = "token-file" if is_model(each.name) else "--preheat-docker-config"
+                remedy = self._image_remedy(each.name, each.error, login)
+                yield warning("keep", f"{each.name} cannot be kept: {each.error}", remedy)
+
+    def _image_remedy(self, image: str, why: str, login_flag: str) -> str:
+        if remedy := remedy_for(why):
+            return remedy
+        if why == self.cache.problem or why.startswith("the cache "):
+            return "make room on the disk, or raise --cache-size"
+        failing = {each.registry for each in self.upstream.health.failures()}
+        if image.partition("/")[0] in failing:
+            return _CHECK_REGISTRY
+        return (
+            "correct the image's name or tag, or give the node the credentials for it "
+            f"({login_flag})"
+        )
+
+    def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
+        """Check that this node and the others can reach each other's advertised addresses."""
+        host = self.host()
+        members = [each.address.host for each in cluster.members().values()]
+        if family := missing_family([host, *interface_addresses()], members):
+            yield warning(
+                "address",
+                f"this host has no {family} address, but other nodes advertise {family} addresses",
+                "in --join on all hosts, use an IP version that every host has",
+            )
+        advertised = f"this node advertises {host}, "
+        if not is_of_this_host(host):
+            yield warning(
+                "address",
+                f"{advertised}which is not an address of this host",
+                "correct --advertise, unless NAT forwards that address; without --advertise the "
+                "node detects its address",
+            )
+        elif is_loopback(host) and not all(map(is_loopback, cluster.known_hosts())):
+            yield warning(
+                "address",
+                f"{advertised}which is a loopback address",
+                "set --advertise to an address that other nodes can reach",
+            )
+        elif cluster.is_unreachable:
+            remedy = "correct --advertise, or open the peer port in the firewall (TCP and UDP)"
+            if self.network is not None and (other := self.network.other_address):
+                remedy = f"they reach it at {other}: set --advertise {other}"
+            yield warning("address", f"{advertised}but other nodes get no answer there", remedy)
