@@ -16,7 +16,8 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +38,13 @@ _SIGNAL_DEBOUNCE_S = 1.0
 """Signals within this time count as one: the single executable's loader forwards its group's."""
 _NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
 """Libraries that are logged only from level warning."""
+_WHILE_IMPORTING = {
+    # aiohttp would read the system's certificates twice, for 0.2 s. Its own TLS contexts now trust
+    # nobody; a node makes the ones that it needs.
+    "SSL_CERT_FILE": os.devnull,
+    # aiohttp's short lists of middlewares and signals would load the C++ library: 1.5 MiB.
+    "FROZENLIST_NO_EXTENSIONS": "1",
+}
 
 
 def run(arguments: argparse.Namespace) -> Exit:
@@ -56,15 +64,8 @@ def run(arguments: argparse.Namespace) -> Exit:
     config = read()
     _configure_logging(config)
     gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
-    # aiohttp would read the system's certificates when it is imported: twice, for 0.2 s. Its own
-    # TLS contexts now trust nobody; a node makes the ones that it needs.
-    certificates = os.environ.get("SSL_CERT_FILE")
-    os.environ["SSL_CERT_FILE"] = os.devnull
-    from eagle_node.app.app import run_node
-
-    del os.environ["SSL_CERT_FILE"]
-    if certificates is not None:
-        os.environ["SSL_CERT_FILE"] = certificates
+    with _environment(_WHILE_IMPORTING):
+        from eagle_node.app.app import run_node
     faulthandler.enable()  # systemd's watchdog sends SIGABRT
     reloads = TaskSet()
     reloaders: list[Reloader] = []
@@ -94,6 +95,19 @@ def run(arguments: argparse.Namespace) -> Exit:
 
     work = run_node(config, load=read, ready=ready, proxy_listener=port.listener_for(config))
     return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=stopping))
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """The environment has these variables during the block."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)
 
 
 async def until_signal(

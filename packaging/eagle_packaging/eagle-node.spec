@@ -44,8 +44,10 @@ def without_debug_information(name, source, kind):
 
 
 binaries = [without_debug_information(*each) for each in analysis.binaries]
+# That hook imports multiprocessing into every process, for start methods other than fork.
+scripts = [each for each in analysis.scripts if each[0] != "pyi_rth_multiprocessing"]
 code = PYZ(analysis.pure)
 common = dict(name="eagle-node", console=True, strip=False, upx=False)
-EXE(code, analysis.scripts, binaries, analysis.datas, **common)
-starter = EXE(code, analysis.scripts, exclude_binaries=True, contents_directory="lib", **common)
+EXE(code, scripts, binaries, analysis.datas, **common)
+starter = EXE(code, scripts, exclude_binaries=True, contents_directory="lib", **common)
 COLLECT(starter, binaries, analysis.datas, name="tree", strip=False, upx=False)
