@@ -42,15 +42,16 @@ from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.ranges import ByteRange, TooManyRanges, Unsatisfiable, resolve_ranges
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
+from eagle_node.common.wire import VERSIONS_HEADER, versions_in
 from eagle_node.peer import protocol
 from eagle_node.peer.server import Caller
 from eagle_node.preheat import webhooks
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.proxy.files import HEADER, parse_url
 from eagle_node.proxy.tls_intercept import parse_head
-from eagle_node.registry import images, names, responses
+from eagle_node.registry import hub, images, names, responses
 from eagle_node.registry.authenticator import parse_challenge, parse_token
-from eagle_node.registry.credentials import parse_docker_config, parse_helper_reply
+from eagle_node.registry.credentials import ANONYMOUS, parse_docker_config, parse_helper_reply
 from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
 from eagle_node.registry.responses import RequestedRange
@@ -205,6 +206,7 @@ _HEADERS: Mapping[str, Parser] = {
         "localhost:14302",
         "[::1]:80",
     ),
+    "wire-versions": _text(lambda text: versions_in({VERSIONS_HEADER: text}), "1-2"),
     "connect": Parser(
         read=parse_head, seeds=(b"CONNECT a.test:443 HTTP/1.1\r\nHost: a.test\r\nA: b\r\n\r\n",)
     ),
@@ -269,6 +271,28 @@ _DOCUMENTS: Mapping[str, Parser] = {
         webhooks.parse_dragonfly,
         '{"type":"preheat","args":{"type":"image","url":"https://a.test/v2/a/b/manifests/1",'
         '"headers":{"Authorization":"Basic x"},"scope":"all_peers"}}',
+    ),
+}
+_COMMIT = "c" * 40
+_HUB: Mapping[str, Parser] = {
+    "model": _text(hub.parse_model, "hf://org/name", "hf://datasets/org/name@refs/pr/1"),
+    "hub-route": _text(
+        hub.parse_hub_route,
+        f"/datasets/org/name/resolve/{_COMMIT}/a/b%20c.bin",
+        "/api/models/org/name/tree/refs%2Fpr%2F1/a",
+    ),
+    "hub-query": _text(
+        lambda text: hub.HubQuery("hub.test", "/base", text, ANONYMOUS).repository,
+        "/api/models/org/name/revision/main?blobs=true",
+    ),
+    "hub-call": _text(hub.repository_of_call, "/api/models/org/name/commit/main"),
+    "hub-file": _text(hub.repository_of_file, f"/base/org/name/resolve/{_COMMIT}/a.bin"),
+    "etag": _text(hub.parse_etag, f'W/"{_COMMIT}"'),
+    "revision": _json(hub.parse_revision, f'{{"sha":"{_COMMIT}","gated":true,"siblings":[{{}}]}}'),
+    "tree": _json(
+        hub.parse_tree,
+        f'[{{"type":"directory","path":"a"}},{{"type":"file","path":"a/b","oid":"{_COMMIT}",'
+        f'"size":7,"lfs":{{"oid":"{"5f" * 32}"}},"xetHash":"ab"}}]',
     ),
 }
 _FILES: Mapping[str, Parser] = {
@@ -410,6 +434,7 @@ GROUPS: Mapping[str, Mapping[str, Parser]] = {
     "headers": _HEADERS,
     "names": _NAMES,
     "documents": _DOCUMENTS,
+    "hub": _HUB,
     "files": _FILES,
     "control": _CONTROL,
     "tracker": _TRACKER,
