@@ -102,6 +102,7 @@ class NodeControl:
             key_file=parts.key_file,
             configuration=reloader.problems,
             clones=clones.problems,
+            incompatible=(parts.seeder_client.incompatible, parts.tracker.incompatible),
             network=network,
             keeper=keeper,
             mirror_check_file=config.mirror_check_file,

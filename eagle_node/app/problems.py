@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,6 +22,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.files import read_findings
 from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks
+from eagle_node.common.wire import IncompatibleNodes
 from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.health import remedy_for
@@ -54,6 +55,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     key_file: ClusterKeyFile | None
     configuration: Callable[[], Iterator[Finding]]
     clones: Callable[[], Iterator[Finding]]
+    incompatible: Sequence[IncompatibleNodes] = ()
     network: NetworkMonitor | None = None
     keeper: Keeper | None = None
     mirror_check_file: Path | None = None
@@ -78,6 +80,8 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)
+        for nodes in self.incompatible:
+            yield from nodes.problems()
         if self.network is not None:
             yield from self.network.problems()
         unusable = {each.registry: each for each in self.upstream.health.unusable()}

@@ -38,7 +38,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, interface_addresses
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, rendezvous
-from eagle_node.common.wire import SPOKEN, mismatch, upgrade_advice
+from eagle_node.common.wire import SPOKEN
 from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
@@ -390,9 +390,7 @@ class Cluster:
             text = "this node is short of CPU, so pulls through it are slow"
             remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
             found.append(warning("cpu", text, remedy))
-        for host, theirs in self._membership.incompatible_hosts().items():
-            text = f"the node at {host} cannot be a member: it {mismatch(theirs)}"
-            found.append(warning("version", text, upgrade_advice(theirs)))
+        found += self._membership.incompatible.problems()
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""

@@ -25,7 +25,7 @@ from eagle_node.common.tracing import (
     trace_headers,
 )
 from eagle_node.common.values import Digest
-from eagle_node.common.wire import SPOKEN
+from eagle_node.common.wire import SPOKEN, IncompatibleNodes
 from eagle_node.peer.liveness import SILENCE_S, Backlog, Liveness, require_acknowledgements
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
@@ -115,6 +115,7 @@ class SeederClient:
         self._clock = clock
         self._failed_at: dict[Address, float] = {}
         self.refusals = Refusals(clock)
+        self.incompatible = IncompatibleNodes("seeder {} cannot be used", clock)
 
     async def __aenter__(self) -> Self:
         self._session = new_session(
@@ -207,6 +208,7 @@ class SeederClient:
                     yield reply
 
     async def _replies(self, node: Address, response: _Response) -> AsyncGenerator[Reply, None]:
+        self.incompatible.check(str(node), response.headers)
         if response.status != 200:
             raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
         self._failed_at.pop(node, None)

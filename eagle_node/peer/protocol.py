@@ -378,16 +378,6 @@ def decode_reply(line: bytes) -> Reply | None:
         raise Malformed(str(error)) from error
 
 
-def common_version(caller: Versions) -> int:
-    """The version in which to answer. Raises `Unavailable`, for the caller, if there is none."""
-    version = SPOKEN.highest_common(caller)
-    if version is None:
-        raise Unavailable(
-            f"the caller speaks {caller}, and the called node {SPOKEN}: upgrade the older one"
-        )
-    return version
-
-
 def age_on_wire(age_s: float) -> float:
     """A permission's age, rounded up so that passing it on never extends its lifetime."""
     return math.ceil(max(0.0, min(age_s, EXPIRED_S)) * 1000) / 1000

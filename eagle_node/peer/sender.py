@@ -23,8 +23,9 @@ from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.common.threads import start_thread
+from eagle_node.common.wire import common_version
 from eagle_node.peer.lag import LagReporter, UploadWatch
-from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest, common_version
+from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest
 from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
 

@@ -23,6 +23,7 @@ from eagle_node.common.tracing import (
     serving,
     valid_request_id,
 )
+from eagle_node.common.wire import SPOKEN_HEADERS, common_version
 from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
@@ -32,7 +33,6 @@ from eagle_node.peer.protocol import (
     Error,
     Heartbeat,
     Reply,
-    common_version,
     encode_reply,
 )
 from eagle_node.registry.client import RegistryClient
@@ -188,7 +188,8 @@ class _Response:
 
     def __init__(self, request: web.Request) -> None:
         self._request = request
-        self.stream = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        headers = {"Content-Type": "application/x-ndjson", **SPOKEN_HEADERS}
+        self.stream = web.StreamResponse(headers=headers)
         self._heartbeat_at = monotonic() + _FIRST_HEARTBEAT_S
         self.is_origin_slow: Callable[[], bool] = lambda: False
         """It is set once the call is read."""

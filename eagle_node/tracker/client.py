@@ -6,7 +6,7 @@ import asyncio
 import io
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import urlencode
@@ -20,6 +20,7 @@ from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.tasks import Clock, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
+from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
 from eagle_node.security.trust import Trust
 from eagle_node.tracker.messages import (
     LONG_POLL_S,
@@ -107,6 +108,7 @@ class TrackerClient:
     ) -> None:
         self.trackers = trackers
         """Their base URLs. The owner sets them again when roles change."""
+        self.incompatible = IncompatibleNodes("tracker {} cannot be used", clock)
         self._open_session = open_session
         self._trust = trust
         self._timeout_s = timeout_s
@@ -354,11 +356,12 @@ class TrackerClient:
                     "POST" if body else "GET",
                     url + path,
                     data=io.BytesIO(body) if body else None,
-                    headers={"Content-Type": "application/json"},
+                    headers={"Content-Type": "application/json", **SPOKEN_HEADERS},
                     allow_redirects=False,
                 ) as response,
             ):
                 answer = await read_body(response, MAX_BODY)
+            self._check_versions(url, response.headers)
             if response.status == 200:
                 if status.failures:
                     log.info("tracker %s answers again", url)
@@ -377,6 +380,13 @@ class TrackerClient:
         if response.status >= 500 and backs_off:
             self._back_off(url, why)
         raise Unavailable(f"tracker {url}: {why}")
+
+    def _check_versions(self, url: str, headers: Mapping[str, str]) -> None:
+        try:
+            self.incompatible.check(url, headers)
+        except Unavailable:
+            self._back_off(url, "it has no wire version in common with this node")
+            raise
 
     def _back_off(self, url: str, why: str) -> None:
         """Back off exponentially, with jitter. Calls that fail together count once."""

@@ -26,6 +26,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import error_text, is_loopback
 from eagle_node.common.tasks import Clock, TaskSet, monotonic, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
+from eagle_node.common.wire import SPOKEN_HEADERS, common_version, versions_in
 from eagle_node.config.config import Config
 from eagle_node.tracker.bittorrent import ExternalClients
 from eagle_node.tracker.messages import (
@@ -169,7 +170,8 @@ class TrackerServer:
     def app(self, names: tuple[str, ...] | None = None) -> web.Application:
         """A fresh application with all routes; ``names`` as for `csrf_error`."""
         app = web.Application(
-            middlewares=[_problems, csrf_middleware(names)], client_max_size=MAX_BODY
+            middlewares=[_problems, _versions, csrf_middleware(names)],
+            client_max_size=MAX_BODY,
         )
         app.router.add_get("/announce", self._bittorrent_announce, allow_head=False)
         app.router.add_get("/scrape", self._bittorrent_scrape, allow_head=False)
@@ -446,9 +448,19 @@ async def _problems(request: web.Request, handler: Handler) -> web.StreamRespons
         return _problem(error.status, error.reason, error.text or error.reason)
 
 
+@web.middleware
+async def _versions(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Other programs than nodes name no versions, and are answered."""
+    if (theirs := versions_in(request.headers)) is not None:
+        common_version(theirs)
+    return await handler(request)
+
+
 def _problem(status: int, title: str, detail: str) -> web.Response:
     body = encode({"type": "about:blank", "title": title, "status": status, "detail": detail})
-    return web.Response(status=status, body=body, content_type="application/problem+json")
+    return web.Response(
+        status=status, body=body, content_type="application/problem+json", headers=SPOKEN_HEADERS
+    )
 
 
 def _raw_query(request: web.Request) -> str:
@@ -457,4 +469,6 @@ def _raw_query(request: web.Request) -> str:
 
 
 def _json(message: object) -> web.Response:
-    return web.Response(body=encode(message), content_type="application/json")
+    return web.Response(
+        body=encode(message), content_type="application/json", headers=SPOKEN_HEADERS
+    )

@@ -16,7 +16,7 @@ from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import NodeId, digest_of, rendezvous
-from eagle_node.common.wire import FIRST, SPOKEN
+from eagle_node.common.wire import FIRST, SPOKEN, VERSIONS_HEADER
 from eagle_node.config.config import OPTIONS
 from eagle_node.peer import protocol
 from eagle_node.security.cluster_key import KeyRing
@@ -54,6 +54,7 @@ def _wire() -> Iterator[tuple[str, str]]:
     for call in protocol.Call.__subclasses__():
         if call.__module__ == protocol.__name__:
             yield f"path of {call.__name__}", call.PATH
+    yield "header of the versions", VERSIONS_HEADER
     yield "transfer request", _TRANSFER.encode().hex()
     yield "bytes of the length of a raft frame", str(raft.HEADER)
     yield "root", root_of(hash_pieces(memoryview(bytes(range(256)) * 100), 16 << 10)).hex()

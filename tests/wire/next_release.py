@@ -36,13 +36,9 @@ _SEND_RAFT = "            data = frame(message)\n"
 _SEND_HASHES = "            self._send_frame(Frame.HASHES, hashes)\n"
 _LAST_FIELD = "\n\nclass _RawPacket("
 _END_OF_MIGRATIONS = "    )\n\n    async def origins("
+_SPOKEN = "SPOKEN = Versions({}, {})"
 _EDITS = (
     ("__init__.py", f'__version__ = "{__version__}"', f'__version__ = "{VERSION}"'),
-    (
-        "common/wire.py",
-        f"SPOKEN = Versions({SPOKEN.lowest}, {SPOKEN.highest})",
-        f"SPOKEN = Versions({SPOKEN.highest}, {SPOKEN.highest + 1})",
-    ),
     ("cluster/swim/messages.py", "Update = ", _GREETING),
     ("cluster/swim/messages.py", _LAST_FIELD, f"    versions: Versions = FIRST\n{_LAST_FIELD}"),
     ("cluster/swim/service.py", "    Alive,\n", "    Alive,\n    Greeting,\n"),
@@ -63,11 +59,16 @@ _EDITS = (
 )
 
 
-def build(directory: Path) -> list[str]:
-    """Write the copy into ``directory``. Returns the command that runs it."""
+def build(directory: Path, *, skipped: int = 0) -> list[str]:
+    """Write the copy into ``directory``. Returns the command that runs it.
+
+    ``skipped`` releases lie between this one and the copy, each with a new wire version.
+    """
+    lowest = SPOKEN.highest + skipped
+    spoken = _SPOKEN.format(SPOKEN.lowest, SPOKEN.highest), _SPOKEN.format(lowest, lowest + 1)
     package = directory / "eagle_node"
     shutil.copytree(ROOT / "eagle_node", package, ignore=shutil.ignore_patterns("__pycache__"))
-    for name, old, new in _EDITS:
+    for name, old, new in (("common/wire.py", *spoken), *_EDITS):
         text = (package / name).read_text()
         assert text.count(old) == 1, f"{name} has changed: adapt the edit of {old!r}"
         (package / name).write_text(text.replace(old, new))

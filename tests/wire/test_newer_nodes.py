@@ -13,9 +13,16 @@ from eagle_node import __version__, build_version
 from eagle_node.cluster.raft import messages as raft
 from eagle_node.cluster.swim.messages import Ack, Dead, Packet, RawId, decode_packet
 from eagle_node.cluster.swim.transport import PacketCipher
-from eagle_node.common.errors import Malformed
-from eagle_node.common.wire import Versions
-from tests.support import write
+from eagle_node.common.errors import Malformed, Unavailable
+from eagle_node.common.wire import (
+    SPOKEN,
+    SPOKEN_HEADERS,
+    VERSIONS_HEADER,
+    IncompatibleNodes,
+    Versions,
+    versions_in,
+)
+from tests.support import http, write
 from tests.support.node import ELECTED, eagle_node, problems
 
 ID = RawId(bytes(16))
@@ -60,6 +67,27 @@ async def test_status_names_a_node_without_a_common_version(tmp_path: Path) -> N
     (problem,) = (each for each in problems(status) if each["subject"] == "version")
     assert "127.0.0.1 cannot be a member: it speaks wire versions 200 to 201" in problem["text"]
     assert problem["remedy"].startswith("upgrade this node")
+
+
+async def test_a_tracker_refuses_only_callers_that_name_other_versions(tmp_path: Path) -> None:
+    async with eagle_node(tmp_path) as node:
+        url = f"http://{node.host}:{node.port('peer')}/v1/nodes"
+        for sent, status in (("200-201", 503), ("1-201", 200), ("new", 200)):
+            response = await http.get(url, headers={VERSIONS_HEADER: sent})
+            assert response.status == status
+            assert versions_in(response.headers) == SPOKEN
+
+
+def test_a_node_is_reported_until_it_is_compatible_or_silent() -> None:
+    now = 0.0
+    nodes = IncompatibleNodes("{} is not used", lambda: now)
+    for name in ("upgraded", "silent"):
+        with pytest.raises(Unavailable, match=f"{name} is not used: it speaks wire version 200"):
+            nodes.check(name, {VERSIONS_HEADER: "200-200"})
+    nodes.check("upgraded", SPOKEN_HEADERS)
+    assert [each.text.split()[0] for each in nodes.problems()] == ["silent"]
+    now = 3600.0
+    assert not list(nodes.problems())
 
 
 def test_only_the_tagged_commit_has_the_version_of_the_release(tmp_path: Path) -> None:

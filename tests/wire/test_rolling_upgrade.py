@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from eagle_node import build_version
+from eagle_node.common.wire import SPOKEN
 from tests.support import MIB
 from tests.support.fleet import change_setting, until_converged
 from tests.support.images import random_image
-from tests.support.node import DEFAULT_PORT, EAGLE_NODE, PATIENT, UNMEASURED, Node, cluster_key
+from tests.support.node import (
+    DEFAULT_PORT,
+    EAGLE_NODE,
+    PATIENT,
+    UNMEASURED,
+    Node,
+    cluster_key,
+    problems,
+)
 from tests.support.pulls import pull_blob
 from tests.support.site import site
 from tests.support.waiting import until
@@ -94,6 +104,27 @@ async def test_an_upgrade_and_a_downgrade_cost_no_pull_no_copy_and_no_cache(tmp_
         copies = sum(sent[digest] for digest in pulled) / (len(pulled) * SIZE)
         print(f"{sum(map(len, clients.pulled.values()))} pulls, {copies:.3f} copies")
         assert copies <= 1.05
+
+
+@pytest.mark.slow
+async def test_a_node_that_has_skipped_a_release_says_so_and_pulls(tmp_path: Path) -> None:
+    """The roles are static, so no gossip can tell."""
+    newer = next_release.build(tmp_path / "next", skipped=1)
+    image = random_image(tmp_path / "image", [SIZE])
+    async with site(tmp_path, image=image) as here:
+        seeder = await here.node("seeder")
+        node = await here.node("node", *seeder.pins, program=newer)
+        await pull_blob(node, image.layers[0].digest)
+        status = await node.until_status(lambda status: len(_version_problems(status)) == 2)
+        assert not (await seeder.api("/v1/blobs"))["blobs"]
+    for problem, role in zip(_version_problems(status), ("seeder", "tracker"), strict=True):
+        assert problem["text"].startswith(role)
+        assert f"cannot be used: it speaks {SPOKEN}, and this node" in problem["text"]
+        assert problem["remedy"].startswith("upgrade that node")
+
+
+def _version_problems(status: Mapping[str, Any]) -> list[Any]:
+    return [each for each in problems(status) if each["subject"] == "version"]
 
 
 async def _until_versions_are_known(nodes: Sequence[Node]) -> None:

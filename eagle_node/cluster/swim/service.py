@@ -59,8 +59,8 @@ from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.tasks import TaskSet
-from eagle_node.common.values import BoundedDict, NodeId
-from eagle_node.common.wire import Versions, mismatch, upgrade_advice
+from eagle_node.common.values import NodeId
+from eagle_node.common.wire import IncompatibleNodes, mismatch, upgrade_advice
 from eagle_node.security.cluster_key import KeyRing
 
 log = logging.getLogger(__name__)
@@ -77,8 +77,6 @@ _MERGE_BATCH = 25
 _MAX_LOGGED_JOINS = 100
 """A node that joins a larger cluster logs only the number of members."""
 _MAX_LOGGED_ADDRESSES = 3
-_INCOMPATIBLE_S = 120.0
-"""A node without a common wire version is reported for this long after its last message."""
 _CHECK_TIMEOUT_S = 1.0
 """Timeout of the TCP connection that checks a member's process."""
 MAX_CHECKS = 64
@@ -202,8 +200,7 @@ class Membership:
         self._bytes = cache(metrics.gossip_bytes.labels)
         self._logged_reasons: set[RejectReason] = set()
         self._is_logged_alone = False
-        self._incompatible = BoundedDict[str, tuple[Versions, float]](_MAX_LOGGED_ADDRESSES)
-        """By host: its versions, and when its last message came."""
+        self.incompatible = IncompatibleNodes("the node at {} cannot be a member")
 
     async def __aenter__(self) -> Self:
         self._endpoint.start()
@@ -235,11 +232,6 @@ class Membership:
     def silent_addresses(self) -> set[Address]:
         """The members, live or dead, that have answered none of the latest probes."""
         return self._swim.silent_addresses(monotonic())
-
-    def incompatible_hosts(self) -> dict[str, Versions]:
-        """Some hosts with this cluster's name that have no wire version in common with this."""
-        oldest = monotonic() - _INCOMPATIBLE_S
-        return {host: theirs for host, (theirs, at) in self._incompatible.items() if at > oldest}
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
@@ -449,7 +441,7 @@ class Membership:
         """Count a rejected message. Each reason is logged once."""
         self.metrics.gossip_rejected.labels(error.reason).inc()
         if isinstance(error, OtherVersions):
-            self._incompatible[source.host] = error.versions, monotonic()
+            self.incompatible.add(source.host, error.versions)
         if error.reason not in self._logged_reasons:
             self._logged_reasons.add(error.reason)
             why = _explained(error)
