@@ -87,9 +87,7 @@ class BlobFile:
 
     ``hashes`` has those of the pieces that are here. ``reserve`` asks the cache for so many bytes
     beyond ``allotted``, up to ``max_bytes`` in all, and says whether they are for the smallest
-    window.
-    ``on_damage`` gets a number of dropped
-    pieces, in any thread.
+    window. ``on_damage`` gets a number of dropped pieces, in any thread.
     """
 
     def __init__(

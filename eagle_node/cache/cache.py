@@ -1,16 +1,12 @@
 """The cache of one node: opens, commits, evicts and scrubs blobs, within a hard limit.
 
-Partial blobs that nobody uses are evicted first, then the least recently used whole ones. A blob
-that is being read or that is pinned is never evicted. A protected blob is evicted last, and only
-when other programs need the disk.
-
 A new blob always gets a file. If the disk has no room or does not work, that file is in memory.
+`cache.inventory` has the order of eviction.
 """
 
 from __future__ import annotations
 
 import asyncio
-import enum
 import logging
 import math
 import time
@@ -18,9 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
-
-from msgspec import Struct
+from typing import Any, Self, TypeVar
 
 from eagle_node.cache import files
 from eagle_node.cache.blob_file import MIN_WINDOW, PEER_WAIT_S, BlobFile
@@ -28,6 +22,7 @@ from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.hashes import PieceHashes
+from eagle_node.cache.inventory import Inventory, OpenFiles, Place
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
@@ -40,13 +35,11 @@ from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 _WATCH_S = 3.0
 """At this interval the disk is checked, and the order of use is saved."""
 _USAGE_S = 0.25
 """Free space is asked for again after this time."""
-_MIN_FREE_INODES = 100
-_INODES = 3
-"""Of one blob: its directory and two files."""
 _MAX_WINDOW = 512 << 20
 """Bytes of the cache that a blob takes which is larger than the cache."""
 _MEMORY_WINDOW = 16 << 20
@@ -55,23 +48,58 @@ _MIN_SCRUB_BYTES = 1 << 30
 _CLOSE_S = 2.0
 
 
-class _Place(enum.Enum):
-    """Where an open blob's bytes are."""
+class _FileWork:
+    """Orders the work on each blob's files: the next waits for the last."""
 
-    CACHE = enum.auto()
-    UNNAMED = enum.auto()
-    """On the cache's disk, until it is closed."""
-    MEMORY = enum.auto()
-    EXTERNAL = enum.auto()
+    def __init__(self, disk: Disk, tasks: TaskSet) -> None:
+        self._disk = disk
+        self._tasks = tasks
+        self._last: dict[Digest, asyncio.Future[Any]] = {}
 
+    def __contains__(self, digest: Digest) -> bool:
+        return digest in self._last
 
-class _Use(Struct):
-    """Who has a blob open."""
+    def running(self) -> list[asyncio.Future[Any]]:
+        return list(self._last.values())
 
-    place: _Place
-    users: int = 0
-    uploads: int = 0
-    """They do not prevent eviction."""
+    @property
+    def has_background_work(self) -> bool:
+        return any(isinstance(each, asyncio.Task) for each in self._last.values())
+
+    async def wait_until_idle(self, digest: Digest) -> None:
+        """Raises `DiskFailure` at a stall."""
+        while (last := self._last.get(digest)) is not None:
+            await self._disk.wait(last)
+            self._forget(digest, last)
+
+    def start(self, digest: Digest, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Start ``work`` on a blob that is idle."""
+        done = asyncio.get_running_loop().create_future()
+        self._append(digest, done)
+        running = asyncio.ensure_future(work)
+        running.add_done_callback(retrieve_error)
+        running.add_done_callback(lambda _: done.set_result(None))
+        return running
+
+    def in_background(self, digest: Digest, work: Callable[[], None]) -> None:
+        """Run ``work`` in a thread, after the earlier work."""
+        before = self._last.get(digest)
+
+        async def run() -> None:
+            if before is not None:
+                await asyncio.wait([before])
+            with suppress(DiskFailure):
+                await start_thread(work)
+
+        self._append(digest, self._tasks.spawn(run(), name=f"files-{short_digest(digest)}"))
+
+    def _append(self, digest: Digest, work: asyncio.Future[Any]) -> None:
+        self._last[digest] = work
+        work.add_done_callback(partial(self._forget, digest))
+
+    def _forget(self, digest: Digest, work: asyncio.Future[Any]) -> None:
+        if self._last.get(digest) is work:
+            del self._last[digest]
 
 
 class BlobCache:
@@ -100,39 +128,23 @@ class BlobCache:
         self._index = CacheIndex(root / "index.sqlite")
         self._try_index = OptionalStore("the cache index").attempt
 
-        self._blobs: dict[Digest, int] = {}
-        """The sizes of the verified blobs, most recently used last."""
-        self._blob_bytes = 0
+        self._open = OpenFiles()
+        self._inventory = Inventory(
+            self._open, limit=config.cache_size, reserve=config.cache_reserve
+        )
+        self._blobs = self._inventory.verified
+        self._file_work = _FileWork(self._disk, self._tasks)
         self._damaged: dict[Digest, list[ByteRange]] = {}
         """What verified blobs are known to lack."""
-        self._suspended: dict[Digest, StoredBlob] = {}
-        """Partial blobs that are not open."""
         self._external: dict[Digest, ExternalBlob] = {}
         self._store: ExternalStore | None = None
-        self._open: dict[Digest, dict[BlobFile, _Use]] = {}
-        self._retired: dict[BlobFile, _Use] = {}
-        """The files of evicted blobs, until their uploads end."""
-        self._busy: dict[Digest, asyncio.Future[Any]] = {}
-        """The last work on each blob's files. The next waits for it."""
-        self._pins: set[Digest] = set()
-        """The pin of a missing blob applies once the blob is committed."""
-        self._protected: frozenset[Digest] = frozenset()
         self._closed_at: dict[Digest, float] = {}
         """The blobs that may still be in the page cache."""
         self._page_cache_ttl_s = config.page_cache_ttl
         self._unsaved_uses: dict[Digest, int] = {}
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(files.MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
-
-        self.limit = config.cache_size
-        """Bytes; 0 means unlimited. `resize` changes it."""
-        self._disk_reserve = config.cache_reserve
         self._scrub_rate = config.scrub_rate
-        self._temporary_bytes = 0
-        self._manifest_bytes = 0
-        self._free_bytes = config.cache_reserve
-        """The disk's last answer, and what has been taken and deleted since."""
-        self._free_inodes = math.inf
         self._usage_at = -math.inf
         self._deletions = 0
 
@@ -157,18 +169,15 @@ class BlobCache:
             except OSError as error:
                 why = f"cannot use cache directory {self._root}: {error.strerror}"
                 raise StartError(why) from error
-            self._pins = await self._index.pins()
+            self._inventory.restore(stored, await self._index.pins())
             self._origins.update(dict.fromkeys(await self._index.origins()))
             self._stack = stack.pop_all()
-        self._blobs = {each.digest: each.size for each in stored if each.is_verified}
-        self._blob_bytes = sum(self._blobs.values())
-        self._suspended = {each.digest: each for each in stored if not each.is_verified}
         known = (each for each in stored if each.is_verified and each.origin)
         self._origins.update({(each.digest, each.origin): None for each in known})
         with suppress(DiskFailure):
             await self._refresh_usage()
         self._trim()
-        if self._excess() > 0:
+        if self._inventory.excess() > 0:
             log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
         self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
         if self._scrub_rate:
@@ -181,7 +190,7 @@ class BlobCache:
         async with self._stack:
             used_ns = dict(self._unsaved_uses)
             saving = start_thread(files.save_uses, self._disk, self._root, used_ns)
-            await asyncio.wait([saving, *self._busy.values()], timeout=_CLOSE_S)
+            await asyncio.wait([saving, *self._file_work.running()], timeout=_CLOSE_S)
             await self._tasks.cancel()
 
     # What is here
@@ -207,7 +216,7 @@ class BlobCache:
 
     def has_any(self, digest: Digest) -> bool:
         """Whether any bytes of the blob are here or on their way."""
-        return digest in self or digest in self._open or digest in self._suspended
+        return digest in self or digest in self._open or digest in self._inventory.suspended
 
     def has_own_copy(self, digest: Digest) -> bool:
         """Whether the verified blob is in the cache's own files."""
@@ -227,8 +236,7 @@ class BlobCache:
 
     def is_kept(self, file: BlobFile) -> bool:
         """Whether ``file`` is the blob in `directory`, and has room for all of it."""
-        use = self._open.get(file.digest, {}).get(file)
-        return use is not None and use.place is _Place.CACHE and not file.is_windowed
+        return self._open.place_of(file) is Place.CACHE and not file.is_windowed
 
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
         """Whether one of ``origins`` has sent the whole blob with the right digest.
@@ -283,17 +291,16 @@ class BlobCache:
         is_allowed = origins is None or self.came_from(digest, origins)
 
         def find() -> BlobFile | None:
-            found = self._open.get(digest, {})
-            usable = (
+            allowed = (
                 file
-                for file in found
+                for file in self._open.of(digest)
                 if (is_allowed and file.is_verified) or file.origin in (origins or ())
             )
-            return next((file for file in usable if self._is_usable(file, found[file])), None)
+            return next(filter(self._is_usable, allowed), None)
 
         try:
-            while (file := find()) is None and digest in self._busy:
-                await self._wait_until_idle(digest)
+            while (file := find()) is None and digest in self._file_work:
+                await self._file_work.wait_until_idle(digest)
             if file is None and not self.has_any(digest):
                 return None
             if file is None:
@@ -307,11 +314,11 @@ class BlobCache:
     async def open_for_upload(self, digest: Digest, size: int) -> list[BlobFile]:
         """All files that may have pieces of a blob. Each needs `release` with ``is_upload``."""
         verified = await self.open(digest) if digest in self else None
-        suspended = self._suspended.get(digest)
+        suspended = self._inventory.suspended.get(digest)
         opened = verified or (suspended and await self.open(digest, [suspended.origin]))
-        found = [file for file in self._open.get(digest, {}) if file.size == size]
+        found = [file for file in self._open.of(digest) if file.size == size]
         for file in found:
-            self._open[digest][file].uploads += 1
+            self._open.acquire(file, is_upload=True)
         if opened:
             self.release(opened)
         return found
@@ -325,7 +332,7 @@ class BlobCache:
         if size > MAX_SIZE:
             raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
         with suppress(DiskFailure):
-            await self._wait_until_idle(digest)
+            await self._file_work.wait_until_idle(digest)
             file = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
             if file is not None:
                 return file
@@ -333,18 +340,15 @@ class BlobCache:
         self._metrics.fallbacks.labels("uncached").inc()
         memory = files.create_in_memory()
         window = min(size, _MEMORY_WINDOW)
-        return self._add(digest, size, origin, memory, _Place.MEMORY, window, max_bytes=window)
+        return self._add(digest, size, origin, memory, Place.MEMORY, window, max_bytes=window)
 
     def acquire(self, file: BlobFile) -> bool:
         """Keep an open file open, and its blob from eviction. False: it is closed already."""
-        if (use := self._open.get(file.digest, {}).get(file)) is not None:
-            use.users += 1
-        return use is not None
+        return self._open.acquire(file)
 
     def keep_open(self, file: BlobFile, seconds: float) -> None:
         """Keep an open file for a while, if it would not outlast its use."""
-        use = self._open.get(file.digest, {}).get(file)
-        if use is not None and use.place is not _Place.EXTERNAL and not self.is_kept(file):
+        if self._open.place_of(file) not in (None, Place.EXTERNAL) and not self.is_kept(file):
             self.acquire(file)
             waiting = self._tasks.spawn(
                 asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
@@ -354,27 +358,23 @@ class BlobCache:
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""
         if digest in self._blobs:
-            self._blobs[digest] = self._blobs.pop(digest)
+            self._inventory.touch(digest)
             self._unsaved_uses[digest] = time.time_ns()
 
     def release(self, file: BlobFile, *, is_upload: bool = False) -> None:
         """End one use. After the last one, a partial blob stays for a later download."""
-        use = self._open.get(file.digest, {}).get(file) or self._retired.get(file)
+        use = self._open.release(file, is_upload=is_upload)
         if use is None:
             return
-        if is_upload:
-            use.uploads -= 1
-        else:
-            use.users -= 1
         if not use.users and not use.uploads:
             self._close(file)
-        if not use.users and self._excess() > 0:
+        if not use.users and self._inventory.excess() > 0:
             self._trim()
 
     def discard(self, file: BlobFile, error: EagleError) -> None:
         """End all use of ``file`` with ``error``. A blob that is not verified is deleted."""
         file.fail(error)
-        if file in self._open.get(file.digest, {}):
+        if self._open.place_of(file) is not None:
             self._close(file)
 
     async def commit(self, file: BlobFile) -> None:
@@ -382,8 +382,7 @@ class BlobCache:
         digest = file.digest
         is_new = self.is_kept(file) and digest not in self._blobs
         if is_new:
-            self._blobs[digest] = file.size
-            self._blob_bytes += file.size
+            self._inventory.add_verified(digest, file.size)
             self.note_use(digest)
         if self.is_kept(file):
             self._note_damage(file)
@@ -395,23 +394,24 @@ class BlobCache:
         if is_new_origin and digest in self:
             await self.add_origin(digest, file.origin)
 
-    def _is_usable(self, file: BlobFile, use: _Use) -> bool:
+    def _is_usable(self, file: BlobFile) -> bool:
         """A damaged blob needs a disk that takes its repair."""
-        is_stuck = use.place is _Place.CACHE and file.digest in self._damaged and self._disk.problem
-        return file.error is None and not is_stuck
+        needs_repair = self._open.place_of(file) is Place.CACHE and file.digest in self._damaged
+        return file.error is None and not (needs_repair and self._disk.problem)
 
     async def _load(
         self, digest: Digest, origins: Collection[Origin], *, is_allowed: bool
     ) -> BlobFile | None:
+        suspended = self._inventory.suspended.get(digest)
         if digest in self._blobs:
             stored = StoredBlob(digest, self._blobs[digest], UNKNOWN, True, self._blobs[digest])
-            is_open = self._kept_file(digest) is not None
+            is_open = self._open.cache_file(digest) is not None
             if is_open or not is_allowed or (digest in self._damaged and self._disk.problem):
                 return None
         elif digest in self._external and is_allowed:
             return await self._load_external(self._external[digest])
-        elif digest in self._suspended and self._suspended[digest].origin in origins:
-            stored = self._suspended[digest]
+        elif suspended is not None and suspended.origin in origins:
+            stored = suspended
         else:
             return None
         load = partial(files.load, is_verified=stored.is_verified)
@@ -422,12 +422,12 @@ class BlobCache:
         except OSError as error:
             self._lose(stored, error)
             return None
-        if digest not in self._blobs and self._suspended.pop(digest, None) is None:
+        if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
         if was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
         file = self._add(
-            *(digest, stored.size, stored.origin, opened, _Place.CACHE, stored.stored_bytes),
+            *(digest, stored.size, stored.origin, opened, Place.CACHE, stored.stored_bytes),
             hashes=hashes,
             is_verified=stored.is_verified,
         )
@@ -446,7 +446,7 @@ class BlobCache:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
             self._lose_external(digest)
             return None
-        place = _Place.EXTERNAL
+        place = Place.EXTERNAL
         return self._add(
             digest, size, UNKNOWN, opened, place, size, hashes=hashes, is_verified=True
         )
@@ -455,31 +455,21 @@ class BlobCache:
         first = min(size, MIN_WINDOW)
         if self._disk.problem or not await self._make_room(first, is_urgent=True):
             return None
-        room = self._room(first)
+        room = self._inventory.room(first)
         fits = size <= room
-        self._temporary_bytes += first
-        try:
-            if fits and digest not in self and self._kept_file(digest) is None:
+        with self._inventory.temporary(first):
+            if fits and digest not in self and self._open.cache_file(digest) is None:
                 made = await self._create_files(digest, Header(size=size, origin=origin))
-                return self._add(digest, size, origin, made, _Place.CACHE, first)
+                return self._add(digest, size, origin, made, Place.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
             max_bytes = size if fits else max(first, min(room // 2, _MAX_WINDOW))
-            return self._add(digest, size, origin, made, _Place.UNNAMED, first, max_bytes=max_bytes)
-        finally:
-            self._temporary_bytes -= first
-
-    def _room(self, reserved: int) -> int:
-        """Bytes for a blob that has ``reserved`` some, if all that are not pinned were evicted."""
-        pinned = self._pinned_bytes()
-        suspended = sum(each.stored_bytes for each in self._suspended.values())
-        on_disk = self._free_bytes + reserved - self._disk_reserve + self.used + suspended - pinned
-        return min(on_disk, self.limit - self._manifest_bytes - pinned) if self.limit else on_disk
+            return self._add(digest, size, origin, made, Place.UNNAMED, first, max_bytes=max_bytes)
 
     async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
-        self._suspended.pop(digest, None)
-        if self._free_inodes < _MIN_FREE_INODES:
+        self._inventory.remove_suspended(digest)
+        if self._inventory.is_short_of_inodes:
             self._evict_bytes(1)
-        self._free_inodes -= _INODES
+        self._inventory.take(blobs=1)
         try:
             return await self._disk.run(files.create, self._disk, self.directory(digest), header)
         except DiskFailure:
@@ -492,7 +482,7 @@ class BlobCache:
         size: int,
         origin: Origin,
         opened: BlobFiles,
-        place: _Place,
+        place: Place,
         allotted: int,
         *,
         max_bytes: int | None = None,
@@ -510,8 +500,7 @@ class BlobCache:
             on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._found_damage),
             peer_wait_s=self._peer_wait_s,
         )
-        self._open.setdefault(digest, {})[file] = _Use(place)
-        self.acquire(file)
+        self._open.add(file, place)
         return file
 
     def _close(self, file: BlobFile) -> None:
@@ -520,37 +509,17 @@ class BlobCache:
         was_kept = self.is_kept(file)
         if self._page_cache_ttl_s:
             self._closed_at[digest] = monotonic()
-        use = self._retired.pop(file, None)
-        if use is None:
-            use = self._open[digest].pop(file)
-            if not self._open[digest]:
-                del self._open[digest]
-            if use.place is _Place.CACHE and digest not in self._blobs:
-                if was_kept and file.have() and file.is_trusted and file.error is None:
-                    return self._suspend(file)
-                self._delete(digest, file.allotted)
-        if use.uploads and file.error is None:
-            self._retired[file] = use
-        else:
+        is_partial = self._open.place_of(file) is Place.CACHE and digest not in self._blobs
+        is_uploaded = self._open.remove(file)
+        if is_partial and was_kept and file.have() and file.is_trusted and file.error is None:
+            stored = StoredBlob(digest, file.size, file.origin, False, file.allotted)
+            self._inventory.suspend(stored)
+            self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
+            return
+        if is_partial:
+            self._delete(digest, file.allotted)
+        if not is_uploaded:
             start_thread(partial(file.close, keeps_pieces=False))
-        return None
-
-    def _suspend(self, file: BlobFile) -> None:
-        digest = file.digest
-        self._suspended[digest] = StoredBlob(digest, file.size, file.origin, False, file.allotted)
-        self._in_background(digest, partial(file.close, keeps_pieces=True))
-
-    def _kept_file(self, digest: Digest) -> BlobFile | None:
-        found = self._open.get(digest, {}).items()
-        return next((file for file, use in found if use.place is _Place.CACHE), None)
-
-    # The order of work on a blob's files
-
-    async def _wait_until_idle(self, digest: Digest) -> None:
-        while (busy := self._busy.get(digest)) is not None:
-            await self._disk.wait(busy)
-            if self._busy.get(digest) is busy:
-                del self._busy[digest]
 
     async def _exclusively(
         self, digest: Digest, opening: Awaitable[BlobFile | None]
@@ -559,11 +528,7 @@ class BlobCache:
 
         A cancellation does not stop it, since its thread would go on. The file is then released.
         """
-        done = asyncio.get_running_loop().create_future()
-        self._busy_with(digest, done)
-        running = asyncio.ensure_future(opening)
-        running.add_done_callback(retrieve_error)
-        running.add_done_callback(lambda _: done.set_result(None))
+        running = self._file_work.start(digest, opening)
         try:
             return await asyncio.shield(running)
         except asyncio.CancelledError:
@@ -573,26 +538,6 @@ class BlobCache:
     def _release_unwanted(self, opening: asyncio.Future[BlobFile | None]) -> None:
         if not opening.cancelled() and not opening.exception() and (file := opening.result()):
             self.release(file)
-
-    def _in_background(self, digest: Digest, work: Callable[[], None]) -> None:
-        """Run ``work`` in a thread, after the earlier work on the blob's files."""
-        before = self._busy.get(digest)
-
-        async def run() -> None:
-            if before is not None:
-                await asyncio.wait([before])
-            with suppress(DiskFailure):
-                await start_thread(work)
-
-        self._busy_with(digest, self._tasks.spawn(run(), name=f"files-{short_digest(digest)}"))
-
-    def _busy_with(self, digest: Digest, work: asyncio.Future[Any]) -> None:
-        def forget(_: object) -> None:
-            if self._busy.get(digest) is work:
-                del self._busy[digest]
-
-        self._busy[digest] = work
-        work.add_done_callback(forget)
 
     # Damage
 
@@ -605,7 +550,7 @@ class BlobCache:
         opened = await self.open_for_upload(digest, size)
         try:
             for file in opened:
-                is_stored = self.is_kept(file) or self._open[digest][file].place is _Place.EXTERNAL
+                is_stored = self.is_kept(file) or self._open.place_of(file) is Place.EXTERNAL
                 if file.is_verified and is_stored:
                     return await _scrub(file, rate)
             self._disk.check()
@@ -623,16 +568,17 @@ class BlobCache:
                         await self.verify(digest, self._scrub_rate)
 
     def _found_damage(self, file: BlobFile, pieces: int) -> None:
-        use = self._open.get(file.digest, {}).get(file)
+        place = self._open.place_of(file)
         what = f"{pieces} {'piece is' if pieces == 1 else 'pieces are'} damaged"
-        if use is not None and use.place is _Place.EXTERNAL:
+        if place is Place.EXTERNAL:
             self._lose_external(file.digest)
             self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
             self._report_damage(
                 file.digest, pieces, f"{what} in its external file, which is not used"
             )
             return
-        if file.is_verified and file.digest in self._blobs and (use is None or self.is_kept(file)):
+        is_stored = place is None or self.is_kept(file)
+        if file.is_verified and is_stored and file.digest in self._blobs:
             self._note_damage(file)
         self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")
 
@@ -646,7 +592,7 @@ class BlobCache:
         digest = stored.digest
         if digest in self._blobs:
             self._remove(digest)
-        elif self._suspended.pop(digest, None) is not None:
+        elif self._inventory.remove_suspended(digest) is not None:
             self._delete(digest, stored.stored_bytes)
         else:
             return
@@ -670,16 +616,16 @@ class BlobCache:
 
     def is_pinned(self, digest: Digest) -> bool:
         """Whether a verified blob is never evicted."""
-        return digest in self._pins and digest in self._blobs
+        return digest in self._inventory.pins and digest in self._blobs
 
     async def pin(self, digest: Digest, *, pinned: bool) -> bool:
         """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
 
         Pinned blobs count against the limit, so they can leave no space for new ones.
         """
-        if digest not in self._blobs and (pinned or digest not in self._pins):
+        if digest not in self._blobs and (pinned or digest not in self._inventory.pins):
             return False
-        (self._pins.add if pinned else self._pins.discard)(digest)
+        self._inventory.set_pin(digest, is_pinned=pinned)
         await self._index.pin(digest, pinned=pinned)
         self._trim()
         return True
@@ -689,7 +635,7 @@ class BlobCache:
 
         Unlike pins they give way to ``--cache-reserve``, and they are forgotten at a restart.
         """
-        self._protected = frozenset(digests)
+        self._inventory.protected = frozenset(digests)
         self._trim()
 
     async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
@@ -697,24 +643,18 @@ class BlobCache:
 
         ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
         """
-        if digest not in self._blobs or self._has_users(digest):
+        if digest not in self._blobs or self._open.has_users(digest):
             return False
         self._evict(digest, is_duplicate=is_duplicate)
         with suppress(DiskFailure):
-            await self._wait_until_idle(digest)
+            await self._file_work.wait_until_idle(digest)
         return True
-
-    def _pinned_bytes(self) -> int:
-        return sum(self._blobs.get(digest, 0) for digest in self._pins | self._protected)
-
-    def _has_users(self, digest: Digest) -> bool:
-        return any(use.users for use in self._open.get(digest, {}).values())
 
     def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"
         log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
-        if digest in self._pins:
-            self._pins.remove(digest)
+        if digest in self._inventory.pins:
+            self._inventory.set_pin(digest, is_pinned=False)
             unpinning = self._try_index(self._index.pin(digest, pinned=False))
             self._tasks.spawn(unpinning, name=f"unpin-{short_digest(digest)}")
         if not is_duplicate:
@@ -723,38 +663,31 @@ class BlobCache:
 
     def _remove(self, digest: Digest) -> None:
         """Forget and delete a verified blob. Running uploads keep their open file."""
-        if (file := self._kept_file(digest)) is not None:
+        if (file := self._open.cache_file(digest)) is not None:
             self._close(file)
-        size = self._blobs.pop(digest)
-        self._blob_bytes -= size
+        size = self._inventory.remove_verified(digest)
         self._damaged.pop(digest, None)
         self.version += 1
         _notify(self.on_drop, digest)
         self._delete(digest, size)
 
     def _delete(self, digest: Digest, size: int) -> None:
-        self._free_bytes += size
-        self._free_inodes += _INODES
+        self._inventory.free(size, blobs=1)
         self._deletions += 1
-        self._in_background(digest, partial(files.remove, self._disk, self.directory(digest)))
+        removal = partial(files.remove, self._disk, self.directory(digest))
+        self._file_work.in_background(digest, removal)
 
     # Space
 
     @property
     def used(self) -> int:
         """Bytes of verified blobs, of running downloads and of temporary files."""
-        downloads = sum(file.allotted for file in self._downloads())
-        return self._blob_bytes + downloads + self._temporary_bytes
+        return self._inventory.used
 
-    def _downloads(self) -> list[BlobFile]:
-        """The open files on the cache's disk that are not verified blobs."""
-        return [
-            file
-            for digest, found in self._open.items()
-            for file, use in found.items()
-            if use.place is _Place.UNNAMED
-            or (use.place is _Place.CACHE and digest not in self._blobs)
-        ]
+    @property
+    def limit(self) -> int:
+        """Bytes; 0 means unlimited. `resize` changes it."""
+        return self._inventory.limit
 
     @property
     def disk_waited_s(self) -> float:
@@ -766,39 +699,31 @@ class BlobCache:
         """Why the disk takes no new blobs; empty if it does."""
         if problem := self._disk.problem:
             return problem
-        if self._free_inodes < _MIN_FREE_INODES and not self._evictable(1):
-            return f"the disk of {self._root} has hardly any free inodes (df -i)"
-        if self._free_bytes < self._disk_reserve + MIN_WINDOW and not self._evictable(1):
-            free = format_size(max(0, self._free_bytes))
-            reserve = format_size(self._disk_reserve)
-            text = f"the disk of {self._root} is full: {free} are free, and {reserve} are reserved"
-            if pinned := self._pinned_bytes():
-                return f"{text}; pinned blobs hold {format_size(pinned)} (images --unpin)"
-            return f"{text}; the cache has given back what it can"
-        return ""
+        why_full = self._inventory.why_full()
+        return f"the disk of {self._root} {why_full}" if why_full else ""
 
     def resize(self, size: int) -> None:
         """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
 
         Blobs above the limit are evicted now, or when they are released.
         """
-        pinned = self._pinned_bytes()
+        pinned = self._inventory.pinned_bytes
         if 0 < size < pinned:
             raise NoSpace(
                 f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "
                 "evict some of them first"
             )
-        self.limit = size
+        self._inventory.limit = size
         self._trim()
 
     def set_reserve(self, size: int) -> None:
         """Keep ``size`` bytes free on the disk from now on."""
-        self._disk_reserve = size
+        self._inventory.reserve = size
         self._trim()
 
     def set_manifest_bytes(self, size: int) -> None:
         """Count the manifest store's size against the limit."""
-        self._manifest_bytes = size
+        self._inventory.manifest_bytes = size
         self._trim()
 
     @asynccontextmanager
@@ -806,11 +731,8 @@ class BlobCache:
         """A file for content whose digest is unknown. Raises `DiskFailure`."""
         if self._disk.problem or not await self._make_room(size):
             raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
-        self._temporary_bytes += size
-        try:
+        with self._inventory.temporary(size):
             yield await self._disk.run(files.create_unnamed, self._disk, self._root)
-        finally:
-            self._temporary_bytes -= size
 
     async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
         """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
@@ -819,11 +741,11 @@ class BlobCache:
         """
         if await self._evict_for(needed):
             return True
-        for file in sorted(self._downloads(), key=lambda each: -each.allotted):
+        for file in sorted(self._inventory.downloads(), key=lambda each: -each.allotted):
             if is_urgent or file.is_idle_window:
                 before = file.allotted
-                await file.shrink(self._shortfall(needed))
-                self._free_bytes += max(0, before - file.allotted)
+                await file.shrink(self._inventory.shortfall(needed))
+                self._inventory.free(max(0, before - file.allotted))
                 if await self._evict_for(needed):
                     return True
         return False
@@ -832,65 +754,40 @@ class BlobCache:
         """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
         if monotonic() - self._usage_at > _USAGE_S:
             await self._refresh_usage()
-        shortfall = self._shortfall(needed)
+        shortfall = self._inventory.shortfall(needed)
         if shortfall > 0:
-            spare = sum(each.stored_bytes for each in self._suspended.values())
-            chosen = self._evictable(shortfall - spare)
-            if spare + sum(self._blobs[digest] for digest in chosen) < shortfall:
+            if not self._inventory.can_evict(shortfall):
                 return False
             self._evict_bytes(shortfall)
-        self._free_bytes -= needed
+        self._inventory.take(needed)
         return True
 
     def _trim(self) -> None:
         """Evict unused blobs down to the limit, and until the disk's reserve is free."""
-        self._evict_bytes(self._shortfall(0))
-        for digest in self._evictable(self._disk_reserve - self._free_bytes, with_protected=True):
+        self._evict_bytes(self._inventory.shortfall())
+        lacking = self._inventory.disk_shortfall()
+        for digest in self._inventory.evictable(lacking, with_protected=True):
             self._evict(digest)
 
     def _evict_bytes(self, needed: int) -> None:
-        while self._suspended and needed > 0:
-            stored = self._suspended.pop(next(iter(self._suspended)))
+        while self._inventory.suspended and needed > 0:
+            stored = next(iter(self._inventory.suspended.values()))
+            self._inventory.remove_suspended(stored.digest)
             needed -= stored.stored_bytes
             self._delete(stored.digest, stored.stored_bytes)
-        for digest in self._evictable(needed):
+        for digest in self._inventory.evictable(needed):
             self._evict(digest)
-
-    def _excess(self, more: int = 0) -> int:
-        """Bytes above the limit after adding ``more``. May be negative."""
-        if not self.limit:
-            return 0
-        suspended = sum(each.stored_bytes for each in self._suspended.values())
-        return self.used + suspended + self._manifest_bytes + more - self.limit
-
-    def _shortfall(self, needed: int) -> int:
-        """Bytes to evict so that ``needed`` bytes fit. May be negative."""
-        return max(self._excess(needed), self._disk_reserve + needed - self._free_bytes)
-
-    def _evictable(self, needed: int, *, with_protected: bool = False) -> list[Digest]:
-        """The oldest unprotected blobs that have ``needed`` bytes. They may not be enough."""
-        chosen = []
-        for digest, size in self._blobs.items():
-            if needed <= 0:
-                break
-            stays = digest in self._pins or (digest in self._protected and not with_protected)
-            if not stays and not self._has_users(digest):
-                chosen.append(digest)
-                needed -= size
-        return chosen
 
     async def _refresh_usage(self) -> None:
         """Ask the disk once evicted blobs are deleted: else their space would be freed twice."""
-        if any(isinstance(each, asyncio.Task) for each in self._busy.values()):
+        if self._file_work.has_background_work:
             return
         deletions = self._deletions
         usage = await self._disk.usage()
         if self._deletions != deletions:
             return
-        unwritten = sum(max(0, each.allotted - each.have().total) for each in self._downloads())
         self._usage_at = monotonic()
-        self._free_bytes = usage.f_bavail * usage.f_frsize - unwritten
-        self._free_inodes = usage.f_favail if usage.f_files else math.inf
+        self._inventory.set_usage(usage)
 
     async def _watch_disk(self) -> None:
         while True:

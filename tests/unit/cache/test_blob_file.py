@@ -210,7 +210,7 @@ class BlobFileMachine(RuleBasedStateMachine):
     @initialize(is_windowed=st.booleans())
     def create(self, is_windowed: bool) -> None:
         self.file = self.runner.run(self.cache.create(digest_of(DATA), len(DATA), ORIGIN))
-        self.cache.limit = 2 * MIB if is_windowed else 0
+        self.cache.resize(2 * MIB if is_windowed else 0)
 
     def teardown(self) -> None:
         with self.runner:
