@@ -43,10 +43,16 @@ def without_debug_information(name, source, kind):
     return name, stripped, kind
 
 
+def without_docstrings(name, source, kind):
+    """Those of the standard library take 1 MiB in each node. Its modules support ``python -OO``."""
+    is_standard = name.partition(".")[0] in sys.stdlib_module_names
+    return name, source, "PYMODULE-2" if is_standard else kind
+
+
 binaries = [without_debug_information(*each) for each in analysis.binaries]
 # That hook imports multiprocessing into every process, for start methods other than fork.
 scripts = [each for each in analysis.scripts if each[0] != "pyi_rth_multiprocessing"]
-code = PYZ(analysis.pure)
+code = PYZ([without_docstrings(*each) for each in analysis.pure])
 common = dict(name="eagle-node", console=True, strip=False, upx=False)
 EXE(code, scripts, binaries, analysis.datas, **common)
 starter = EXE(code, scripts, exclude_binaries=True, contents_directory="lib", **common)
