@@ -49,6 +49,7 @@ async def test_the_role_moves_to_the_only_host_that_reaches_the_registry(tmp_pat
         await nodes.pull(seeders, last)
 
 
+@pytest.mark.timeout(600)
 async def test_busy_hosts_keep_their_roles_and_share_each_blob(tmp_path: Path) -> None:
     """Five nodes with a tenth of a core each pull 50 images at once."""
     outcome = await run_once(CASES["busy-hosts"][0], tmp_path)

@@ -21,7 +21,7 @@ from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
 from tests.support.images import files_image, push
 from tests.support.netns import network
-from tests.support.node import cluster_key
+from tests.support.node import DEFAULT_PORT, cluster_key
 from tests.support.postgres import postgres
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, pull_blob, pull_image, traffic
@@ -53,7 +53,7 @@ async def test_two_zones_take_one_copy_over_their_border(tmp_path: Path) -> None
         AsyncExitStack() as stack,
     ):
         await push(image, registry, REPOSITORY)
-        here = Site(tmp_path, registry, (), stack, net)
+        here = Site(tmp_path, registry, (DEFAULT_PORT,), stack, net)
         places = {"10.1.0.1": net["a1"].address, "10.2.0.1": net["b1"].address}
         places[KEY] = cluster_key(tmp_path / "key")[1]
         files = {zone: configured(f"two-zones/zone-{zone}.toml", tmp_path, places) for zone in "ab"}
