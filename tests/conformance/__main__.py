@@ -47,12 +47,23 @@ START_S = 300.0
 RESULTS = {"passed": "passed", "skipped": "skipped", "disabled": "skipped"}
 """Maps the suite's result names. All other results are failures."""
 
+KNOWN = frozenset(
+    ("zot", "HTTP_PROXY", f"OCI Conformance Test/{test}")
+    for test in (
+        "sha256 blobs/empty/blob-patch-chunked",
+        "sha256 blobs/empty/blob-patch-stream",
+        "sha512 blobs/empty/blob-post-only",
+        "sha512 blobs/empty/blob-post-put",
+    )
+)
+"""These fail only through a node: this zot deletes an empty blob at a HEAD (docs/registries.md)."""
+
 Configure = Callable[[Path, str], Sequence[str]]
 """A registry's arguments, for a directory and a ``host:port``."""
 
 
 async def main(argv: Sequence[str]) -> int:
-    """Print a table. Return 1 if a test fails only through the node."""
+    """Print a table. Return 1 if a test that is not `KNOWN` fails only through the node."""
     known: Mapping[str, tuple[GoProgram | None, Configure]] = {
         "docker-registry": (None, _configure_distribution),
         "distribution": (DISTRIBUTION, _configure_distribution),
@@ -109,7 +120,9 @@ async def _compare(name: str, suite: str, program: str, configure: Configure) ->
     for route, results in found.items():
         for test, result in results.items():
             more = result["failed"] - found["direct"].get(test, Counter[str]())["failed"]
-            if more > 0:
+            if more > 0 and (name, route, test) in KNOWN:
+                print(f"{name}, {route}: known to fail: {test}", flush=True)
+            elif more > 0:
                 worse += more
                 print(f"{name}, {route}: fails only through the node: {test}", flush=True)
     return worse
