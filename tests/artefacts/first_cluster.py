@@ -112,7 +112,7 @@ def documented(document: str, heading: str) -> list[str]:
     """The commands in one section of a document, without their comments."""
     section = (ROOT / document).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     lines = [line for line in section.splitlines() if line.startswith("    ")]
-    return [shlex.join(shlex.split(line, comments=True)) for line in lines]
+    return [line.partition(" #")[0].strip() for line in lines]
 
 
 async def _type(host: Machine, command: str) -> str:
