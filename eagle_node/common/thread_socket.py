@@ -26,6 +26,23 @@ class EndOfStream(ConnectionResetError):
     """The other end has closed the connection."""
 
 
+def _call(operation: Callable[..., T], *arguments: object) -> T:
+    """The result of a socket's method. Its failure does not outlast the call.
+
+    With OpenSSL 3.4 and later, Python may leave a failed system call in the thread's error queue.
+    Then all TLS connections of that thread raise the same error (CPython issue 148594).
+    """
+    try:
+        return operation(*arguments)
+    except (BlockingIOError, ssl.SSLError):
+        raise
+    except OSError:
+        # Python has no ERR_clear_error, but calls it for each new TLS connection.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="localhost")
+        raise
+
+
 class ThreadSocket:
     """Owns a non-blocking socket, with or without TLS; a context manager that closes it.
 
@@ -74,7 +91,7 @@ class ThreadSocket:
     def read_into(self, buffer: memoryview) -> int:
         """Read what has arrived, which may be nothing. The end raises `EndOfStream`."""
         try:
-            count = self.socket.recv_into(buffer)
+            count = _call(self.socket.recv_into, buffer)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return 0
         if not count:
@@ -112,14 +129,14 @@ class ThreadSocket:
         """Wait until the kernel has taken all of ``data``."""
         while data:
             try:
-                data = data[self.socket.send(data) :]
+                data = data[_call(self.socket.send, data) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                 await self._ready(is_reading=False)
 
     async def _when_ready(self, attempt: Callable[[], T]) -> T:
         while True:
             try:
-                return attempt()
+                return _call(attempt)
             except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
                 is_reading = isinstance(error, ssl.SSLWantReadError)
             await self._ready(is_reading=is_reading)
@@ -167,7 +184,7 @@ class ThreadSocket:
         left = memoryview(data)
         while left:
             try:
-                left = left[self.socket.send(left) :]
+                left = left[_call(self.socket.send, left) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                 self._poll(select.POLLOUT, _POLL_S)
 

@@ -7,6 +7,7 @@ import random
 import socket
 import threading
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -21,13 +22,19 @@ Pair = tuple[ThreadSocket, ThreadSocket]
 
 @pytest.fixture(params=["plain", "tls"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
+    async with connected(has_tls=request.param == "tls") as ends:
+        yield ends
+
+
+@asynccontextmanager
+async def connected(*, has_tls: bool) -> AsyncIterator[Pair]:
     """Both ends of a TCP connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ends = socket.create_connection(listener.getsockname()), listener.accept()[0]
     for each in ends:
         each.setblocking(False)
     with ThreadSocket(ends[0]) as client, ThreadSocket(ends[1]) as server:
-        if request.param == "tls":
+        if has_tls:
             identity = NodeIdentity(new_key())
             await asyncio.gather(
                 client.start_tls(identity.current_context(server=False), server=False),
@@ -79,6 +86,15 @@ async def test_a_blocked_write_ends_when_the_event_loop_closes(pair: Pair, how: 
     with pytest.raises(OSError):
         await writing
     assert client.socket.fileno() == -1
+
+
+async def test_a_failed_write_does_not_fail_the_next_connection_of_its_thread() -> None:
+    """It does with Python 3.13.5 and OpenSSL 3.5, as in Debian 13, unless the error is cleared."""
+    async with connected(has_tls=True) as (broken, _), connected(has_tls=True) as (healthy, _):
+        socket.socket.shutdown(broken.socket, socket.SHUT_WR)
+        with pytest.raises(OSError):
+            write(broken, b"lost")
+        assert healthy.read_into(memoryview(bytearray(1))) == 0
 
 
 async def test_a_descriptor_stays_open_while_a_thread_uses_it(pair: Pair) -> None:
