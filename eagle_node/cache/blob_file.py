@@ -280,7 +280,7 @@ class BlobFile:
             self._cursors.append(cursor)
             self._is_all_wanted |= is_whole and not self._is_verified
             self._follow_uploads()
-        if kind is not Reading.UPLOAD:
+        if kind is not Reading.UPLOAD or self.is_windowed:
             self.changed.notify()
         return cursor
 
@@ -781,9 +781,27 @@ class BlobFile:
             self._files.punch(writer.run)
 
     def _follow_uploads(self) -> None:
-        for cursor in self._cursors:
-            if cursor.kind is Reading.FETCH and self.is_windowed:
-                cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
+        if not self.is_windowed:
+            return
+        fetches = [each for each in self._cursors if each.kind is Reading.FETCH]
+        for cursor in fetches:
+            cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
+        uploads = [c.offset for c in self._cursors if c.kind is Reading.UPLOAD and c.unread.length]
+        for offset in uploads:
+            if self._have.end_of(offset) == offset and self._zones().end_of(offset) == offset:
+                self._skip_to(offset, fetches, uploads)
+
+    def _skip_to(self, offset: int, fetches: list[Cursor], uploads: list[int]) -> None:
+        """An upload waits at ``offset``, beyond all zones: its peer has the bytes before it.
+
+        The nearest cursor moves there, unless those bytes are being uploaded or lack their roots.
+        """
+        behind = (each for each in fetches if each.offset < offset < each.stop)
+        if (cursor := max(behind, key=lambda each: each.offset, default=None)) is None:
+            return
+        is_uploading = any(cursor.offset <= each < offset for each in uploads)
+        if not is_uploading and self._hashes.known.covers(ByteRange(cursor.offset, offset)):
+            cursor.offset = offset
 
 
 class Writer:

@@ -125,6 +125,22 @@ async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: Blob
     assert file.received == len(DATA)
 
 
+async def test_a_window_skips_what_a_peer_that_asks_again_has_already(file: BlobFile) -> None:
+    """The peer has lost two runs of an earlier pass, and requests nothing in between."""
+
+    async def upload(wanted: ByteRange) -> bytes:
+        with file.cursor(Reading.UPLOAD, wanted) as cursor:
+            return await file.run(read_on, file, cursor, PATIENCE_S)
+
+    earlier = ByteRange(0, 10 * MIB)
+    async with feeding(file, DATA):
+        with file.cursor(Reading.FETCH, earlier):
+            await upload(earlier)
+        with file.cursor(Reading.FETCH, earlier):
+            for lost in (ByteRange(0, MIB), ByteRange(5 * MIB, 6 * MIB)):
+                assert len(await upload(lost)) == lost.length
+
+
 async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: BlobCache) -> None:
     cache.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
