@@ -6,6 +6,7 @@ import ctypes
 import logging
 import os
 import shutil
+import stat
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +16,14 @@ from eagle_node.common.errors import Finding, warning
 
 log = logging.getLogger(__name__)
 _MFD_CLOEXEC = 1
+
+
+def is_directory(path: Path) -> bool:
+    """Raises `OSError` if it cannot tell. From Python 3.14 on, `Path.is_dir` then says no."""
+    try:
+        return stat.S_ISDIR(path.stat().st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def write_atomically(

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from eagle_node.cache.external import ExternalBlob, FileIdentity
 from eagle_node.common.errors import BadDigest
+from eagle_node.common.files import is_directory
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
@@ -70,9 +71,9 @@ def blobs_directory(path: Path) -> Path:
     Raises `StoreUnreadable` if it is missing, `OSError` if it cannot be accessed.
     """
     for store in (path / STORE, path):
-        if (store / _BLOBS).is_dir():
+        if is_directory(store / _BLOBS):
             return store / _BLOBS
-    if path.is_dir():
+    if is_directory(path):
         raise StoreUnreadable(
             f"{path} holds no content store of containerd ({STORE}/{_BLOBS})",
             f"it comes with the first pull; if not, give containerd's root (`root` in {CONFIG}) "

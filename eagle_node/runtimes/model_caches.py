@@ -27,6 +27,7 @@ from pathlib import Path, PurePosixPath
 
 from eagle_node.cache.external import ExternalBlob, FileIdentity
 from eagle_node.common.dial import NamedBy
+from eagle_node.common.files import is_directory
 from eagle_node.common.values import Digest, Origin
 from eagle_node.config.config import Config
 from eagle_node.registry.endpoints import hub_of
@@ -65,11 +66,12 @@ class ModelCache:
 
     def scan(self, before: Listing | None, *, full_scan: bool) -> Listing:
         """See `Store.scan`."""
-        if not self.path.is_dir():
-            remedy = "it comes with the first download; if not, correct --model-cache"
-            raise StoreUnreadable(f"{self.path} is not a directory", remedy, missing=True)
         home = self.path / "hub"  # HF_HOME has the cache there
-        root = home if home.is_dir() and not home.is_symlink() else self.path
+        with reading_store(self.path, "--model-cache"):
+            if not is_directory(self.path):
+                remedy = "it comes with the first download; if not, correct --model-cache"
+                raise StoreUnreadable(f"{self.path} is not a directory", remedy, missing=True)
+            root = home if is_directory(home) and not home.is_symlink() else self.path
         with reading_store(root, "--model-cache"), _Directory(root) as top:
             repositories = [PurePosixPath(n) for n, _ in top.entries(_TOP) if _REPOSITORY.match(n)]
             places = [_BLOBS, *(each / _BLOBS for each in repositories)]
