@@ -29,7 +29,6 @@ from zeroconf.asyncio import AsyncServiceInfo
 from eagle_node.api import schema
 from eagle_node.api.routes import ROUTES
 from eagle_node.api.server import parse_query
-from eagle_node.bittorrent.metainfo import Metainfo
 from eagle_node.cache.files import Header
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cluster.arp import announcements, parse_advertisement, parse_arp
@@ -64,6 +63,7 @@ from eagle_node.tracker.bittorrent import parse_announce, parse_scrape
 from eagle_node.tracker.messages import Holder, NodeInfo, Summary
 from tests.fuzz import gossip, leases
 from tests.fuzz.examples import examples, messages_of
+from tests.support import HAS_LIBTORRENT
 from tests.unit.runtimes.files import MemoryFiles
 
 _BASE = URL("https://registry.test")
@@ -423,11 +423,17 @@ _PEER: Mapping[str, Parser] = {
     **{kind.__name__: _call(kind) for kind in protocol.Call.__subclasses__()},
     **{f"reply-{kind.__name__}": _reply(kind) for kind in _REPLIES},
     "transfer-request": Parser(read=_transfer_request, seeds=(_TRANSFER.encode(),), refuses=()),
-    "metainfo": Parser(
-        read=partial(Metainfo.decode, digest=_DIGEST, size=_SIZE),
-        seeds=(Metainfo(_DIGEST, _SIZE, b"7" * 20 * 13).encode(),),
-    ),
 }
+
+
+def _bittorrent() -> Mapping[str, Parser]:
+    if not HAS_LIBTORRENT:
+        return {}
+    from eagle_node.bittorrent.metainfo import Metainfo
+
+    read = partial(Metainfo.decode, digest=_DIGEST, size=_SIZE)
+    seed = Metainfo(_DIGEST, _SIZE, b"7" * 20 * 13).encode()
+    return {"metainfo": Parser(read=read, seeds=(seed,))}
 
 
 GROUPS: Mapping[str, Mapping[str, Parser]] = {
@@ -439,7 +445,7 @@ GROUPS: Mapping[str, Mapping[str, Parser]] = {
     "control": _CONTROL,
     "tracker": _TRACKER,
     "wire": {**_WIRE, "mdns": Parser(read=_mdns, seeds=(_mdns_seed(),))},
-    "peer": _PEER,
+    "peer": {**_PEER, **_bittorrent()},
 }
 """Parsers by group and name."""
 PARSERS = {name: parser for group in GROUPS.values() for name, parser in group.items()}

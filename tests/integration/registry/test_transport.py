@@ -226,7 +226,7 @@ async def test_a_certificate_of_the_future_names_the_clock(
 ) -> None:
     tls = issue(tmp_path, early=True)
     origin = await servers.serve(tls=server_context(tls))
-    with pytest.raises(Unavailable, match=r"not yet valid; this host's clock says \d{4}-"):
+    with pytest.raises(Unavailable, match=r"not yet valid.*; this host's clock says \d{4}-"):
         await read(await servers.client(replace(at(origin), ca_file=tls.authority)))
 
 

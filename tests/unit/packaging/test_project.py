@@ -11,7 +11,7 @@ import pytest
 from eagle_packaging.lock import normalized, parse_lock, runtime_pins
 from packaging.requirements import Requirement
 
-from tests.support import ROOT
+from tests.support import HAS_LIBTORRENT, ROOT
 
 PACKAGES = {"eagle_node": ROOT / "eagle_node", "eagle_tui": ROOT / "tui" / "eagle_tui"}
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -65,6 +65,7 @@ def test_developers_have_what_a_node_runs_with() -> None:
     assert {(pin.name, pin.version) for pin in runtime_pins(ROOT)} <= developers
 
 
+@pytest.mark.skipif(not HAS_LIBTORRENT, reason="libtorrent has no build for this Python")
 def test_the_pins_are_what_the_installed_packages_ask_for() -> None:
     """Nothing is missing for a node, and nothing is there that only developers need."""
     project = PYPROJECT["project"]
