@@ -22,7 +22,7 @@ from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.hashes import PieceHashes
-from eagle_node.cache.inventory import Inventory, OpenFiles, Place
+from eagle_node.cache.inventory import Inventory, Location, OpenFiles
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
@@ -236,7 +236,7 @@ class BlobCache:
 
     def is_kept(self, file: BlobFile) -> bool:
         """Whether ``file`` is the blob in `directory`, and has room for all of it."""
-        return self._open.place_of(file) is Place.CACHE and not file.is_windowed
+        return self._open.location_of(file) is Location.CACHE and not file.is_windowed
 
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
         """Whether one of ``origins`` has sent the whole blob with the right digest.
@@ -340,7 +340,7 @@ class BlobCache:
         self._metrics.fallbacks.labels("uncached").inc()
         memory = files.create_in_memory()
         window = min(size, _MEMORY_WINDOW)
-        return self._add(digest, size, origin, memory, Place.MEMORY, window, max_bytes=window)
+        return self._add(digest, size, origin, memory, Location.MEMORY, window, max_bytes=window)
 
     def acquire(self, file: BlobFile) -> bool:
         """Keep an open file open, and its blob from eviction. False: it is closed already."""
@@ -348,7 +348,7 @@ class BlobCache:
 
     def keep_open(self, file: BlobFile, seconds: float) -> None:
         """Keep an open file for a while, if it would not outlast its use."""
-        if self._open.place_of(file) not in (None, Place.EXTERNAL) and not self.is_kept(file):
+        if self._open.location_of(file) not in (None, Location.EXTERNAL) and not self.is_kept(file):
             self.acquire(file)
             waiting = self._tasks.spawn(
                 asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
@@ -374,7 +374,7 @@ class BlobCache:
     def discard(self, file: BlobFile, error: EagleError) -> None:
         """End all use of ``file`` with ``error``. A blob that is not verified is deleted."""
         file.fail(error)
-        if self._open.place_of(file) is not None:
+        if self._open.location_of(file) is not None:
             self._close(file)
 
     async def commit(self, file: BlobFile) -> None:
@@ -396,7 +396,9 @@ class BlobCache:
 
     def _is_usable(self, file: BlobFile) -> bool:
         """A damaged blob needs a disk that takes its repair."""
-        needs_repair = self._open.place_of(file) is Place.CACHE and file.digest in self._damaged
+        needs_repair = (
+            self._open.location_of(file) is Location.CACHE and file.digest in self._damaged
+        )
         return file.error is None and not (needs_repair and self._disk.problem)
 
     async def _load(
@@ -427,7 +429,7 @@ class BlobCache:
         if was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
         file = self._add(
-            *(digest, stored.size, stored.origin, opened, Place.CACHE, stored.stored_bytes),
+            *(digest, stored.size, stored.origin, opened, Location.CACHE, stored.stored_bytes),
             hashes=hashes,
             is_verified=stored.is_verified,
         )
@@ -446,9 +448,9 @@ class BlobCache:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
             self._lose_external(digest)
             return None
-        place = Place.EXTERNAL
+        location = Location.EXTERNAL
         return self._add(
-            digest, size, UNKNOWN, opened, place, size, hashes=hashes, is_verified=True
+            digest, size, UNKNOWN, opened, location, size, hashes=hashes, is_verified=True
         )
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobFile | None:
@@ -460,10 +462,12 @@ class BlobCache:
         with self._inventory.temporary(first):
             if fits and digest not in self and self._open.cache_file(digest) is None:
                 made = await self._create_files(digest, Header(size=size, origin=origin))
-                return self._add(digest, size, origin, made, Place.CACHE, first)
+                return self._add(digest, size, origin, made, Location.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
             max_bytes = size if fits else max(first, min(room // 2, _MAX_WINDOW))
-            return self._add(digest, size, origin, made, Place.UNNAMED, first, max_bytes=max_bytes)
+            return self._add(
+                digest, size, origin, made, Location.UNNAMED, first, max_bytes=max_bytes
+            )
 
     async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
         self._inventory.remove_suspended(digest)
@@ -482,7 +486,7 @@ class BlobCache:
         size: int,
         origin: Origin,
         opened: BlobFiles,
-        place: Place,
+        location: Location,
         allotted: int,
         *,
         max_bytes: int | None = None,
@@ -500,7 +504,7 @@ class BlobCache:
             on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._found_damage),
             peer_wait_s=self._peer_wait_s,
         )
-        self._open.add(file, place)
+        self._open.add(file, location)
         return file
 
     def _close(self, file: BlobFile) -> None:
@@ -509,7 +513,7 @@ class BlobCache:
         was_kept = self.is_kept(file)
         if self._page_cache_ttl_s:
             self._closed_at[digest] = monotonic()
-        is_partial = self._open.place_of(file) is Place.CACHE and digest not in self._blobs
+        is_partial = self._open.location_of(file) is Location.CACHE and digest not in self._blobs
         is_uploaded = self._open.remove(file)
         if is_partial and was_kept and file.have() and file.is_trusted and file.error is None:
             stored = StoredBlob(digest, file.size, file.origin, False, file.allotted)
@@ -550,7 +554,7 @@ class BlobCache:
         opened = await self.open_for_upload(digest, size)
         try:
             for file in opened:
-                is_stored = self.is_kept(file) or self._open.place_of(file) is Place.EXTERNAL
+                is_stored = self.is_kept(file) or self._open.location_of(file) is Location.EXTERNAL
                 if file.is_verified and is_stored:
                     return await _scrub(file, rate)
             self._disk.check()
@@ -568,16 +572,16 @@ class BlobCache:
                         await self.verify(digest, self._scrub_rate)
 
     def _found_damage(self, file: BlobFile, pieces: int) -> None:
-        place = self._open.place_of(file)
+        location = self._open.location_of(file)
         what = f"{pieces} {'piece is' if pieces == 1 else 'pieces are'} damaged"
-        if place is Place.EXTERNAL:
+        if location is Location.EXTERNAL:
             self._lose_external(file.digest)
             self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
             self._report_damage(
                 file.digest, pieces, f"{what} in its external file, which is not used"
             )
             return
-        is_stored = place is None or self.is_kept(file)
+        is_stored = location is None or self.is_kept(file)
         if file.is_verified and is_stored and file.digest in self._blobs:
             self._note_damage(file)
         self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")

@@ -23,7 +23,7 @@ _INODES = 3
 """Of one blob: its directory and two files."""
 
 
-class Place(enum.Enum):
+class Location(enum.Enum):
     """Where an open blob's bytes are."""
 
     CACHE = enum.auto()
@@ -36,7 +36,7 @@ class Place(enum.Enum):
 class Use(Struct):
     """Who has a blob open."""
 
-    place: Place
+    location: Location
     users: int = 0
     uploads: int = 0
     """They do not prevent eviction."""
@@ -57,27 +57,29 @@ class OpenFiles:
         """The open files of a blob. Several origins may each have one."""
         return list(self._open.get(digest, ()))
 
-    def at(self, place: Place) -> Iterator[BlobFile]:
-        """The open files of all blobs in ``place``."""
+    def at(self, location: Location) -> Iterator[BlobFile]:
+        """The open files of all blobs in ``location``."""
         for uses in self._open.values():
-            yield from (file for file, use in uses.items() if use.place is place)
+            yield from (file for file, use in uses.items() if use.location is location)
 
-    def place_of(self, file: BlobFile) -> Place | None:
+    def location_of(self, file: BlobFile) -> Location | None:
         """None if ``file`` is not open, or has been removed."""
         use = self._use_of(file)
-        return None if use is None else use.place
+        return None if use is None else use.location
 
     def cache_file(self, digest: Digest) -> BlobFile | None:
         """The open file in the blob's directory."""
-        return next((file for file in self.of(digest) if self.place_of(file) is Place.CACHE), None)
+        return next(
+            (file for file in self.of(digest) if self.location_of(file) is Location.CACHE), None
+        )
 
     def has_users(self, digest: Digest) -> bool:
         """Whether more than uploads use the blob."""
         return any(use.users for use in self._open.get(digest, {}).values())
 
-    def add(self, file: BlobFile, place: Place) -> None:
+    def add(self, file: BlobFile, location: Location) -> None:
         """Record a new file, with one user."""
-        self._open.setdefault(file.digest, {})[file] = Use(place, users=1)
+        self._open.setdefault(file.digest, {})[file] = Use(location, users=1)
 
     def acquire(self, file: BlobFile, *, is_upload: bool = False) -> bool:
         """Begin one use. False: ``file`` is not open."""
@@ -199,9 +201,9 @@ class Inventory:
 
     def downloads(self) -> list[BlobFile]:
         """The open files on the cache's disk that are not verified blobs."""
-        named = self._open_files.at(Place.CACHE)
+        named = self._open_files.at(Location.CACHE)
         partial = [file for file in named if file.digest not in self._verified]
-        return [*partial, *self._open_files.at(Place.UNNAMED)]
+        return [*partial, *self._open_files.at(Location.UNNAMED)]
 
     # Space
 
