@@ -143,10 +143,11 @@ class BitTorrent:
         yield Heartbeat()
 
     async def _has_root(self, digest: Digest, root: bytes) -> bool:
-        if (file := await self._cache.open(digest)) is None:
+        if (handle := await self._cache.open(digest)) is None:
             return False
-        own = file.root(file.layout.at(0).range) if file.size else None
-        self._cache.release(file)
+        with handle:
+            file = handle.file
+            own = file.root(file.layout.at(0).range) if file.size else None
         return own is not None and hmac.compare_digest(own, root)
 
     async def _seed(self, digest: Digest) -> Torrent:
@@ -156,12 +157,11 @@ class BitTorrent:
         return await self._hashing.run(digest, partial(self._hash_and_add, digest))
 
     async def _hash_and_add(self, digest: Digest) -> Torrent:
-        if not self._cache.has_own_copy(digest) or (file := await self._cache.open(digest)) is None:
+        handle = await self._cache.open(digest) if self._cache.has_own_copy(digest) else None
+        if handle is None:
             raise NoSpace(f"{digest} is not in the cache's own files, so it has no torrent")
-        try:
-            return self._add(await file.run(Metainfo.of, file), is_whole=True)
-        finally:
-            self._cache.release(file)
+        with handle:
+            return self._add(await handle.file.run(Metainfo.of, handle.file), is_whole=True)
 
     def _add(self, metainfo: Metainfo, *, is_whole: bool) -> Torrent:
         digest = metainfo.digest

@@ -1,7 +1,8 @@
 """The bytes of blobs on this host. Nothing leaves it unverified, and damage is a miss.
 
 ``cache``      which blobs are here; opens them, evicts them, scrubs them
-``inventory``  counts open files, stored blobs and space; the order of eviction
+``inventory``  counts stored blobs and space; the order of eviction
+``handle``     one use of an open blob; who has which blob open
 ``blob_file``  one open blob: who reads it, who writes it, which pieces it has
 ``hashes``     how a piece is checked
 ``files``      the files of a blob on disk; pins and origins in SQLite

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -21,14 +21,15 @@ from eagle_node.cache.blob_file import MIN_WINDOW, PEER_WAIT_S, BlobFile
 from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
+from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
 from eagle_node.cache.hashes import PieceHashes
-from eagle_node.cache.inventory import Inventory, Location, OpenFiles
+from eagle_node.cache.inventory import Inventory
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore
-from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error
+from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, wait_for_event
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short_digest
@@ -46,6 +47,8 @@ _MEMORY_WINDOW = 16 << 20
 _MIN_SCRUB_BYTES = 1 << 30
 """Before each pass the scrub pauses for as long as so many bytes would take."""
 _CLOSE_S = 2.0
+_UPLOAD_END_S = 1.0
+"""A download waits so long for uploads to end whose blobs it could evict."""
 
 
 class _FileWork:
@@ -108,7 +111,7 @@ class BlobCache:
     Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
     the limit is lowered, blobs in use are evicted when they are released.
 
-    Who gets a `BlobFile` from `open`, `create` or `acquire` calls `release`.
+    Who gets a `BlobHandle` closes it. Who calls `create` calls `release`.
     """
 
     def __init__(
@@ -129,6 +132,9 @@ class BlobCache:
         self._try_index = OptionalStore("the cache index").attempt
 
         self._open = OpenFiles()
+        self._created: dict[BlobFile, BlobHandle] = {}
+        """The handles of those who have called `create`."""
+        self._has_closed_file = asyncio.Event()
         self._inventory = Inventory(
             self._open, limit=config.cache_size, reserve=config.cache_reserve
         )
@@ -283,7 +289,7 @@ class BlobCache:
 
     async def open(
         self, digest: Digest, origins: Collection[Origin] | None = None
-    ) -> BlobFile | None:
+    ) -> BlobHandle | None:
         """The whole or partial blob that came from one of ``origins``; None is a miss.
 
         Without ``origins`` it is the verified blob, wherever it came from.
@@ -308,20 +314,18 @@ class BlobCache:
                 return await self._exclusively(digest, loading)
         except DiskFailure:
             return None
-        self.acquire(file)
-        return file
+        return self._new_handle(file)
 
-    async def open_for_upload(self, digest: Digest, size: int) -> list[BlobFile]:
-        """All files that may have pieces of a blob. Each needs `release` with ``is_upload``."""
+    async def open_for_upload(self, digest: Digest, size: int) -> list[BlobHandle]:
+        """Handles of all files that may have pieces of a blob."""
         verified = await self.open(digest) if digest in self else None
         suspended = self._inventory.suspended.get(digest)
         opened = verified or (suspended and await self.open(digest, [suspended.origin]))
         found = [file for file in self._open.of(digest) if file.size == size]
-        for file in found:
-            self._open.acquire(file, is_upload=True)
+        handles = [self._new_handle(file, is_upload=True) for file in found]
         if opened:
-            self.release(opened)
-        return found
+            opened.close()
+        return handles
 
     async def create(self, digest: Digest, size: int, origin: Origin) -> BlobFile:
         """An empty file for a download. It takes space as bytes arrive.
@@ -331,45 +335,44 @@ class BlobCache:
         """
         if size > MAX_SIZE:
             raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
+        handle = await self._create(digest, size, origin)
+        self._created[handle.file] = handle
+        return handle.file
+
+    def release(self, file: BlobFile) -> None:
+        """End the use that `create` has begun."""
+        self._created.pop(file).close()
+
+    async def _create(self, digest: Digest, size: int, origin: Origin) -> BlobHandle:
         with suppress(DiskFailure):
             await self._file_work.wait_until_idle(digest)
-            file = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
-            if file is not None:
-                return file
+            handle = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
+            if handle is not None:
+                return handle
         log.info("%s passes through memory: %s", digest, self.problem or "the cache has no room")
         self._metrics.fallbacks.labels("uncached").inc()
         memory = files.create_in_memory()
         window = min(size, _MEMORY_WINDOW)
         return self._add(digest, size, origin, memory, Location.MEMORY, window, max_bytes=window)
 
-    def acquire(self, file: BlobFile) -> bool:
-        """Keep an open file open, and its blob from eviction. False: it is closed already."""
-        return self._open.acquire(file)
+    def hold(self, file: BlobFile) -> BlobHandle | None:
+        """Another handle of an open file. None: it is closed already."""
+        return None if self._open.location_of(file) is None else self._new_handle(file)
 
     def keep_open(self, file: BlobFile, seconds: float) -> None:
         """Keep an open file for a while, if it would not outlast its use."""
         if self._open.location_of(file) not in (None, Location.EXTERNAL) and not self.is_kept(file):
-            self.acquire(file)
+            handle = self._new_handle(file)
             waiting = self._tasks.spawn(
                 asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
             )
-            waiting.add_done_callback(lambda _: self.release(file))
+            waiting.add_done_callback(lambda _: handle.close())
 
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""
         if digest in self._blobs:
             self._inventory.touch(digest)
             self._unsaved_uses[digest] = time.time_ns()
-
-    def release(self, file: BlobFile, *, is_upload: bool = False) -> None:
-        """End one use. After the last one, a partial blob stays for a later download."""
-        use = self._open.release(file, is_upload=is_upload)
-        if use is None:
-            return
-        if not use.users and not use.uploads:
-            self._close(file)
-        if not use.users and self._inventory.excess() > 0:
-            self._trim()
 
     def discard(self, file: BlobFile, error: EagleError) -> None:
         """End all use of ``file`` with ``error``. A blob that is not verified is deleted."""
@@ -403,7 +406,7 @@ class BlobCache:
 
     async def _load(
         self, digest: Digest, origins: Collection[Origin], *, is_allowed: bool
-    ) -> BlobFile | None:
+    ) -> BlobHandle | None:
         suspended = self._inventory.suspended.get(digest)
         if digest in self._blobs:
             stored = StoredBlob(digest, self._blobs[digest], UNKNOWN, True, self._blobs[digest])
@@ -428,15 +431,15 @@ class BlobCache:
             return None  # it was evicted meanwhile
         if was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
-        file = self._add(
+        handle = self._add(
             *(digest, stored.size, stored.origin, opened, Location.CACHE, stored.stored_bytes),
             hashes=hashes,
             is_verified=stored.is_verified,
         )
-        file.drop_damaged(self._damaged.get(digest, []), is_new=False)
-        return file
+        handle.file.drop_damaged(self._damaged.get(digest, []), is_new=False)
+        return handle
 
-    async def _load_external(self, external: ExternalBlob) -> BlobFile | None:
+    async def _load_external(self, external: ExternalBlob) -> BlobHandle | None:
         assert self._store is not None
         digest, size = external.digest, external.size
         try:
@@ -453,7 +456,7 @@ class BlobCache:
             digest, size, UNKNOWN, opened, location, size, hashes=hashes, is_verified=True
         )
 
-    async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobFile | None:
+    async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobHandle | None:
         first = min(size, MIN_WINDOW)
         if self._disk.problem or not await self._make_room(first, is_urgent=True):
             return None
@@ -492,8 +495,8 @@ class BlobCache:
         max_bytes: int | None = None,
         hashes: PieceHashes | None = None,
         is_verified: bool = False,
-    ) -> BlobFile:
-        """A new open file, with one user."""
+    ) -> BlobHandle:
+        """The first handle of a new open file."""
         layout = layout_of(size)
         file = BlobFile(
             *(digest, layout, origin, opened, hashes or PieceHashes(layout)),
@@ -505,63 +508,89 @@ class BlobCache:
             peer_wait_s=self._peer_wait_s,
         )
         self._open.add(file, location)
-        return file
+        return self._new_handle(file)
+
+    def _new_handle(self, file: BlobFile, *, is_upload: bool = False) -> BlobHandle:
+        handle = BlobHandle(file, self._release, is_upload=is_upload)
+        self._open.add_handle(handle)
+        return handle
+
+    def _release(self, handle: BlobHandle) -> None:
+        if not self._open.remove_handle(handle):
+            return
+        if not self._open.has_handles(handle.file):
+            self._close(handle.file)
+        if not self._open.has_users(handle.file.digest) and self._inventory.excess() > 0:
+            self._trim()
 
     def _close(self, file: BlobFile) -> None:
-        """Give ``file`` to nobody any more. It is closed, unless uploads still read it."""
+        """Close an open or retired file. A partial blob stays for a later download."""
         digest = file.digest
-        was_kept = self.is_kept(file)
+        location = self._open.location_of(file)
+        is_partial = location is Location.CACHE and digest not in self._blobs
+        is_resumable = self.is_kept(file) and file.is_trusted and file.error is None
+        self._open.remove(file)
+        self._has_closed_file.set()
         if self._page_cache_ttl_s:
             self._closed_at[digest] = monotonic()
-        is_partial = self._open.location_of(file) is Location.CACHE and digest not in self._blobs
-        is_uploaded = self._open.remove(file)
-        if is_partial and was_kept and file.have() and file.is_trusted and file.error is None:
+        close = partial(file.close, keeps_pieces=False)
+        if is_partial and is_resumable and file.have():
             stored = StoredBlob(digest, file.size, file.origin, False, file.allotted)
             self._inventory.suspend(stored)
             self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
-            return
-        if is_partial:
+        elif is_partial:
+            self._file_work.in_background(digest, close)
             self._delete(digest, file.allotted)
-        if not is_uploaded:
-            start_thread(partial(file.close, keeps_pieces=False))
+        elif location is None:
+            self._free(digest, file.size, close)
+        else:
+            start_thread(close)
 
     async def _exclusively(
-        self, digest: Digest, opening: Awaitable[BlobFile | None]
-    ) -> BlobFile | None:
+        self, digest: Digest, opening: Awaitable[BlobHandle | None]
+    ) -> BlobHandle | None:
         """Await ``opening``. Other work on the blob's files waits for it.
 
-        A cancellation does not stop it, since its thread would go on. The file is then released.
+        A cancellation does not stop it, since its thread would go on. The handle is then closed.
         """
         running = self._file_work.start(digest, opening)
         try:
             return await asyncio.shield(running)
         except asyncio.CancelledError:
-            running.add_done_callback(self._release_unwanted)
+            running.add_done_callback(_close_unwanted)
             raise
-
-    def _release_unwanted(self, opening: asyncio.Future[BlobFile | None]) -> None:
-        if not opening.cancelled() and not opening.exception() and (file := opening.result()):
-            self.release(file)
 
     # Damage
 
     async def verify(self, digest: Digest, rate: int = 0) -> bool:
         """Check each piece of a blob, at ``rate`` bytes/s if that is not 0. False: it is damaged.
 
-        Damaged pieces are fetched again when somebody wants them. This does not count as a use.
+        Damaged pieces are fetched again when somebody wants them. This does not count as a use,
+        and it ends with False if the blob is evicted meanwhile.
         """
-        size = self.size(digest)
-        opened = await self.open_for_upload(digest, size)
-        try:
-            for file in opened:
+        with ExitStack() as handles:
+            opened = await self.open_for_upload(digest, self.size(digest))
+            for file in [handles.enter_context(each).file for each in opened]:
                 is_stored = self.is_kept(file) or self._open.location_of(file) is Location.EXTERNAL
                 if file.is_verified and is_stored:
-                    return await _scrub(file, rate)
-            self._disk.check()
-            return False
-        finally:
-            for file in opened:
-                self.release(file, is_upload=True)
+                    return await self._scrub(file, rate)
+        self._disk.check()
+        return False
+
+    async def _scrub(self, file: BlobFile, rate: int) -> bool:
+        """Whether each piece is right. Raises `DiskFailure` at a stall."""
+        step = BUFFER_SIZE if rate else 64 * BUFFER_SIZE
+        try:
+            for start in range(0, file.size, step):
+                if self._open.location_of(file) is None:
+                    return False
+                run = ByteRange(start, min(start + step, file.size))
+                await file.run(file.scrub, run)
+                await asyncio.sleep(run.length / rate if rate else 0)
+        except EagleError:
+            if file.error is None:
+                raise
+        return file.error is None and not file.missing(file.range)
 
     async def _scrub_for_ever(self) -> None:
         while True:
@@ -666,26 +695,40 @@ class BlobCache:
         self._remove(digest)
 
     def _remove(self, digest: Digest) -> None:
-        """Forget and delete a verified blob. Running uploads keep their open file."""
-        if (file := self._open.cache_file(digest)) is not None:
-            self._close(file)
+        """Forget and delete a verified blob. If uploads read it, its space is free after them."""
         size = self._inventory.remove_verified(digest)
         self._damaged.pop(digest, None)
         self.version += 1
         _notify(self.on_drop, digest)
-        self._delete(digest, size)
+        file = self._open.cache_file(digest)
+        if file is not None:
+            self._open.retire(file)
+        self._delete(digest, size if file is None else 0)
+
+    def _end_uploads(self, needed: int) -> int:
+        """Close retired files for ``needed`` bytes. Returns how many are still needed."""
+        for file in self._open.retired:
+            if needed > 0:
+                needed -= file.size
+                file.fail(Unavailable(f"{file.digest} was evicted"))
+                self._close(file)
+        return needed
 
     def _delete(self, digest: Digest, size: int) -> None:
-        self._inventory.free(size, blobs=1)
+        self._inventory.free(0, blobs=1)
+        self._free(digest, size, partial(files.remove, self._disk, self.directory(digest)))
+
+    def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
+        """Start ``work``, which gives ``size`` bytes back to the disk."""
+        self._inventory.free(size)
         self._deletions += 1
-        removal = partial(files.remove, self._disk, self.directory(digest))
-        self._file_work.in_background(digest, removal)
+        self._file_work.in_background(digest, work)
 
     # Space
 
     @property
     def used(self) -> int:
-        """Bytes of verified blobs, of running downloads and of temporary files."""
+        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
         return self._inventory.used
 
     @property
@@ -741,9 +784,10 @@ class BlobCache:
     async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
         """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
 
-        They are taken from running downloads too if that ``is_urgent``: each needs a window.
+        They are taken from running downloads too if that ``is_urgent``, and at last from blobs that
+        are being uploaded: each download needs a window.
         """
-        if await self._evict_for(needed):
+        if await self._evict_after_uploads(needed):
             return True
         for file in sorted(self._inventory.downloads(), key=lambda each: -each.allotted):
             if is_urgent or file.is_idle_window:
@@ -752,35 +796,58 @@ class BlobCache:
                 self._inventory.free(max(0, before - file.allotted))
                 if await self._evict_for(needed):
                     return True
-        return False
+        return is_urgent and await self._evict_for(needed, with_uploads=True)
 
-    async def _evict_for(self, needed: int) -> bool:
+    async def _evict_after_uploads(self, needed: int) -> bool:
+        """`_evict_for`, which waits a moment if only uploads prevent it."""
+        inventory = self._inventory
+        deadline = monotonic() + _UPLOAD_END_S
+        while not await self._evict_for(needed):
+            if not inventory.can_evict(inventory.shortfall(needed), with_uploads=True):
+                return False
+            self._has_closed_file.clear()
+            if not await wait_for_event(self._has_closed_file, deadline - monotonic()):
+                return False
+        return True
+
+    async def _evict_for(self, needed: int, *, with_uploads: bool = False) -> bool:
         """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
         if monotonic() - self._usage_at > _USAGE_S:
             await self._refresh_usage()
         shortfall = self._inventory.shortfall(needed)
         if shortfall > 0:
-            if not self._inventory.can_evict(shortfall):
+            if not self._inventory.can_evict(shortfall, with_uploads=with_uploads):
                 return False
-            self._evict_bytes(shortfall)
+            self._evict_bytes(shortfall, with_uploads=with_uploads)
         self._inventory.take(needed)
         return True
 
     def _trim(self) -> None:
-        """Evict unused blobs down to the limit, and until the disk's reserve is free."""
-        self._evict_bytes(self._inventory.shortfall())
-        lacking = self._inventory.disk_shortfall()
-        for digest in self._inventory.evictable(lacking, with_protected=True):
-            self._evict(digest)
+        """Evict blobs until the disk's reserve is free, and unused ones down to the limit."""
+        inventory = self._inventory
+        has_enough_unused = inventory.can_evict(inventory.disk_shortfall())
+        self._evict_bytes(inventory.disk_shortfall(), with_uploads=not has_enough_unused)
+        self._evict_bytes(inventory.disk_shortfall(), with_uploads=True, with_protected=True)
+        self._evict_bytes(inventory.excess())
 
-    def _evict_bytes(self, needed: int) -> None:
+    def _evict_bytes(
+        self, needed: int, *, with_uploads: bool = False, with_protected: bool = False
+    ) -> None:
+        """Free ``needed`` bytes, as far as there are blobs to evict."""
         while self._inventory.suspended and needed > 0:
             stored = next(iter(self._inventory.suspended.values()))
             self._inventory.remove_suspended(stored.digest)
             needed -= stored.stored_bytes
             self._delete(stored.digest, stored.stored_bytes)
-        for digest in self._inventory.evictable(needed):
+        if with_uploads:
+            needed = self._end_uploads(needed)
+        chosen = self._inventory.evictable(
+            needed, with_uploads=with_uploads, with_protected=with_protected
+        )
+        for digest in chosen:
             self._evict(digest)
+        if with_uploads:
+            self._end_uploads(needed)
 
     async def _refresh_usage(self) -> None:
         """Ask the disk once evicted blobs are deleted: else their space would be freed twice."""
@@ -814,18 +881,9 @@ class BlobCache:
                     await start_thread(files.drop_pages, self.directory(digest))
 
 
-async def _scrub(file: BlobFile, rate: int) -> bool:
-    """Whether each piece is right. Raises `DiskFailure` at a stall."""
-    step = BUFFER_SIZE if rate else 64 * BUFFER_SIZE
-    try:
-        for start in range(0, file.size, step):
-            run = ByteRange(start, min(start + step, file.size))
-            await file.run(file.scrub, run)
-            await asyncio.sleep(run.length / rate if rate else 0)
-    except EagleError:
-        if file.error is None:
-            raise
-    return file.error is None and not file.missing(file.range)
+def _close_unwanted(opening: asyncio.Future[BlobHandle | None]) -> None:
+    if not opening.cancelled() and not opening.exception() and (handle := opening.result()):
+        handle.close()
 
 
 def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:

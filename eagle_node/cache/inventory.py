@@ -1,20 +1,18 @@
-"""What the cache has: its open files, its stored blobs, and the space that they take. No I/O.
+"""What the cache has: its stored blobs, and the space that they take. No I/O.
 
 `BlobCache` does the work on disk, and records the outcome here.
 """
 
 from __future__ import annotations
 
-import enum
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 
-from msgspec import Struct
-
 from eagle_node.cache.blob_file import MIN_WINDOW, BlobFile
 from eagle_node.cache.files import StoredBlob
+from eagle_node.cache.handle import Location, OpenFiles
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 
@@ -23,106 +21,13 @@ _INODES = 3
 """Of one blob: its directory and two files."""
 
 
-class Location(enum.Enum):
-    """Where an open blob's bytes are."""
-
-    CACHE = enum.auto()
-    UNNAMED = enum.auto()
-    """On the cache's disk, until it is closed."""
-    MEMORY = enum.auto()
-    EXTERNAL = enum.auto()
-
-
-class Use(Struct):
-    """Who has a blob open."""
-
-    location: Location
-    users: int = 0
-    uploads: int = 0
-    """They do not prevent eviction."""
-
-
-class OpenFiles:
-    """The open files of each blob, and how many use them."""
-
-    def __init__(self) -> None:
-        self._open: dict[Digest, dict[BlobFile, Use]] = {}
-        self._retired: dict[BlobFile, Use] = {}
-        """Removed files, until their uploads end."""
-
-    def __contains__(self, digest: Digest) -> bool:
-        return digest in self._open
-
-    def of(self, digest: Digest) -> list[BlobFile]:
-        """The open files of a blob. Several origins may each have one."""
-        return list(self._open.get(digest, ()))
-
-    def at(self, location: Location) -> Iterator[BlobFile]:
-        """The open files of all blobs in ``location``."""
-        for uses in self._open.values():
-            yield from (file for file, use in uses.items() if use.location is location)
-
-    def location_of(self, file: BlobFile) -> Location | None:
-        """None if ``file`` is not open, or has been removed."""
-        use = self._use_of(file)
-        return None if use is None else use.location
-
-    def cache_file(self, digest: Digest) -> BlobFile | None:
-        """The open file in the blob's directory."""
-        return next(
-            (file for file in self.of(digest) if self.location_of(file) is Location.CACHE), None
-        )
-
-    def has_users(self, digest: Digest) -> bool:
-        """Whether more than uploads use the blob."""
-        return any(use.users for use in self._open.get(digest, {}).values())
-
-    def add(self, file: BlobFile, location: Location) -> None:
-        """Record a new file, with one user."""
-        self._open.setdefault(file.digest, {})[file] = Use(location, users=1)
-
-    def acquire(self, file: BlobFile, *, is_upload: bool = False) -> bool:
-        """Begin one use. False: ``file`` is not open."""
-        use = self._use_of(file)
-        if use is None:
-            return False
-        if is_upload:
-            use.uploads += 1
-        else:
-            use.users += 1
-        return True
-
-    def release(self, file: BlobFile, *, is_upload: bool) -> Use | None:
-        """End one use, and return those that are left. None: ``file`` is closed."""
-        use = self._use_of(file) or self._retired.get(file)
-        if use is None:
-            return None
-        if is_upload:
-            use.uploads -= 1
-        else:
-            use.users -= 1
-        return use
-
-    def remove(self, file: BlobFile) -> bool:
-        """Give ``file`` to nobody any more. Returns whether uploads go on reading it."""
-        use = self._retired.pop(file, None)
-        if use is None:
-            use = self._open[file.digest].pop(file)
-            if not self._open[file.digest]:
-                del self._open[file.digest]
-        if use.uploads and file.error is None:
-            self._retired[file] = use
-        return file in self._retired
-
-    def _use_of(self, file: BlobFile) -> Use | None:
-        return self._open.get(file.digest, {}).get(file)
-
-
 class Inventory:
     """The stored blobs, the space that is left, and the order of eviction. Sizes are in bytes.
 
     Suspended blobs go first, then the least recently used verified ones. A blob that has users or
-    is pinned stays. A protected blob goes last, and only when other programs need the disk.
+    is pinned stays. One that is being uploaded is spared while others have enough space, because
+    its own is free only once its uploads are ended. A protected blob goes last, and only when other
+    programs need the disk.
     """
 
     def __init__(self, open_files: OpenFiles, *, limit: int, reserve: int) -> None:
@@ -209,9 +114,9 @@ class Inventory:
 
     @property
     def used(self) -> int:
-        """Bytes of verified blobs, of running downloads and of temporary files."""
+        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
         downloads = sum(file.allotted for file in self.downloads())
-        return self._verified_bytes + downloads + self._temporary_bytes
+        return self._verified_bytes + downloads + self._retired_bytes + self._temporary_bytes
 
     @property
     def pinned_bytes(self) -> int:
@@ -226,6 +131,10 @@ class Inventory:
     @property
     def _suspended_bytes(self) -> int:
         return sum(each.stored_bytes for each in self._suspended.values())
+
+    @property
+    def _retired_bytes(self) -> int:
+        return sum(file.size for file in self._open_files.retired)
 
     def set_usage(self, usage: os.statvfs_result) -> None:
         """Take the disk's answer. It does not know of what downloads have yet to write."""
@@ -272,19 +181,29 @@ class Inventory:
         """Bytes to evict so that ``needed`` bytes fit. May be negative."""
         return max(self.excess(needed), self.disk_shortfall(needed))
 
-    def can_evict(self, needed: int) -> bool:
-        """Whether the suspended and the `evictable` blobs have ``needed`` bytes."""
-        needed -= self._suspended_bytes
-        return sum(self._verified[digest] for digest in self.evictable(needed)) >= needed
+    def can_evict(self, needed: int, *, with_uploads: bool = False) -> bool:
+        """Whether the suspended and the `evictable` blobs have ``needed`` bytes.
 
-    def evictable(self, needed: int, *, with_protected: bool = False) -> list[Digest]:
+        ``with_uploads`` the retired files count too.
+        """
+        needed -= self._suspended_bytes
+        if with_uploads:
+            needed -= self._retired_bytes
+        chosen = self.evictable(needed, with_uploads=with_uploads)
+        return sum(self._verified[digest] for digest in chosen) >= needed
+
+    def evictable(
+        self, needed: int, *, with_uploads: bool = False, with_protected: bool = False
+    ) -> list[Digest]:
         """The next verified blobs to evict for ``needed`` bytes. They may not be enough."""
         chosen = []
         for digest, size in self._verified.items():
             if needed <= 0:
                 break
             stays = digest in self._pins or (digest in self.protected and not with_protected)
-            if not stays and not self._open_files.has_users(digest):
+            is_open = digest in self._open_files
+            is_busy = self._open_files.has_users(digest) if with_uploads else is_open
+            if not stays and not is_busy:
                 chosen.append(digest)
                 needed -= size
         return chosen
@@ -293,7 +212,7 @@ class Inventory:
         """Why no eviction makes room on the disk, as the end of a sentence about it; or ""."""
         if self.is_short_of_inodes and not self.evictable(1):
             return "has hardly any free inodes (df -i)"
-        if self.disk_shortfall(MIN_WINDOW) <= 0 or self.evictable(1):
+        if self.disk_shortfall(MIN_WINDOW) <= 0 or self.evictable(1, with_uploads=True):
             return ""
         free = format_size(max(0, self._free_bytes))
         text = f"is full: {free} are free, and {format_size(self.reserve)} are reserved"

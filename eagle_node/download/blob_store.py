@@ -103,9 +103,10 @@ class BlobStore:
 
     async def _upload(self, digest: Digest) -> None:
         async with self._turn:
-            file = await self._cache.open(digest)
-            if file is None:
+            handle = await self._cache.open(digest)
+            if handle is None:
                 return
+            file = handle.file
             name = object_name(digest)
             try:
                 for origin in self._cache.origins_of(digest):
@@ -117,7 +118,7 @@ class BlobStore:
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
             finally:
-                self._cache.release(file)
+                handle.close()
 
 
 async def _nothing() -> AsyncIterator[bytes]:

@@ -168,8 +168,8 @@ class Download:
 
     def use(self, file: BlobFile) -> None:
         """Fill an open file. From now on its readers wait for missing pieces."""
-        self._cache.acquire(file)
-        self._stack.callback(self._cache.release, file)
+        if (handle := self._cache.hold(file)) is not None:
+            self._stack.enter_context(handle)
         self._stack.enter_context(file.downloading())
         self.file = file
         self.has_begun = True

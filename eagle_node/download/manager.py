@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from eagle_node.cache.blob_file import BlobFile, Reading
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.handle import BlobHandle
 from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
@@ -98,9 +99,9 @@ class DownloadManager:
             return await self._open_new(replace(request, is_whole=True, may_use_peers=False))
         authorized_at = monotonic() - permission.age_s
         size = permission.size if needs_size or not request.is_whole else None
-        file = await self.open_file(request, size or None)
+        handle = await self.open_file(request, size or None)
         self.cache.note_use(digest)
-        return OpenBlob(self, request, file, authorized_at)
+        return OpenBlob(self, request, handle, authorized_at)
 
     def prefetch(self, request: BlobRequest) -> Download:
         """Start a download that no client waits for. Its first request gets the permission."""
@@ -118,17 +119,17 @@ class DownloadManager:
         download = self.prefetch(request)
         download.add_client(request)
         file = await download.wait_opened()
-        if not self.cache.acquire(file):
+        if (handle := self.cache.hold(file)) is None:
             await download.wait_finished()
-            file = await self.open_file(request, file.size)
-        return OpenBlob(self, request, file, download.authorized_at)
+            handle = await self.open_file(request, file.size)
+        return OpenBlob(self, request, handle, download.authorized_at)
 
-    async def open_file(self, request: BlobRequest, size: int | None) -> BlobFile:
-        """The file for a request that is authorized. The caller releases it.
+    async def open_file(self, request: BlobRequest, size: int | None) -> BlobHandle:
+        """The file for a request that is authorized. The caller closes the handle.
 
         Without a ``size`` a new download learns it from its source, and fetches the whole blob.
         """
-        while (file := await self.cache.open(request.blob.digest, request.origins)) is None:
+        while (handle := await self.cache.open(request.blob.digest, request.origins)) is None:
             download = self.downloads.opening(request)
             is_own = download is None
             if download is None:
@@ -143,19 +144,19 @@ class DownloadManager:
                     raise
                 log.info("%s was denied to the first client that asked: %s", request.blob, error)
                 continue
-            if self.cache.acquire(file):
+            if (handle := self.cache.hold(file)) is not None:
                 break
             await download.wait_finished()
-        if not file.is_verified and (maker := self.downloads.opening(request)) is not None:
-            await self._wait_until_begun(maker, file)
-        return file
+        if not handle.file.is_verified and (maker := self.downloads.opening(request)) is not None:
+            await self._wait_until_begun(maker, handle)
+        return handle
 
-    async def _wait_until_begun(self, download: Download, file: BlobFile) -> None:
+    async def _wait_until_begun(self, download: Download, handle: BlobHandle) -> None:
         """The cache has a new file a moment before its download. A second one would start."""
         try:
             await asyncio.wait([download.opened])
         except asyncio.CancelledError:
-            self.cache.release(file)
+            handle.close()
             raise
 
     async def authorize(self, request: BlobRequest) -> BlobPermission:
@@ -207,12 +208,16 @@ class OpenBlob:
     """A blob that a client may read, and its current file; a context manager that releases it."""
 
     def __init__(
-        self, manager: DownloadManager, request: BlobRequest, file: BlobFile, authorized_at: float
+        self,
+        manager: DownloadManager,
+        request: BlobRequest,
+        handle: BlobHandle,
+        authorized_at: float,
     ) -> None:
         self._manager = manager
         self._cache = manager.cache
         self.request = request
-        self.file = file
+        self._handle = handle
         self.authorized_at = authorized_at
         """When (`monotonic`) the origin gave the permission."""
         self._reopened = 0
@@ -221,7 +226,12 @@ class OpenBlob:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._cache.release(self.file)
+        self._handle.close()
+
+    @property
+    def file(self) -> BlobFile:
+        """The current file. `reopen` replaces it."""
+        return self._handle.file
 
     def download(self, *, is_for_this_host: bool = False) -> Download:
         """The download that fetches what the file's cursors want. It is started if none runs.
@@ -274,7 +284,7 @@ class OpenBlob:
             log.warning("%s: %s; falling back to the registry", file.digest, error)
             self.request = replace(self.request, may_use_peers=False)
         self._cache.discard(file, error)
-        self.file = await self._manager.open_file(self.request, file.size)
+        self._handle = await self._manager.open_file(self.request, file.size)
         if self.file.size != file.size:
             raise Unavailable(f"the size of {file.digest} has changed")
 

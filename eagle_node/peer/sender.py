@@ -90,7 +90,8 @@ class Sender:
     async def _answer(self, upload: _Upload, request: TransferRequest) -> TransferRequest | None:
         """Answer requests for one blob. Returns the first one for another."""
         async with self._thread_for(upload.peer.host):
-            files = await self._cache.open_for_upload(request.digest, request.size)
+            handles = await self._cache.open_for_upload(request.digest, request.size)
+            files = [each.file for each in handles]
             try:
                 upload.watch.follow(request, files)
                 if request.child is not None:
@@ -99,8 +100,8 @@ class Sender:
                 return await start_thread(upload.run, request, files)
             finally:
                 self._traffic.uploads.discard(upload.state)
-                for file in files:
-                    self._cache.release(file, is_upload=True)
+                for handle in handles:
+                    handle.close()
 
     @asynccontextmanager
     async def _thread_for(self, host: str) -> AsyncIterator[None]:

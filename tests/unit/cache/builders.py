@@ -79,12 +79,10 @@ async def creating(
 @asynccontextmanager
 async def opened(cache: BlobCache, digest: Digest) -> AsyncIterator[BlobFile]:
     """The whole or partial blob from `ORIGIN`, which is open during the block."""
-    file = await cache.open(digest, [ORIGIN]) or await cache.open(digest)
-    assert file is not None
-    try:
-        yield file
-    finally:
-        cache.release(file)
+    handle = await cache.open(digest, [ORIGIN]) or await cache.open(digest)
+    assert handle is not None
+    with handle:
+        yield handle.file
 
 
 async def complete(cache: BlobCache, file: BlobFile, data: bytes) -> None:
@@ -128,12 +126,10 @@ async def read_back(
     cache: BlobCache, digest: Digest, wanted: ByteRange | None = None
 ) -> bytes | None:
     """The bytes of a blob up to its first damage, or None if the cache does not have it."""
-    if (file := await cache.open(digest)) is None:
+    if (handle := await cache.open(digest)) is None:
         return None
-    try:
-        return await file.run(read_now, file, wanted)
-    finally:
-        cache.release(file)
+    with handle:
+        return await handle.file.run(read_now, handle.file, wanted)
 
 
 @asynccontextmanager

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, Origin, digest_of
 from tests.support.waiting import until
 from tests.unit.cache.builders import (
@@ -144,12 +145,55 @@ async def test_a_blob_in_use_is_evicted_only_when_it_is_released(cache: BlobCach
 
 
 async def test_an_upload_prevents_no_eviction_and_goes_on(cache: BlobCache, root: Path) -> None:
-    (file,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
-    assert await cache.drop(DIGEST)
-    assert await cache.open(DIGEST) is None
-    assert read_now(file) == DATA
-    cache.release(file, is_upload=True)
+    """The space of the blob counts until the upload ends."""
+    (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
+    with upload:
+        assert await cache.drop(DIGEST)
+        assert await cache.open(DIGEST) is None
+        assert read_now(upload.file) == DATA
+        assert cache.used == len(DATA)
+    assert cache.used == 0
     await until(lambda: not open_files(root), what="the deleted file to be closed")
+
+
+async def test_a_handle_ends_only_its_own_use(cache: BlobCache) -> None:
+    async with opened(cache, await ingest(cache, DATA)) as file:
+        second = cache.hold(file)
+        assert second is not None
+        second.close()
+        second.close()
+        assert not await cache.drop(DIGEST)
+
+
+async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, root: Path) -> None:
+    """The upload then ends, or the space would not be free."""
+    cache.resize(4 * MIB)
+    (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
+    with upload:
+        _, second = await add(cache, 1, 2)
+        assert list(cache.blobs()) == [DIGEST, second]
+        assert read_now(upload.file) == DATA
+        assert await ingest(cache, content(3 * MIB, 3)) in cache
+        assert cache.used <= 4 * MIB
+        with pytest.raises(Unavailable, match="evicted"):
+            read_now(upload.file)
+        await until(lambda: not open_files(root), what="the deleted file to be closed")
+
+
+@pytest.mark.parametrize("is_scrub", [True, False])
+async def test_the_reserve_gets_the_space_of_a_blob_that_is_read(
+    cache: BlobCache, root: Path, is_scrub: bool
+) -> None:
+    """A reader that is no client does not keep the deleted file open."""
+    await ingest(cache, DATA)
+    async with AsyncExitStack() as stack:
+        if is_scrub:
+            await stack.enter_async_context(background(cache.verify(DIGEST, 1), name="scrub"))
+            await until(lambda: cache.is_in_use(DIGEST))
+        else:
+            stack.enter_context((await cache.open_for_upload(DIGEST, len(DATA)))[0])
+        cache.set_reserve(1 << 60)
+        await until(lambda: not cache.used and not open_files(root), what="its space to be free")
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
@@ -268,18 +312,20 @@ async def test_a_discarded_file_is_closed_though_somebody_keeps_it(
     await fill(file, DATA, FIRST)
     cache.discard(file, Unavailable("broken off"))
     await until(lambda: not open_files(root), what="its files to be closed")
-    assert not cache.acquire(file)
+    assert cache.hold(file) is None
     with pytest.raises(Unavailable, match="broken off"):
         read_now(file)
 
 
 async def test_all_who_open_a_blob_at_once_share_one_file(cache: BlobCache) -> None:
     await suspend(cache, DATA, FIRST)
-    files = await asyncio.gather(*(cache.open(DIGEST, [ORIGIN]) for _ in range(8)))
-    assert len(set(files)) == 1
-    for file in files:
-        assert file is not None
-        cache.release(file)
+    handles = await asyncio.gather(*(cache.open(DIGEST, [ORIGIN]) for _ in range(8)))
+    files = set()
+    for handle in handles:
+        assert handle is not None
+        files.add(handle.file)
+        handle.close()
+    assert len(files) == 1
 
 
 @pytest.mark.parametrize("turns", range(1, 8))
@@ -291,9 +337,9 @@ async def test_a_blob_may_be_evicted_while_it_is_opened(
     opening = asyncio.create_task(cache.open(DIGEST, [ORIGIN]))
     await pass_turns(turns)
     cache.resize(1)
-    if (file := await opening) is not None:
-        assert read_now(file, FIRST) == DATA[: FIRST.stop]
-        cache.release(file)
+    if (handle := await opening) is not None:
+        with handle:
+            assert read_now(handle.file, FIRST) == DATA[: FIRST.stop]
     assert not cache.has_any(DIGEST)
     await until(lambda: not bytes_on_disk(root))
 
@@ -302,23 +348,25 @@ async def test_a_blob_may_be_evicted_while_it_is_opened(
 @pytest.mark.parametrize(
     "begin",
     [
-        pytest.param(lambda cache: cache.open(DIGEST, [ORIGIN]), id="open"),
-        pytest.param(lambda cache: cache.create(DIGEST, len(DATA), ORIGIN), id="create"),
+        pytest.param(lambda cache: opened(cache, DIGEST), id="open"),
+        pytest.param(lambda cache: creating(cache, DATA), id="create"),
     ],
 )
 async def test_a_cancelled_opening_does_not_disturb_the_next(
-    cache: BlobCache, begin: Callable[[BlobCache], Awaitable[BlobFile]], turns: int
+    cache: BlobCache,
+    begin: Callable[[BlobCache], AbstractAsyncContextManager[BlobFile]],
+    turns: int,
 ) -> None:
     await suspend(cache, DATA, FIRST)
-    opening = asyncio.ensure_future(begin(cache))
-    await pass_turns(turns)
-    opening.cancel()
-    with suppress(asyncio.CancelledError):
-        cache.release(await opening)
+    async with AsyncExitStack() as stack:
+        opening = asyncio.ensure_future(stack.enter_async_context(begin(cache)))
+        await pass_turns(turns)
+        opening.cancel()
+        with suppress(asyncio.CancelledError):
+            await opening
     await until(lambda: not cache.is_in_use(DIGEST))
-    file = await cache.open(DIGEST, [ORIGIN]) or await cache.create(DIGEST, len(DATA), ORIGIN)
-    await complete(cache, file, DATA)
-    cache.release(file)
+    async with opened(cache, DIGEST) if cache.has_any(DIGEST) else creating(cache, DATA) as file:
+        await complete(cache, file, DATA)
     assert await read_back(cache, DIGEST) == DATA
 
 
