@@ -7,12 +7,13 @@ node passes the request to its own control API, with the client's token.
 from __future__ import annotations
 
 import logging
+import socket
 import ssl
 from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aiohttp import TCPConnector, hdrs, web
+from aiohttp import hdrs, web
 
 from eagle_node.api.routes import Route
 from eagle_node.api.server import (
@@ -32,6 +33,7 @@ from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.common.tls_server import TlsServer
 from eagle_node.preheat.jobs import PreheatService, parse_selection
+from eagle_node.security.connections import MemberConnector, add_transport
 from eagle_node.security.trust import GET_A_KEY
 
 if TYPE_CHECKING:
@@ -103,9 +105,15 @@ async def serve_peer_port(
     listener = parts.peer_listener
     server = await _start_server(parts, app, listener.connections)
     tasks = await parts.open(TaskSet())
-    serve = server.serve if tls is None else partial(TlsServer(tls).accept, protocol=server)
+    serve = server.serve if tls is None else partial(_accept_member, TlsServer(tls), server)
     tasks.spawn(listener.serve(serve), name="peer listener")
     return server
+
+
+async def _accept_member(
+    tls: TlsServer, server: http_server.HttpServer, connection: socket.socket
+) -> None:
+    add_transport(await tls.accept(connection, server))
 
 
 async def _start_server(
@@ -183,4 +191,5 @@ def _own_api(parts: Parts) -> str:
 
 
 async def _forwarder(parts: Parts, tls: ssl.SSLContext | bool = True) -> Forwarder:
-    return Forwarder(await parts.open(new_session(TCPConnector(ssl=tls), auto_decompress=False)))
+    session = new_session(MemberConnector(ssl=tls), auto_decompress=False)
+    return Forwarder(await parts.open(session))

@@ -19,7 +19,6 @@ from functools import partial
 from time import thread_time
 
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
 from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports, follow_rollouts
@@ -63,7 +62,6 @@ from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.rollouts.service import RolloutService, serve_board
-from eagle_node.security.certificates import NodeIdentity
 from eagle_node.seeder.service import RootService, SeederService
 from eagle_node.tracker.server import TrackerServer
 
@@ -202,7 +200,6 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
     keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
     keys.add_to(app)
     await add_forwarded_api(parts, app)
-    app.middlewares.insert(0, _key_middleware(identity))
     tls = identity.ssl_context(server=True)
     listener.add_handler(Preface.JOIN, keys.answer_join, counts_as_idle=True)
     server = await serve_peer_port(parts, app, tls)
@@ -224,23 +221,6 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
     if prefetcher is not None:
         remember_size = parts.registry.remember_size if parts.trust.believes_nodes else None
         SeederService(parts.gateway, parts.file_resolver, prefetcher, remember_size).add_to(server)
-
-
-def _key_middleware(identity: NodeIdentity) -> Middleware:
-    """Refuse requests on a connection whose key was removed after its handshake began."""
-
-    @web.middleware
-    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        transport = request.transport
-        is_open = transport is not None and not transport.is_closing()  # a new key closes it
-        connection = request.get_extra_info("ssl_object") if is_open else None
-        if connection is None or not identity.accepts_peer(connection):
-            refusal = web.HTTPForbidden(text="this connection's cluster key is not accepted")
-            refusal.force_close()
-            raise refusal
-        return await handler(request)
-
-    return guard
 
 
 async def start_seeder(parts: Parts) -> Prefetcher:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from aiohttp import ClientSession, TCPConnector
+from aiohttp import ClientSession
 
 from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
@@ -49,6 +49,8 @@ from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.connections import MemberConnector
+from eagle_node.security.removal import KeyRemoval
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
 from eagle_node.tracker.client import TrackerClient
@@ -108,6 +110,7 @@ class Parts:
         await self._build_origins()
         await self._build_clients()
         await self._build_downloads()
+        await self.key_removal.start()
 
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
@@ -120,6 +123,8 @@ class Parts:
         self.key_file = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
         self.identity = self._open_identity(self.key_file) if self.key_file else None
         """Certificates derived from the cluster key."""
+        self.key_removal = self._new_key_removal()
+        """Each part that keeps what other nodes have said subscribes to it."""
         self.peer_listener = self._open_ports()
         cluster = self._new_cluster(identifier, host) if config.in_cluster else None
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
@@ -248,6 +253,14 @@ class Parts:
         key_file.on_change.append(identity.use)
         self.work["cluster key file"] = key_file.watch
         return identity
+
+    def _new_key_removal(self) -> KeyRemoval:
+        key_file = self.key_file
+        removal = KeyRemoval(self.config.data_dir / "key-ids", key_file.keys if key_file else None)
+        if key_file is not None:
+            key_file.on_change.append(removal.use)
+        self.work["key removal"] = removal.run
+        return removal
 
     def _new_cluster(self, identifier: NodeId, host: str) -> Cluster:
         from eagle_node.cluster.cluster import Cluster
@@ -412,4 +425,4 @@ class Parts:
             context = self.identity.ssl_context(server=False)
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
-        return new_session(TCPConnector(ssl=context))
+        return new_session(MemberConnector(ssl=context))

@@ -148,16 +148,17 @@ class MetaInfoServer:
             )
             blob = self._blob_at(StringValue.FromString(request).value, caller)
             metainfo = await self._answer(blob, caller.credentials, _NODE_ID in metadata)
+            self._check_key(context)
         except (EagleError, DecodeError) as error:
             text = str(error)[:_MAX_TEXT].encode(errors="replace").decode()
             await context.abort(_status_of(error), text)
         return bytes(BytesValue(value=metainfo).SerializeToString())
 
     def _check_key(self, context: Any) -> None:
-        """A connection may outlive the key with which it was made."""
+        """The connections of gRPC are not Python's, so they outlive a removed key."""
         if self._identity is not None:
             pem = context.auth_context()["x509_pem_cert"][0].decode()
-            if not self._identity.accepts(ssl.PEM_cert_to_DER_cert(pem.strip())):
+            if not self._identity.connections.accepts(ssl.PEM_cert_to_DER_cert(pem.strip())):
                 raise Unavailable("this connection's cluster key is not accepted")
 
     def _blob_at(self, text: str, caller: Caller) -> BlobRef:

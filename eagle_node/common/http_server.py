@@ -40,7 +40,7 @@ _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
 _FLUSH_S = 0.005
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-SocketHandler = Callable[[socket.socket], Awaitable[None]]
+SocketHandler = Callable[[socket.socket], Awaitable[object]]
 """Serves a connection, and closes it."""
 
 

@@ -31,7 +31,7 @@ class TlsServer:
 
     async def accept(
         self, connection: socket.socket, protocol: Callable[[], asyncio.BaseProtocol]
-    ) -> None:
+    ) -> asyncio.Transport:
         """Give a non-blocking connection to a new ``protocol`` after the handshake.
 
         Raises `OSError` if that fails. The caller limits its duration.
@@ -56,7 +56,9 @@ class TlsServer:
             if outgoing.pending:
                 await loop.sock_sendall(connection, outgoing.read())
         context = cast("ssl.SSLContext", _Established(tls, incoming, outgoing))
-        await loop.connect_accepted_socket(protocol, detached(connection), ssl=context)
+        owner = detached(connection)
+        transport, _ = await loop.connect_accepted_socket(protocol, owner, ssl=context)
+        return transport
 
 
 def _continue_handshake(tls: ssl.SSLObject) -> bool:

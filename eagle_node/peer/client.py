@@ -54,6 +54,7 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
 from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.connections import MemberConnector
 from eagle_node.security.trust import Trust
 
 R = TypeVar("R", bound=Reply)
@@ -119,7 +120,7 @@ class SeederClient:
 
     async def __aenter__(self) -> Self:
         self._session = new_session(
-            aiohttp.TCPConnector(limit=0, ssl=self._tls or True, socket_factory=_new_socket),
+            MemberConnector(limit=0, ssl=self._tls or True, socket_factory=_new_socket),
             timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=False,
             response_class=_Response,

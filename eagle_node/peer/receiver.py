@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 from collections import deque
 from collections.abc import Callable
 from typing import Self
@@ -123,17 +122,10 @@ class Receiver:
     def release(self, peer: Address, connection: ThreadSocket, *, is_reusable: bool) -> None:
         """End the use of a connection."""
         self.active -= 1
-        if is_reusable and self._has_valid_key(connection):
+        if is_reusable:
             self._idle.keep(peer, connection)
         else:
             connection.abort()
-
-    def _has_valid_key(self, connection: ThreadSocket) -> bool:
-        """A connection may outlive the key with which it was made."""
-        if self._identity is None:
-            return True
-        assert isinstance(connection.socket, ssl.SSLSocket)
-        return self._identity.accepts_peer(connection.socket)
 
     async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> ThreadSocket:
         try:

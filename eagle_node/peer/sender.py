@@ -9,7 +9,6 @@ import asyncio
 import hmac
 import logging
 import socket
-import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
@@ -68,9 +67,7 @@ class Sender:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * _UNREAD_S))
         connection = ThreadSocket(accepted)
-        upload = _Upload(
-            connection, peer, self._traffic, self._identity, UploadWatch(self._reporter)
-        )
+        upload = _Upload(connection, peer, self._traffic, UploadWatch(self._reporter))
         self._connections.opened(task, peer.host, task.cancel)
         try:
             if self._identity is not None:
@@ -125,7 +122,6 @@ class _Upload:
         connection: ThreadSocket,
         peer: Address,
         traffic: PeerTraffic,
-        identity: NodeIdentity | None,
         watch: UploadWatch,
     ) -> None:
         self.watch = watch
@@ -133,7 +129,6 @@ class _Upload:
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
-        self._identity = identity
 
     def run(self, first: TransferRequest, files: Sequence[BlobFile]) -> TransferRequest | None:
         """Answer requests while they follow each other. Returns one for another blob or stripe."""
@@ -141,7 +136,6 @@ class _Upload:
         buffer = memoryview(b"")
         with self._connection.in_use(), ExitStack() as position:
             while request and _is_same_transfer(request, first):
-                self._check_key()
                 try:
                     file = self._find(request, files)
                     if len(buffer) < (size := FRAME_HEAD.size + file.buffer_size(request.wanted)):
@@ -155,14 +149,6 @@ class _Upload:
                     return None
                 request = self._next_request()
         return request
-
-    def _check_key(self) -> None:
-        """A connection may outlive the key with which it was made."""
-        secure = self._connection.socket
-        if self._identity is not None:
-            assert isinstance(secure, ssl.SSLSocket)
-            if not self._identity.accepts_peer(secure):
-                raise ConnectionRefusedError("its cluster key is not accepted any more")
 
     def _find(self, request: TransferRequest, files: Sequence[BlobFile]) -> BlobFile:
         """The file whose span has the request's root. It may still be on its way."""

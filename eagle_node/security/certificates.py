@@ -13,12 +13,13 @@ import os
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from eagle_node.common.errors import StartError
 from eagle_node.common.files import memory_file
 from eagle_node.security.cluster_key import KeyRing
+from eagle_node.security.connections import MemberConnections, MemberContext
 
 if TYPE_CHECKING:
     import grpc
@@ -179,7 +180,8 @@ _ANY_TORRENT = "CN=*"
 class NodeIdentity:
     """This process's certificate from the cluster's CA, and the CAs that it accepts; all in PEM.
 
-    `use` changes them while the node runs. Then the callbacks of ``on_change`` are called.
+    `use` changes them while the node runs, and ends the connections of removed keys. Then the
+    callbacks of ``on_change`` are called.
     """
 
     root: bytes
@@ -191,6 +193,7 @@ class NodeIdentity:
 
     def __init__(self, keys: KeyRing) -> None:
         self.on_change: list[Callable[[], None]] = []
+        self.connections = MemberConnections()
         self.use(keys)
 
     def use(self, keys: KeyRing) -> None:
@@ -205,8 +208,9 @@ class NodeIdentity:
         self.trusted = b"".join(each.pem for each in authorities)
         self.certificate = own.pem
         self.key = own.key_pem
-        self._issuers = {each.certificate.subject.public_bytes() for each in authorities}
         self._contexts: dict[bool, ssl.SSLContext] = {}
+        issuers = {each.certificate.subject.public_bytes() for each in authorities}
+        self.connections.accept_only(issuers)
         for callback in self.on_change:
             callback()
 
@@ -221,20 +225,7 @@ class NodeIdentity:
 
     def join_context(self) -> ssl.SSLContext:
         """Server TLS for a host that has no certificate yet."""
-        return self._new_context(ssl.PROTOCOL_TLS_SERVER)
-
-    def accepts(self, certificate: bytes) -> bool:
-        """Whether the CA of a verified ``certificate`` (DER) is still accepted.
-
-        A connection may outlive the key with which it was made.
-        """
-        return _issuer_of(certificate) in self._issuers
-
-    def accepts_peer(self, connection: ssl.SSLObject | ssl.SSLSocket) -> bool:
-        """`accepts` for the other end of a connection that `ssl_context` has made."""
-        if connection.context in self._contexts.values():
-            return True
-        return self.accepts(connection.getpeercert(binary_form=True) or b"")
+        return self._configured(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
 
     def grpc_server_credentials(self) -> grpc.ServerCredentials:
         """For servers that only nodes of this cluster may call. They follow `use`."""
@@ -262,17 +253,17 @@ class NodeIdentity:
         """As `ssl_context`, but with the keys of this moment."""
         if server not in self._contexts:
             protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
-            context = self._new_context(protocol)
+            context = MemberContext(protocol)
+            context.connections = self.connections
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=self.trusted.decode())
-            self._contexts[server] = context
+            self._contexts[server] = self._configured(context)
         return self._contexts[server]
 
-    def _new_context(self, protocol: int) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
+    def _configured(self, context: ssl.SSLContext) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
-        if protocol == ssl.PROTOCOL_TLS_SERVER:
+        if context.protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
         load_chain(context, self.key + self.certificate)
         return context
@@ -288,10 +279,3 @@ class _CurrentContext(ssl.SSLContext):
 
     def wrap_socket(self, *arguments: Any, **named: Any) -> ssl.SSLSocket:
         return self.current().wrap_socket(*arguments, **named)
-
-
-@lru_cache(1024)
-def _issuer_of(certificate: bytes) -> bytes:
-    from cryptography.x509 import load_der_x509_certificate
-
-    return load_der_x509_certificate(certificate).issuer.public_bytes()

@@ -32,6 +32,7 @@ from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.common.wire import SPOKEN, mismatch, upgrade_advice
 from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.connections import add_transport
 
 log = logging.getLogger(__name__)
 _HELLO_S = 5.0
@@ -242,7 +243,8 @@ class RaftConnections:
         """Send the hello on a new connection."""
         is_full = connection.expected is None and len(self._open) >= _MAX_CONNECTIONS
         self._open.add(connection)
-        if is_full or self._is_closed or not self._is_accepted(connection):
+        add_transport(connection.transport)
+        if is_full or self._is_closed:
             connection.transport.abort()
         else:
             connection.send(frame(self._hello))
@@ -283,15 +285,9 @@ class RaftConnections:
             self._dial_failed(connection.expected)
 
     def _keys_changed(self) -> None:
-        """Close the connections of removed keys. The others are replaced before their keys go."""
+        """Replace all connections, so that none is lost when its key is removed."""
         for connection in self._open:
-            if not self._is_accepted(connection):
-                connection.abort()
             connection.is_outdated = True
-
-    def _is_accepted(self, connection: _Connection) -> bool:
-        tls = connection.transport.get_extra_info("ssl_object")
-        return self._identity is None or (tls is not None and self._identity.accepts_peer(tls))
 
     async def _accept(self, connection: socket.socket) -> None:
         """Return after the TLS handshake. From then on the listener's limits do not apply."""

@@ -306,20 +306,23 @@ async def test_a_cluster_key_admits_its_nodes_only(
 
 @only_tls
 @pytest.mark.parametrize("end", ["sender", "receiver"])
-async def test_a_connection_is_not_used_after_its_key_was_removed(
+async def test_a_running_transfer_ends_when_its_key_is_removed(
     peers: Peers, holder: Peer, end: str
 ) -> None:
-    """It is in use at that moment."""
+    """The blob is larger than what the kernel holds for a connection."""
     node = await peers.add()
-    file = await node.begin(DATA)
+    data = bytes(48 << 20)
+    await ingest(holder.cache, data)
+    file = await node.begin(data)
     node.traffic.change(download=1)
-    async with background(node.fetch(holder.address, file, DATA, FIRST), name="fetch") as first:
+    async with background(node.fetch(holder.address, file, data), name="fetch") as running:
         await until(lambda: node.traffic.download.has_waiters, what="the transfer to begin")
         identity = (holder if end == "sender" else node).identity
         assert identity is not None
         identity.use(new_key())
         node.traffic.change(download=0)
-        await first
+        with pytest.raises(Unavailable):
+            await running
     with pytest.raises(Unavailable):
-        await node.fetch(holder.address, file, DATA)
-    assert file.received == FIRST.length
+        await node.fetch(holder.address, file, data)
+    assert file.received < len(data)
