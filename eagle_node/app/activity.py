@@ -196,7 +196,7 @@ class TransferRates:
         rate = int(progress.rate)
         file = download.file if download.has_begun else None
         size = file.size if file else None
-        have = file.seen().total if file else 0
+        have = file.window.seen().total if file else 0
         source = file.source if file else ""
         state = "waiting" if file is None else "verifying" if have == size else "fetching"
         if source == "peers" and rate:

@@ -298,7 +298,7 @@ class NodeControl:
         return schema.BlobStatus(
             digest=digest,
             size=size,
-            have_bytes=partial.have().total if partial else size,
+            have_bytes=partial.pieces.here().total if partial else size,
             image=self._parts.images.name(digest),
             images=self._parts.images.names(digest),
             pinned=self._cache.is_pinned(digest),

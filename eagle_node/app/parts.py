@@ -410,7 +410,7 @@ class Parts:
         if digest in self.cache:
             return self.cache.size(digest)
         files = (each.file for each in self.downloads.running() if each.has_begun)
-        return max((file.have().total for file in files if file.digest == digest), default=0)
+        return max((file.pieces.here().total for file in files if file.digest == digest), default=0)
 
     def seeders_for(self, repository: str) -> Sequence[Address]:
         """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""

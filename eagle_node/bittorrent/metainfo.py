@@ -9,7 +9,8 @@ from typing import Any, Self
 import libtorrent as lt
 from msgspec import Struct
 
-from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.window import Reading
 from eagle_node.common.bencode import Value, bencode
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import piece_size_of
@@ -85,14 +86,14 @@ class Metainfo(Struct, frozen=True):
         buffer = memoryview(bytearray(file.buffer_size(file.range)))
         pieces = []
         piece = hashlib.sha1(usedforsecurity=False)
-        with file.cursor(Reading.UPLOAD, file.range) as cursor:
+        with file.window.cursor(Reading.UPLOAD, file.range) as cursor:
             while cursor.unread.length:
                 if not (data := file.read(cursor, buffer, 0.0)):
                     raise Unavailable(f"the piece at {cursor.offset} of {file.digest} is damaged")
                 while data:
                     part = data[: piece_length - cursor.offset % piece_length]
                     piece.update(part)
-                    file.advance(cursor, len(part))
+                    file.window.advance(cursor, len(part))
                     data = data[len(part) :]
                     if cursor.offset % piece_length == 0 or cursor.offset == file.size:
                         pieces.append(piece.digest())

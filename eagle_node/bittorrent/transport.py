@@ -147,7 +147,7 @@ class BitTorrent:
             return False
         with handle:
             file = handle.file
-            own = file.root(file.layout.at(0).range) if file.size else None
+            own = file.pieces.root(file.layout.at(0).range) if file.size else None
         return own is not None and hmac.compare_digest(own, root)
 
     async def _seed(self, digest: Digest) -> Torrent:
@@ -247,7 +247,7 @@ async def _take_pieces(torrent: Torrent, file: BlobFile) -> None:
     asked = 0
     taken = 0
     async for _ in torrent.changed.changes():
-        if torrent.error or torrent.has_wrong_piece or file.is_windowed:
+        if torrent.error or torrent.has_wrong_piece or file.window.is_sliding:
             raise Unavailable(torrent.error or "a peer sent a wrong piece, or the cache is full")
         first = taken
         while taken in torrent.read_pieces:
@@ -263,7 +263,7 @@ async def _take_pieces(torrent: Torrent, file: BlobFile) -> None:
 
 async def _write(file: BlobFile, offset: int, data: memoryview) -> None:
     """Ranges may have brought some of the pieces."""
-    for needed in file.needed(ByteRange(offset, offset + len(data))):
+    for needed in file.window.needed(ByteRange(offset, offset + len(data))):
         for run in file.layout.split(needed):
             if (writer := await file.claim(run)) is not None:
                 with writer:

@@ -3,7 +3,9 @@
 ``cache``      which blobs are here; opens them, evicts them, scrubs them
 ``inventory``  counts stored blobs and space; the order of eviction
 ``handle``     one use of an open blob; who has which blob open
-``blob_file``  one open blob: who reads it, who writes it, which pieces it has
+``blob_file``  reads, writes and verifies one open blob
+``pieces``     which of its pieces are here, claimed and final
+``window``     which of its bytes are wanted, and which have space
 ``hashes``     how a piece is checked
 ``files``      the files of a blob on disk; pins and origins in SQLite
 ``disk``       notices a disk that stalls or refuses writes

@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from eagle_node.cache import files
-from eagle_node.cache.blob_file import MIN_WINDOW, PEER_WAIT_S, BlobFile
+from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
 from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
+from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
@@ -242,7 +243,7 @@ class BlobCache:
 
     def is_kept(self, file: BlobFile) -> bool:
         """Whether ``file`` is the blob in `directory`, and has room for all of it."""
-        return self._open.location_of(file) is Location.CACHE and not file.is_windowed
+        return self._open.location_of(file) is Location.CACHE and not file.window.is_sliding
 
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
         """Whether one of ``origins`` has sent the whole blob with the right digest.
@@ -528,19 +529,19 @@ class BlobCache:
         digest = file.digest
         location = self._open.location_of(file)
         is_partial = location is Location.CACHE and digest not in self._blobs
-        is_resumable = self.is_kept(file) and file.is_trusted and file.error is None
+        is_resumable = self.is_kept(file) and file.pieces.is_trusted and file.error is None
         self._open.remove(file)
         self._has_closed_file.set()
         if self._page_cache_ttl_s:
             self._closed_at[digest] = monotonic()
         close = partial(file.close, keeps_pieces=False)
-        if is_partial and is_resumable and file.have():
-            stored = StoredBlob(digest, file.size, file.origin, False, file.allotted)
+        if is_partial and is_resumable and file.pieces.here():
+            stored = StoredBlob(digest, file.size, file.origin, False, file.window.allotted)
             self._inventory.suspend(stored)
             self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
         elif is_partial:
             self._file_work.in_background(digest, close)
-            self._delete(digest, file.allotted)
+            self._delete(digest, file.window.allotted)
         elif location is None:
             self._free(digest, file.size, close)
         else:
@@ -789,11 +790,11 @@ class BlobCache:
         """
         if await self._evict_after_uploads(needed):
             return True
-        for file in sorted(self._inventory.downloads(), key=lambda each: -each.allotted):
-            if is_urgent or file.is_idle_window:
-                before = file.allotted
+        for file in sorted(self._inventory.downloads(), key=lambda each: -each.window.allotted):
+            if is_urgent or file.window.is_idle:
+                before = file.window.allotted
                 await file.shrink(self._inventory.shortfall(needed))
-                self._inventory.free(max(0, before - file.allotted))
+                self._inventory.free(max(0, before - file.window.allotted))
                 if await self._evict_for(needed):
                     return True
         return is_urgent and await self._evict_for(needed, with_uploads=True)

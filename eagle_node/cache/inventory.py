@@ -10,9 +10,10 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 
-from eagle_node.cache.blob_file import MIN_WINDOW, BlobFile
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.files import StoredBlob
 from eagle_node.cache.handle import Location, OpenFiles
+from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 
@@ -115,7 +116,7 @@ class Inventory:
     @property
     def used(self) -> int:
         """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
-        downloads = sum(file.allotted for file in self.downloads())
+        downloads = sum(file.window.allotted for file in self.downloads())
         return self._verified_bytes + downloads + self._retired_bytes + self._temporary_bytes
 
     @property
@@ -138,7 +139,9 @@ class Inventory:
 
     def set_usage(self, usage: os.statvfs_result) -> None:
         """Take the disk's answer. It does not know of what downloads have yet to write."""
-        unwritten = sum(max(0, each.allotted - each.have().total) for each in self.downloads())
+        unwritten = sum(
+            max(0, each.window.allotted - each.pieces.here().total) for each in self.downloads()
+        )
         self._free_bytes = usage.f_bavail * usage.f_frsize - unwritten
         self._free_inodes = usage.f_favail if usage.f_files else math.inf
 

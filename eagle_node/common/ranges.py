@@ -166,6 +166,17 @@ class IntervalSet:
         """Whether all of ``run`` is in the set."""
         return self.end_of(run.start) >= run.stop
 
+    def within(self, run: ByteRange) -> list[ByteRange]:
+        """The parts of ``run`` that are in the set, in order."""
+        if run.stop <= run.start:
+            return []
+        first = bisect.bisect_right(self._stops, run.start)
+        last = bisect.bisect_left(self._starts, run.stop)
+        return [
+            ByteRange(max(self._starts[at], run.start), min(self._stops[at], run.stop))
+            for at in range(first, last)
+        ]
+
     def gaps(self, run: ByteRange) -> Iterator[ByteRange]:
         """The parts of ``run`` that are not in the set, in order."""
         offset = run.start

@@ -215,6 +215,8 @@ def _partial(file: BlobFile) -> HeldBlob:
     return HeldBlob(
         digest=file.digest,
         size=file.size,
-        segments=pack((each.index for each in layout.within(file.seen())), len(layout.segments)),
-        from_registry=file.source == "registry" and file.wants_all,
+        segments=pack(
+            (each.index for each in layout.within(file.window.seen())), len(layout.segments)
+        ),
+        from_registry=file.source == "registry" and file.window.wants_all,
     )

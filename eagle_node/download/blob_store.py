@@ -8,8 +8,9 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 
-from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit, TaskSet
@@ -127,13 +128,13 @@ async def _nothing() -> AsyncIterator[bytes]:
 
 async def _chunks(file: BlobFile, limit: RateLimit) -> AsyncIterator[bytes]:
     buffer = memoryview(bytearray(file.buffer_size(file.range)))
-    with file.cursor(Reading.UPLOAD, file.range) as cursor:
+    with file.window.cursor(Reading.UPLOAD, file.range) as cursor:
         while cursor.unread.length:
             if not (data := await file.run(file.read, cursor, buffer, 0.0)):
                 raise Unavailable(f"its piece at {cursor.offset} is damaged")
             await limit.take(len(data))
             yield bytes(data)
-            file.advance(cursor, len(data))
+            file.window.advance(cursor, len(data))
 
 
 def object_name(digest: Digest) -> str:

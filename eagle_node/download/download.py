@@ -81,7 +81,7 @@ class Download:
             self.requested.set_result(None)
             self._is_whole = request.is_whole
             if self.has_begun and request != self.first:
-                self.file.want_all(request.is_whole)
+                self.file.window.want_all(request.is_whole)
         if not any(map(request.is_same_client, self._requests)):
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
@@ -121,7 +121,7 @@ class Download:
     @property
     def is_waited_for(self) -> bool:
         """Whether its sources are behind."""
-        return not self.has_begun or self.file.is_waited_for
+        return not self.has_begun or self.file.window.is_waited_for
 
     def notify(self, *_: object) -> None:
         """Wake the tasks that follow its file. It serves as a callback."""
@@ -144,7 +144,7 @@ class Download:
                 if self.finished.done():
                     raise Unavailable(f"the download of {self.digest} has ended")
                 self.authorized_at = monotonic() - age_s
-                file.want_all(self._is_whole)
+                file.window.want_all(self._is_whole)
                 self.use(file)
             finally:
                 self._cache.release(file)
@@ -157,11 +157,11 @@ class Download:
 
     async def _wait_for_reader(self) -> None:
         """A window is filled only ahead of its readers."""
-        if self.file.is_windowed:
+        if self.file.window.is_sliding:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_FIRST_READER_S):
                     async for _ in self.file.changed.changes():
-                        if self.file.wanted():
+                        if self.file.window.wanted():
                             return
 
     # For `Downloads`
@@ -170,7 +170,7 @@ class Download:
         """Fill an open file. From now on its readers wait for missing pieces."""
         if (handle := self._cache.hold(file)) is not None:
             self._stack.enter_context(handle)
-        self._stack.enter_context(file.downloading())
+        self._stack.enter_context(file.window.downloading())
         self.file = file
         self.has_begun = True
         self.opened.set_result(file)

@@ -128,11 +128,11 @@ class Downloads:
                 if not await _more_is_wanted(download.file, self._linger_s):
                     return
             self._note_success(download.file, monotonic() - started_at)
-            if not download.file.is_windowed and not download.file.wanted():
+            if not download.file.window.is_sliding and not download.file.window.wanted():
                 return
         # What follows are repairs, or the readers that lag behind in a window.
         file = download.file
-        linger_s = self._linger_s if file.is_windowed else _LINGER_AFTER_REPAIR_S
+        linger_s = self._linger_s if file.window.is_sliding else _LINGER_AFTER_REPAIR_S
         while await _more_is_wanted(file, linger_s):
             await self._fetch_and_verify(download, sources)
 
@@ -140,7 +140,7 @@ class Downloads:
         """Fetch what is wanted now. Returns whether the blob is verified, and so committed."""
         await sources.fetch()
         file = download.file
-        if file.wants_all or not file.missing(file.range):
+        if file.window.wants_all or not file.missing(file.range):
             await file.run(file.verify)
         if not file.is_verified:
             return False
@@ -319,6 +319,6 @@ async def _more_is_wanted(file: BlobFile, timeout_s: float) -> bool:
             async for _ in file.changed.changes():
                 if file.error is not None:
                     raise file.error
-                if file.wanted():
+                if file.window.wanted():
                     break
-    return bool(file.wanted())
+    return bool(file.window.wanted())

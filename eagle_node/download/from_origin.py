@@ -81,16 +81,16 @@ class OriginFetch:
             async for _ in file.changed.changes(_PARALLEL_TICK_S if is_large else None):
                 if is_large and self._whole is None:
                     self._add_connections(tasks, file)
-                for run in file.wanted():
+                for run in file.window.wanted():
                     if self._needs_connection(file, run.start):
                         self._connect(tasks, self._stream_from(file, run.start), age_s)
-                if not self._connections and not file.wanted():
+                if not self._connections and not file.window.wanted():
                     return
 
     async def fetch_one_segment(self) -> None:
         """Fetch the first missing segment, if there is one."""
         file = self._download.file
-        if (run := file.next_wanted(file.range)) is not None:
+        if (run := file.window.next_wanted(file.range)) is not None:
             first = file.layout.split(run)[0]
             await self._receive(self._stream(RequestedRange(first.start, first.stop)), 0.0)
 
@@ -103,14 +103,18 @@ class OriginFetch:
         is_reached = any(
             each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams
         )
-        return not is_reached and bool(file.needed(ByteRange(offset, offset + 1)))
+        return not is_reached and bool(file.window.needed(ByteRange(offset, offset + 1)))
 
     def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
         """One stream for adjoining ranges of all readers, up to where another is or will start."""
         rest = ByteRange(offset, file.size)
-        run = file.next_wanted(rest) if file.is_windowed else next(iter(file.needed(rest)), None)
+        run = (
+            file.window.next_wanted(rest)
+            if file.window.is_sliding
+            else next(iter(file.window.needed(rest)), None)
+        )
         stops = [each.offset for each in self._connections.values() if each.offset > offset]
-        stops += [each.start for each in file.wanted() if each.start >= offset + _SOON]
+        stops += [each.start for each in file.window.wanted() if each.start >= offset + _SOON]
         stop = min([run.stop if run else file.size, *stops])
         if file.size < MIN_SIZE or self._parallelism.limit == 1 or self._whole is not None:
             return self._stream(RequestedRange(offset, stop))
@@ -124,7 +128,7 @@ class OriginFetch:
 
     def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
         parallelism = self._parallelism
-        needed = file.needed(file.range)
+        needed = file.window.needed(file.range)
         left = sum(run.length for run in needed)
         is_saturated = self._scheduler.is_link_full or patience.is_late()
         parallelism.update(monotonic(), left=left, is_saturated=is_saturated)
@@ -147,7 +151,7 @@ class OriginFetch:
             if stop > each.offset:
                 covered.add(file.layout.aligned(ByteRange(each.offset, stop)))
         run = next((gap for run in needed for gap in covered.gaps(run)), None)
-        first = file.next_wanted(file.range)
+        first = file.window.next_wanted(file.range)
         if run is None or first is None:
             return None
         if run.start - first.start > _RANGES_AHEAD * self._parallelism.limit * max(
@@ -203,7 +207,7 @@ class OriginFetch:
                 if self._whole not in (None, stream) and self._whole in self._connections.values():
                     return
                 self._whole = stream
-                file.want_all()
+                file.window.want_all()
             await self._write_all(file, stream)
 
     async def _write_all(self, file: BlobFile, stream: ResumingStream) -> None:
@@ -218,17 +222,19 @@ class OriginFetch:
 
     async def _claim(self, file: BlobFile, stream: ResumingStream) -> Writer | None:
         """A writer at the stream's position; None if its next bytes are not needed."""
-        if not stream.has_ranges and (run := file.next_wanted(ByteRange(stream.offset, file.size))):
+        if not stream.has_ranges and (
+            run := file.window.next_wanted(ByteRange(stream.offset, file.size))
+        ):
             while stream.offset < run.start:
                 await stream.copy(run.start - stream.offset, self._download.note_progress)
         blocked_until = monotonic() + _MAX_BLOCKED_S
         async for _ in file.changed.changes(_WINDOW_TICK_S):
-            if stream.offset >= stream.stop or not file.is_needed(stream.offset):
+            if stream.offset >= stream.stop or not file.window.is_needed(stream.offset):
                 break
             wanted = ByteRange(stream.offset, min(stream.stop, stream.offset + _MAX_CLAIM))
             if (writer := await file.claim(wanted)) is not None:
                 return writer
-            if monotonic() > blocked_until and file.is_waited_for:
+            if monotonic() > blocked_until and file.window.is_waited_for:
                 break
         return None
 
@@ -308,7 +314,7 @@ class OriginSource:
             note({"eagle.source": "registry"})
             source = self._upstreams.source(request.blob, request.credentials)
             fetch = self._fetch_from(request.blob.registry, download, source)
-            is_new = not download.has_begun or not download.file.have()
+            is_new = not download.has_begun or not download.file.pieces.here()
             if (
                 request.is_whole
                 and download.requested.done()

@@ -73,12 +73,12 @@ class PeerSource:
                 await asyncio.wait([download.opened])
             file = download.file
             async for _ in file.changed.changes():
-                if not self._is_fetching_whole and file.wanted_of_whole():
+                if not self._is_fetching_whole and file.window.wanted_of_whole():
                     self._start_whole(tasks)
-                for run in file.wanted_ranges():
+                for run in file.window.wanted_ranges():
                     if self._needs_fetch(file, run):
                         self._start_range(tasks, run)
-                if not (self._is_fetching_whole or self._ranges or file.wanted()):
+                if not (self._is_fetching_whole or self._ranges or file.window.wanted()):
                     return
 
     def _slot(self) -> AbstractAsyncContextManager[None]:
@@ -95,11 +95,11 @@ class PeerSource:
         return self._whole is not None and not self._whole.done()
 
     def _needs_fetch(self, file: BlobFile, run: ByteRange) -> bool:
-        if len(self._ranges) >= _MAX_RANGES or not file.is_needed(run.start):
+        if len(self._ranges) >= _MAX_RANGES or not file.window.is_needed(run.start):
             return False
-        if run.length > _MAX_URGENT and file.wants_all and not file.is_windowed:
+        if run.length > _MAX_URGENT and file.window.wants_all and not file.window.is_sliding:
             return False
-        heads = filter(None, map(file.next_wanted, self._ranges.values()))
+        heads = filter(None, map(file.window.next_wanted, self._ranges.values()))
         return not any(
             each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads
         )
@@ -137,7 +137,7 @@ class PeerSource:
     def _torrents_for(self, header: Header) -> Torrents | None:
         """BitTorrent fills only an empty file, from a seeder that runs it too."""
         file = self._download.file
-        is_possible = header.grpc_port and not file.have() and not file.is_windowed
+        is_possible = header.grpc_port and not file.pieces.here() and not file.window.is_sliding
         return self._peers.torrents if is_possible else None
 
     async def _fetch_torrent(
@@ -321,7 +321,7 @@ class _Stripes:
         file = self._file
         if (first := self._swarm.next_wanted(self._run)) is None:
             return
-        for run in file.needed(self._run or ByteRange(first.start, file.size)):
+        for run in file.window.needed(self._run or ByteRange(first.start, file.size)):
             for segment in file.layout.covering(run.start, run.stop):
                 if segment.index % stripe.count == stripe.index:
                     yield ByteRange(max(run.start, segment.start), min(run.stop, segment.stop))

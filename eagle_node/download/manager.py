@@ -9,9 +9,10 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from eagle_node.cache.blob_file import BlobFile, Reading
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.handle import BlobHandle
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
@@ -247,10 +248,10 @@ class OpenBlob:
     async def wait_whole(self, *, is_for_this_host: bool = False) -> None:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
         while not self._is_whole:
-            if self.file.is_windowed:
+            if self.file.window.is_sliding:
                 raise _no_space(self._cache, self.request.blob)
             try:
-                with self.file.cursor(Reading.FETCH, self.file.range, is_whole=True):
+                with self.file.window.cursor(Reading.FETCH, self.file.range, is_whole=True):
                     await self._wait_for(self.download(is_for_this_host=is_for_this_host))
             except EagleError as error:
                 await self.reopen(error, has_served=False)
@@ -262,7 +263,7 @@ class OpenBlob:
             if download.finished.done():
                 download.finished.result()
                 return
-            if file.is_windowed or self._is_whole:
+            if file.window.is_sliding or self._is_whole:
                 return
 
     @property
@@ -290,7 +291,9 @@ class OpenBlob:
 
     def _blames_peers(self, error: EagleError, *, has_served: bool) -> bool:
         """Whether a download from the origin alone may succeed after ``error``."""
-        if not self.file.is_trusted:  # no client has its bytes, whoever has started the download
+        if (
+            not self.file.pieces.is_trusted
+        ):  # no client has its bytes, whoever has started the download
             return isinstance(error, DigestMismatch | NoProgress | DiskFailure)
         if not self.request.may_use_peers:
             return False

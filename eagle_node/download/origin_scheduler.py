@@ -120,7 +120,7 @@ class OriginScheduler:
         """Wait up to ``timeout_s`` until ``download`` may start; whether it may."""
         until = self._clock() + timeout_s
         while self.must_wait(download, download.file.size):
-            if download.file.wanted_ranges():  # a client that reads a range does not queue
+            if download.file.window.wanted_ranges():  # a client that reads a range does not queue
                 return True
             if self._clock() >= until:
                 return False

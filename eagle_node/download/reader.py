@@ -17,7 +17,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Self
 
-from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
@@ -48,7 +49,7 @@ class BlobReader:
         self.size = blob.file.size
         self.digest = blob.file.digest
         self._keepalive_s = keepalive_s
-        self._is_hit = blob.file.is_verified and not blob.file.is_windowed
+        self._is_hit = blob.file.is_verified and not blob.file.window.is_sliding
         self._from_origin = (0, b"")
         """An offset, and the origin's bytes from there on, for a client that waits."""
         self._writing = threading.Lock()
@@ -72,7 +73,7 @@ class BlobReader:
         with ExitStack() as on_failure:
             blob = on_failure.enter_context(await manager.open(request))
             reader = cls(manager, blob, keepalive_s, is_strict=is_strict)
-            if not request.is_whole and not blob.file.is_trusted:
+            if not request.is_whole and not blob.file.pieces.is_trusted:
                 raise Unverifiable(f"no digest proves a range of {request.blob} yet")
             if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
                 await blob.wait_whole(is_for_this_host=True)
@@ -99,8 +100,8 @@ class BlobReader:
             return
         first = ByteRange(ranges[0].start, ranges[0].start + 1)
         with ExitStack() as cursors:
-            for each in filter(file.missing, [first] if file.is_windowed else ranges):
-                cursors.enter_context(file.cursor(Reading.FETCH, each))
+            for each in filter(file.missing, [first] if file.window.is_sliding else ranges):
+                cursors.enter_context(file.window.cursor(Reading.FETCH, each))
                 self._blob.download()
             if file.missing(first):
                 with suppress(TimeoutError, DiskFailure):
@@ -126,9 +127,13 @@ class BlobReader:
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file
-            can_verify = self._is_strict or offset < file.layout.piece_size or not file.is_windowed
+            can_verify = (
+                self._is_strict or offset < file.layout.piece_size or not file.window.is_sliding
+            )
             is_whole = self._blob.request.is_whole and can_verify
-            cursor = file.cursor(Reading.CLIENT, ByteRange(offset, wanted.stop), is_whole=is_whole)
+            cursor = file.window.cursor(
+                Reading.CLIENT, ByteRange(offset, wanted.stop), is_whole=is_whole
+            )
             try:
                 with cursor:
                     await self._send_from(file, cursor, write)
@@ -142,7 +147,7 @@ class BlobReader:
     async def _send_from(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
         fruitless = 0
         while cursor.unread.length:
-            needs_download = file.lacks(cursor) or not file.is_trusted
+            needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
             download = None
             if needs_download:
                 download = self._blob.download(is_for_this_host=cursor.is_whole)
@@ -153,7 +158,7 @@ class BlobReader:
             if download is not None and download.finished.done():
                 download.finished.result()
                 fruitless = 0 if cursor.offset > before else fruitless + 1
-            elif not file.is_trusted and file.is_downloading:
+            elif not file.pieces.is_trusted and file.window.is_downloading:
                 await self._keep_alive(file, cursor, write)
             if fruitless > _MAX_FRUITLESS:
                 raise Unavailable(
@@ -172,7 +177,7 @@ class BlobReader:
         with self._writing:
             if cursor.is_open:
                 write(data, source)
-                file.advance(cursor, len(data))
+                file.window.advance(cursor, len(data))
 
     def _final_offset(self, cursor: Cursor) -> int:
         """Where a closed cursor stays, once its last write has ended; blocks."""

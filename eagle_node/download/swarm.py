@@ -62,8 +62,8 @@ class Swarm:
         """The first pieces that are wanted and missing, of ``run`` or else of the whole blob."""
         file = self.download.file
         if run is not None:
-            return file.next_wanted(run)
-        return next(iter(file.wanted_of_whole()), None)
+            return file.window.next_wanted(run)
+        return next(iter(file.window.wanted_of_whole()), None)
 
     # Credentials
 
@@ -99,9 +99,11 @@ class Swarm:
         if not self.download.has_begun:
             return self._trust is not Trust.NONE
         file = self.download.file
-        if file.is_verified or not file.is_trusted:
+        if file.is_verified or not file.pieces.is_trusted:
             return True
-        return self.request.is_whole and not file.is_windowed and not file.wanted_ranges()
+        return (
+            self.request.is_whole and not file.window.is_sliding and not file.window.wanted_ranges()
+        )
 
     async def begin(self, source: RootSource, header: Header) -> None:
         """Open the file for the roots of ``source``. Raises `Unavailable` if they are of no use."""
@@ -126,7 +128,7 @@ class Swarm:
         if not self._can_use_untrusted():
             raise Unavailable(f"no digest would prove the bytes of {source} in time")
         if not file.is_verified:
-            file.distrust()
+            file.pieces.distrust()
 
     # Roots
 
@@ -149,7 +151,7 @@ class Swarm:
         segment = file.layout.at(run.start)
         if file.is_verified:
             stop = min(run.stop, segment.stop)
-            known = file.root(ByteRange(run.start, stop))
+            known = file.pieces.root(ByteRange(run.start, stop))
             return None if known is None else Root(run.start, stop, known)
         found = reversed(self._roots.get(segment.index, ()))
         return next((each for each in found if each.start <= run.start < each.stop), None)

@@ -95,7 +95,7 @@ class UploadWatch:
 
     def follow(self, request: TransferRequest, files: Sequence[BlobFile]) -> None:
         """An upload begins or continues. It is watched if the blob is still arriving here."""
-        file = next((each for each in files if each.is_downloading), None)
+        file = next((each for each in files if each.window.is_downloading), None)
         if self._watched == (file, request.child):
             return
         self.close()
@@ -122,7 +122,7 @@ class UploadWatch:
         )
         detector = None
         async for _ in file.changed.changes():
-            if not file.is_downloading:
+            if not file.window.is_downloading:
                 self._watched = None
                 return
             position = self._position
@@ -137,7 +137,7 @@ class UploadWatch:
 
 def _backlog(file: BlobFile, child: Child, offset: int) -> int:
     """The bytes of a child's stripe from ``offset`` on, up to the first incomplete segment."""
-    have = file.have()
+    have = file.pieces.here()
     count = 0
     for segment in file.layout.covering(min(offset, file.size), file.size):
         if segment.index % child.stripes == child.stripe:

@@ -307,7 +307,7 @@ class _Download:
                 size=self._file.size,
                 root=root,
                 wanted=writer.run,
-                has_hashes=self._file.root(root.span) == root.hash,
+                has_hashes=self._file.pieces.root(root.span) == root.hash,
                 child=self._child,
             )
             self._connection.write(request.encode())

@@ -13,9 +13,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 
-from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.hashes import root_of
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
@@ -140,7 +141,7 @@ class _Upload:
                     file = self._find(request, files)
                     if len(buffer) < (size := FRAME_HEAD.size + file.buffer_size(request.wanted)):
                         buffer = memoryview(bytearray(size))
-                    cursor = file.cursor(Reading.UPLOAD, request.wanted)
+                    cursor = file.window.cursor(Reading.UPLOAD, request.wanted)
                     position.close()  # only now, or a window would move on between two requests
                     self._send(file, position.enter_context(cursor), request, buffer)
                 except EagleError as error:
@@ -156,22 +157,23 @@ class _Upload:
         span = request.root.span
         files = [file for file in files if _is_valid(request, file)]
         while True:
-            unknown = (file for file in files if file.hashes(span) is None)
-            coming = next((file for file in unknown if file.is_coming(span)), None)
+            files = [file for file in files if file.error is None]
+            unknown = (file for file in files if file.pieces.hashes(span) is None)
+            coming = next((file for file in unknown if file.window.is_coming(span)), None)
             for file in files:
                 if _has_root(file, request):
                     return file
             if coming is None:
                 raise Unavailable("it does not have these pieces")
             self.state.phase = UploadPhase.STARVED
-            if coming.wait_hashes(span, WAITING_S) is None:
+            if not _wait_for_hashes(coming, span):
                 self._send_frame(Frame.WAITING)
 
     def _send(
         self, file: BlobFile, cursor: Cursor, request: TransferRequest, buffer: memoryview
     ) -> None:
         if not request.has_hashes:
-            hashes = file.hashes(request.root.span)
+            hashes = file.pieces.hashes(request.root.span)
             if hashes is None or root_of(hashes) != request.root.hash:
                 raise Unavailable("its pieces were replaced")
             self._send_frame(Frame.HASHES, hashes)
@@ -184,8 +186,8 @@ class _Upload:
                 self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
                 self._traffic.count_sent(file.digest, self.peer, len(data))
                 self.watch.note_sent(cursor.offset, len(data))
-                file.advance(cursor, len(data))
-            elif file.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
+                file.window.advance(cursor, len(data))
+            elif file.window.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
@@ -227,6 +229,13 @@ def _is_valid(request: TransferRequest, file: BlobFile) -> bool:
     return is_within and file.layout.is_span(span) and file.layout.is_span(wanted)
 
 
+def _wait_for_hashes(file: BlobFile, span: ByteRange) -> bool:
+    """Whether a running download gets the hashes of ``span`` within `WAITING_S`; blocks."""
+    pieces = file.pieces
+    pieces.wait(lambda: pieces.has_hashes(span) or not file.window.is_downloading, WAITING_S)
+    return pieces.has_hashes(span)
+
+
 def _has_root(file: BlobFile, request: TransferRequest) -> bool:
-    root = file.root(request.root.span)
+    root = file.pieces.root(request.root.span)
     return file.error is None and root is not None and hmac.compare_digest(root, request.root.hash)

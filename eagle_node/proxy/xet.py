@@ -23,7 +23,7 @@ from typing import Any
 from aiohttp import hdrs, web
 from msgspec import Struct, field
 
-from eagle_node.cache.blob_file import Reading
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.ranges import (
     ByteRange,
@@ -182,10 +182,12 @@ class XetServer:
             with await manager.open(wish) as opened:
                 file = opened.file
                 rest = ByteRange(session.sent.end_of(0), file.size)
-                with file.cursor(Reading.CLIENT, rest, is_whole=True) as cursor:
+                with file.window.cursor(Reading.CLIENT, rest, is_whole=True) as cursor:
                     while cursor.unread.length and await wait_for_event(session.changed, _IDLE_S):
                         session.changed.clear()
-                        file.advance(cursor, session.sent.end_of(cursor.offset) - cursor.offset)
+                        file.window.advance(
+                            cursor, session.sent.end_of(cursor.offset) - cursor.offset
+                        )
         except EagleError as error:
             log.debug("%s is not kept open: %s", session.blob, error)  # its terms tell the client
 

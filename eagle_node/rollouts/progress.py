@@ -94,7 +94,7 @@ class _Blob:
     def sample(self, download: Download, now: float) -> None:
         if download.has_begun:
             self.size = download.file.size
-            self.have_bytes = download.file.seen().total
+            self.have_bytes = download.file.window.seen().total
             self.received = download.file.received
         self.origin_rate.add(now, self.trace.origin.bytes if self.trace.origin else 0)
         finished = download.finished

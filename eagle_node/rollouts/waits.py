@@ -107,7 +107,7 @@ class Observer(Struct, frozen=True, kw_only=True):
     def _without_requests(self, download: Download, *, has_parent: bool) -> Bottleneck:
         """No piece is on its way from a parent. With a parent, the next root is missing."""
         trace = download.trace
-        if download.file.is_windowed and not download.file.is_waited_for:
+        if download.file.window.is_sliding and not download.file.window.is_waited_for:
             return self.here(Cause.CLIENT)
         if trace.uses_origin:
             is_full = self.scheduler.is_link_full

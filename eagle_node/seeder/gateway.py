@@ -290,7 +290,7 @@ class _Spool:
             return
         blob = await self._cache.create(digest, self._size, origin)
         try:
-            with blob.downloading():
+            with blob.window.downloading():
                 await self._fill(blob)
             await self._cache.commit(blob)
         except EagleError as error:
@@ -316,7 +316,7 @@ class _Spool:
     async def _fill(self, blob: BlobFile) -> None:
         """A client's download may fill parts of the blob meanwhile."""
         async for _ in blob.changed.changes():
-            if blob.is_windowed:
+            if blob.window.is_sliding:
                 raise NoSpace("the cache has no room for it")
             if not (missing := blob.missing(blob.range)):
                 await blob.run(blob.verify)

@@ -15,7 +15,8 @@ from itertools import islice
 
 from msgspec import Struct
 
-from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
@@ -188,7 +189,7 @@ class RootService:
         """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
         digest = call.blob.digest
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
-        if any(not each.has_begun or each.file.wants_all for each in running):
+        if any(not each.has_begun or each.file.window.wants_all for each in running):
             return ()
         found = await find_holders(self._tracker, digest, call.node)
         whole = (each.peer for each in found if each.segments is None)
@@ -243,8 +244,11 @@ class _RootStream:
         spans = self._spans
         wanted = ByteRange(spans[0].start, spans[-1].stop) if spans else ByteRange(0, 0)
         is_whole = self._opened.request.is_whole and wanted.start == 0
-        with file.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor, ExitStack() as stack:
-            if file.lacks(cursor):
+        with (
+            file.window.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor,
+            ExitStack() as stack,
+        ):
+            if file.window.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
                 self._opened.download()
             yield cursor
@@ -259,9 +263,9 @@ class _RootStream:
             if download is not None and download.finished.done():
                 download.finished.result()
             file.check_disk()
-            if not file.can_hold_segments:  # the cache has filled up meanwhile
+            if not file.window.can_hold_segments:  # the cache has filled up meanwhile
                 return
-            download = self._opened.download() if file.lacks(cursor) else None
+            download = self._opened.download() if file.window.lacks(cursor) else None
             if self._may_vouch(file):
                 for reply in _in_replies(self._take_ready(file)):
                     yield reply
@@ -275,19 +279,19 @@ class _RootStream:
                 yield Heartbeat(received=file.progress, is_queued=is_queued)
 
     def _may_vouch(self, file: BlobFile) -> bool:
-        return file.is_trusted or self._call.accepts_untrusted
+        return file.pieces.is_trusted or self._call.accepts_untrusted
 
     def _take_ready(self, file: BlobFile) -> list[Root]:
         """The next roots, as far as they are known."""
         roots = []
-        while self._spans and (root := file.root(self._spans[0])) is not None:
+        while self._spans and (root := file.pieces.root(self._spans[0])) is not None:
             span = self._spans.popleft()
             roots.append(Root(span.start, span.stop, root))
         return roots
 
 
 def _check_room(file: BlobFile) -> None:
-    if not file.can_hold_segments and file.missing(file.range):
+    if not file.window.can_hold_segments and file.missing(file.range):
         raise NoSpace(f"its cache has no room for {file.digest}")
 
 
@@ -299,7 +303,7 @@ def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
 
 
 def _known_roots(file: BlobFile) -> list[Root]:
-    found = ((each, file.root(each.range)) for each in file.layout.segments)
+    found = ((each, file.pieces.root(each.range)) for each in file.layout.segments)
     return [Root(each.start, each.stop, root) for each, root in found if root is not None]
 
 

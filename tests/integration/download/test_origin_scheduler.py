@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from eagle_node.cache.blob_file import Reading
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.download import Download
@@ -145,7 +145,7 @@ async def test_some_blobs_are_not_queued(
 
 async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
     second, source = await seeder.request()
-    with (await second.wait_opened()).cursor(Reading.CLIENT, ByteRange(2 * MIB, SIZE)):
+    with (await second.wait_opened()).window.cursor(Reading.CLIENT, ByteRange(2 * MIB, SIZE)):
         await source.until(opened=1)
 
 

@@ -122,7 +122,9 @@ async def test_a_quick_stripe_goes_on_while_another_waits(nodes: Nodes, swarm: S
     swarm.child.tracker.set_plan([swarm.first], [swarm.second])
     nodes.start_reading(swarm.child, BLOB)
     file = (await swarm.child.download(BLOB)).file
-    await once(file.changed, lambda: list(file.have()) == [each.range for each in SEGMENTS[1::2]])
+    await once(
+        file.changed, lambda: list(file.pieces.here()) == [each.range for each in SEGMENTS[1::2]]
+    )
 
 
 async def test_a_range_does_not_wait_for_the_whole_blob(nodes: Nodes, swarm: Swarm) -> None:

@@ -209,8 +209,8 @@ async def test_a_range_reader_whose_file_becomes_untrusted_waits_for_the_digest(
     request = await node.manager.request(BLOB, RIGHT, is_whole=False)
     body = bytearray()
     with await BlobReader.open(node.manager, request) as reader, await node.open(BLOB) as opened:
-        opened.file.want_all()
-        opened.file.distrust()
+        opened.file.window.want_all()
+        opened.file.pieces.distrust()
         async with asyncio.timeout(20):
             await reader.send(ByteRange(0, 9), lambda data, _: body.extend(data))
         assert opened.file.is_verified

@@ -58,7 +58,7 @@ async def outcome(peers: Peers, script: Script, timeout_s: float = 30) -> tuple[
         with pytest.raises(EagleError, match=str(at)) as raised:
             await node.fetch(at, file, DATA)
     assert read_now(file) == DATA[: file.received]
-    assert file.needed(file.range) == file.missing(file.range)
+    assert file.window.needed(file.range) == file.missing(file.range)
     assert not node.receiver.active
     return raised.value, file.received
 

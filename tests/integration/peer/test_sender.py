@@ -112,7 +112,7 @@ async def test_any_pieces_of_any_span_are_verified_against_its_root(
     file = await node.begin(DATA)
     for run in (ByteRange(2 * PIECE, 3 * PIECE), ByteRange(PIECE, 2 * PIECE)):
         await node.receive(holder.address, file, [(run, root_for(DATA, span))])
-    assert list(file.have()) == [ByteRange(PIECE, 3 * PIECE)]
+    assert list(file.pieces.here()) == [ByteRange(PIECE, 3 * PIECE)]
 
 
 @only_plain
@@ -135,8 +135,8 @@ async def test_pieces_pass_along_a_chain_while_they_arrive(peers: Peers) -> None
     files = [await each.begin(DATA) for each in chain]
     async with AsyncExitStack() as stack:
         for file in files:
-            file.want_all()
-            stack.enter_context(file.downloading())
+            file.window.want_all()
+            stack.enter_context(file.window.downloading())
         fetches = asyncio.gather(
             chain[1].fetch(chain[0].address, files[1], DATA),
             chain[2].fetch(chain[1].address, files[2], DATA),
@@ -154,9 +154,9 @@ async def test_pieces_pass_along_a_chain_while_they_arrive(peers: Peers) -> None
 async def test_a_sender_waits_only_while_its_own_download_runs(peers: Peers) -> None:
     sender = await peers.add()
     file = await sender.begin(DATA)
-    file.want_all()
+    file.window.want_all()
     async with AsyncExitStack() as stack:
-        with file.downloading():
+        with file.window.downloading():
             reader = await stack.enter_async_context(asking(sender, REQUEST))
             assert await read_frame(reader) == (Frame.WAITING, b"")
         while (kind := (await read_frame(reader))[0]) == Frame.WAITING:
@@ -180,9 +180,9 @@ async def test_a_child_gets_no_pieces_of_other_bytes_than_its_root_names(peers: 
     other = content(len(DATA), 1)
     sender = await peers.add()
     file = await sender.begin(DATA)
-    file.want_all()
+    file.window.want_all()
     file.expect(FIRST, hashes_of(other, FIRST))
-    with file.downloading():
+    with file.window.downloading():
         async with asking(sender, replace(REQUEST, root=root_for(other, FIRST))) as reader:
             assert (await read_frame(reader))[0] == Frame.HASHES
             await fill(file, DATA, FIRST)
@@ -239,9 +239,9 @@ async def test_a_peer_that_does_not_read_blocks_no_other_and_its_upload_ends_wit
 async def test_one_host_gets_a_bounded_number_of_threads(peers: Peers) -> None:
     sender = await peers.add()
     file = await sender.begin(DATA)
-    file.want_all()
+    file.window.want_all()
     async with AsyncExitStack() as stack:
-        stack.enter_context(file.downloading())
+        stack.enter_context(file.window.downloading())
         connections = (asking(sender, REQUEST) for _ in range(MAX_THREADS_OF_HOST + 3))
         readers = [await stack.enter_async_context(each) for each in connections]
         answers = await asyncio.gather(*(each.read(1) for each in readers))
@@ -284,8 +284,10 @@ async def test_transfers_that_are_cancelled_at_any_time_leave_nothing_behind(
     for turn in range(40):
         async with background(node.fetch(holder.address, file, DATA), name="fetch"):
             await asyncio.sleep(turn / 10_000)
-        file.want_all()
-        await until(lambda: file.needed(file.range) == file.missing(file.range), interval=0.001)
+        file.window.want_all()
+        await until(
+            lambda: file.window.needed(file.range) == file.missing(file.range), interval=0.001
+        )
     await node.fetch(holder.address, file, DATA)
     await file.run(file.verify)
     assert read_now(file) == DATA

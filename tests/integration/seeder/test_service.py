@@ -272,7 +272,7 @@ async def test_roots_of_untrusted_bytes_wait_for_the_digest_unless_the_caller_do
 ) -> None:
     source = node.origins.add(DATA, hold_at=MIB)
     with await node.open(BLOB) as opened:
-        opened.file.distrust()
+        opened.file.pieces.distrust()
         await node.until_received(BLOB, MIB)
         replies = fetch(node, accepts_untrusted=accepts_untrusted, wants_all_roots=True)
         await anext(replies)

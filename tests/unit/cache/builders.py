@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
-from eagle_node.cache.blob_file import BlobFile, Cursor, Reading
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.disk import STALL_S
 from eagle_node.cache.external import ExternalBlob, FileIdentity
 from eagle_node.cache.files import BUFFER_SIZE, DATA
 from eagle_node.cache.hashes import hash_pieces
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.layout import piece_size_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
@@ -112,13 +113,15 @@ def read_on(file: BlobFile, cursor: Cursor, timeout_s: float = 0.0) -> bytes:
     found = bytearray()
     while data := file.read(cursor, buffer, timeout_s):
         found += data
-        file.advance(cursor, len(data))
+        file.window.advance(cursor, len(data))
     return bytes(found)
 
 
 def read_now(file: BlobFile, wanted: ByteRange | None = None, timeout_s: float = 0.0) -> bytes:
     """What a client gets without a longer wait: of a range, or of the whole blob."""
-    with file.cursor(Reading.CLIENT, wanted or file.range, is_whole=wanted is None) as cursor:
+    with file.window.cursor(
+        Reading.CLIENT, wanted or file.range, is_whole=wanted is None
+    ) as cursor:
         return read_on(file, cursor, timeout_s)
 
 
@@ -138,11 +141,11 @@ async def feeding(file: BlobFile, data: bytes) -> AsyncIterator[None]:
 
     async def feed() -> None:
         async for _ in file.changed.changes(0.05):
-            for run in file.needed(file.range):
+            for run in file.window.needed(file.range):
                 await fill(file, data, run)
             await file.run(file.verify)
 
-    with file.downloading():
+    with file.window.downloading():
         async with background(feed(), name="feed") as task:
             yield
             if task.done():

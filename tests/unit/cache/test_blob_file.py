@@ -20,8 +20,9 @@ from hypothesis.stateful import (
     rule,
 )
 
-from eagle_node.cache.blob_file import MAX_RELAPSES, BlobFile, Cursor, Reading, Writer, WrongPiece
+from eagle_node.cache.blob_file import MAX_RELAPSES, BlobFile, Writer, WrongPiece
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.errors import DigestMismatch, DiskFailure, Unavailable
 from eagle_node.common.layout import piece_size_of
 from eagle_node.common.ranges import ByteRange, IntervalSet
@@ -62,21 +63,21 @@ async def claim(file: BlobFile, run: ByteRange) -> Writer:
 
 async def test_a_range_wants_its_pieces_only_and_comes_before_the_whole(file: BlobFile) -> None:
     pieces = ByteRange(MIB, MIB + 2 * PIECE)
-    with file.cursor(Reading.CLIENT, ByteRange(MIB + 1, MIB + PIECE + 1)):
-        assert file.wanted() == file.needed(file.range) == [pieces]
-        file.want_all()
-        assert file.wanted() == [pieces, file.range]
-    assert file.wanted() == [file.range]
+    with file.window.cursor(Reading.CLIENT, ByteRange(MIB + 1, MIB + PIECE + 1)):
+        assert file.window.wanted() == file.window.needed(file.range) == [pieces]
+        file.window.want_all()
+        assert file.window.wanted() == [pieces, file.range]
+    assert file.window.wanted() == [file.range]
 
 
 async def test_only_the_whole_blob_stays_wanted_when_its_reader_leaves(file: BlobFile) -> None:
     """An upload causes no fetch."""
-    with file.cursor(Reading.CLIENT, SPAN), file.cursor(Reading.UPLOAD, FOOTER):
-        assert file.wanted() == [SPAN]
-    assert not file.wanted()
-    with file.cursor(Reading.CLIENT, file.range, is_whole=True):
+    with file.window.cursor(Reading.CLIENT, SPAN), file.window.cursor(Reading.UPLOAD, FOOTER):
+        assert file.window.wanted() == [SPAN]
+    assert not file.window.wanted()
+    with file.window.cursor(Reading.CLIENT, file.range, is_whole=True):
         pass
-    assert file.wanted() == [file.range]
+    assert file.window.wanted() == [file.range]
 
 
 async def test_a_claim_is_exclusive_and_ends_at_its_segment(file: BlobFile) -> None:
@@ -121,7 +122,7 @@ async def test_other_hashes_are_refused_for_pieces_that_are_here_only(file: Blob
 
 
 async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(file: BlobFile) -> None:
-    with file.downloading():
+    with file.window.downloading():
         reading = start_thread(read_now, file, None, 30)
         await asyncio.gather(*(fill(file, DATA, each.range) for each in file.layout.segments[::-1]))
         await file.run(file.verify)
@@ -140,10 +141,10 @@ async def test_only_a_reader_of_the_whole_waits_for_the_digest(file: BlobFile) -
 async def test_untrusted_bytes_reach_peers_at_once_and_clients_after_the_digest(
     file: BlobFile,
 ) -> None:
-    file.distrust()
+    file.pieces.distrust()
     await fill(file, DATA, SPAN)
     assert read_now(file, SPAN) == b""
-    with file.cursor(Reading.UPLOAD, SPAN) as upload:
+    with file.window.cursor(Reading.UPLOAD, SPAN) as upload:
         assert read_on(file, upload) == DATA[: SPAN.stop]
     await fill(file, DATA)
     assert read_now(file, SPAN) == DATA[: SPAN.stop]
@@ -152,13 +153,13 @@ async def test_untrusted_bytes_reach_peers_at_once_and_clients_after_the_digest(
 async def test_a_waiting_read_ends_with_its_cursor_its_download_or_the_first_error(
     file: BlobFile,
 ) -> None:
-    with file.downloading(), file.cursor(Reading.CLIENT, SPAN) as cursor:
+    with file.window.downloading(), file.window.cursor(Reading.CLIENT, SPAN) as cursor:
         reading = start_thread(read_on, file, cursor, 600)
     assert await reading == b""
-    with file.downloading():
+    with file.window.downloading():
         reading = start_thread(read_now, file, SPAN, 600)
     assert await reading == b""
-    with file.downloading():
+    with file.window.downloading():
         reading = start_thread(read_now, file, SPAN, 600)
         file.fail(Unavailable("first"))
         file.fail(Unavailable("second"))
@@ -237,12 +238,12 @@ class BlobFileMachine(RuleBasedStateMachine):
         if kind is Reading.FETCH and len(self.cursors) > 1:
             return  # a window holds four segments
         wanted = ByteRange(run.start, len(DATA)) if is_whole else run
-        self.cursors.append(self.file.cursor(kind, wanted, is_whole=is_whole))
+        self.cursors.append(self.file.window.cursor(kind, wanted, is_whole=is_whole))
 
     @precondition(lambda self: self.cursors)
     @rule(pick=picks)
     def close_cursor(self, pick: int) -> None:
-        self.file.close_cursor(self.cursors.pop(pick % len(self.cursors)))
+        self.file.window.close_cursor(self.cursors.pop(pick % len(self.cursors)))
 
     @precondition(lambda self: self.cursors and not self.file.error)
     @rule(pick=picks)
@@ -275,7 +276,7 @@ class BlobFileMachine(RuleBasedStateMachine):
     def fetch(self, run: ByteRange) -> None:
         with suppress(DigestMismatch):
             self.runner.run(fill(self.file, bytes(self.model), run))
-        for each in self.file.have():
+        for each in self.file.pieces.here():
             self.written.add(each)
 
     def note_written(self, run: ByteRange, data: memoryview) -> None:
@@ -289,9 +290,14 @@ class BlobFileMachine(RuleBasedStateMachine):
 
     @invariant()
     def no_byte_has_two_owners_and_all_have_space(self) -> None:
-        owned = [*self.file.have(), *(ByteRange(w.offset, w.run.stop) for w in self.writers)]
-        assert sum(each.length for each in owned) == IntervalSet(owned).total <= self.file.allotted
-        assert self.cache.used == self.file.allotted <= (self.cache.limit or len(DATA))
+        owned = [*self.file.pieces.here(), *(ByteRange(w.offset, w.run.stop) for w in self.writers)]
+        assert (
+            sum(each.length for each in owned)
+            == IntervalSet(owned).total
+            <= self.file.window.allotted
+        )
+        self.file.window.check()
+        assert self.cache.used == self.file.window.allotted <= (self.cache.limit or len(DATA))
 
     @invariant()
     def only_the_right_bytes_are_verified(self) -> None:

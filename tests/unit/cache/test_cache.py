@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cache.blob_file import MIN_WINDOW, BlobFile
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
@@ -104,8 +105,8 @@ async def test_concurrent_claims_never_exceed_the_limit(cache: BlobCache) -> Non
         claims = (file.claim(each.range) for file in files for each in file.layout.segments)
         writers = list(filter(None, await asyncio.gather(*claims)))
         assert sum(each.left for each in writers) <= cache.used <= 12 * MIB
-        assert cache.used == sum(file.allotted for file in files)
-        assert any(file.is_windowed for file in files)
+        assert cache.used == sum(file.window.allotted for file in files)
+        assert any(file.window.is_sliding for file in files)
 
 
 async def test_concurrent_claims_of_one_blob_take_its_size_once(cache: BlobCache) -> None:
@@ -229,7 +230,7 @@ async def test_a_blob_that_cannot_fit_beside_the_pinned_ones_is_windowed_from_it
     cache.resize(8 * MIB)
     await cache.pin(await ingest(cache, DATA), pinned=True)
     async with creating(cache, content(6 * MIB)) as file:
-        assert file.is_windowed
+        assert file.window.is_sliding
 
 
 async def test_the_metrics_follow_the_cache_and_a_duplicate_is_no_eviction(
@@ -272,7 +273,7 @@ async def test_a_partial_blob_is_resumed_for_its_origin_only(cache: BlobCache) -
     assert await cache.open(DIGEST, [ELSEWHERE]) is None
     async with opened(cache, DIGEST) as file:
         assert await cache.open(DIGEST, [ELSEWHERE]) is None
-        assert list(file.have()) == [FIRST]
+        assert list(file.pieces.here()) == [FIRST]
         await complete(cache, file, DATA)
     assert await read_back(cache, DIGEST) == DATA
 
@@ -299,7 +300,7 @@ async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -
 
 async def test_untrusted_pieces_are_not_resumed(cache: BlobCache) -> None:
     async with creating(cache, DATA) as file:
-        file.distrust()
+        file.pieces.distrust()
         await fill(file, DATA, FIRST)
     assert not cache.has_any(DIGEST)
 

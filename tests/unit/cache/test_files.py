@@ -79,17 +79,17 @@ async def test_a_partial_blob_is_resumed_after_a_restart(root: Path, is_released
     async with make_cache(root) as cache:
         assert await cache.open(DIGEST, [ELSEWHERE]) is None
         async with opened(cache, DIGEST) as file:
-            assert list(file.have()) == [FIRST, footer]
+            assert list(file.pieces.here()) == [FIRST, footer]
             await complete(cache, file, DATA)
             assert read_now(file) == DATA
 
 
 async def test_untrusted_pieces_do_not_survive_a_kill(root: Path) -> None:
     async with make_cache(root) as killed, creating(killed, DATA) as file:
-        file.distrust()
+        file.pieces.distrust()
         await fill(file, DATA, FIRST)
         async with make_cache(root) as cache, opened(cache, DIGEST) as resumed:
-            assert not resumed.have()
+            assert not resumed.pieces.here()
 
 
 async def test_origins_survive_eviction_and_a_restart(root: Path) -> None:

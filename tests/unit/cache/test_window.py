@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cache.blob_file import BlobFile, Reading, WrongPiece
+from eagle_node.cache.blob_file import BlobFile, WrongPiece
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import DigestMismatch, NoSpace
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
@@ -64,7 +65,7 @@ async def test_a_blob_of_three_times_the_cache_arrives_verified_and_is_fetched_o
 
 
 async def test_wrong_bytes_in_a_window_never_end_cleanly(file: BlobFile) -> None:
-    with file.cursor(Reading.CLIENT, file.range, is_whole=True) as cursor:
+    with file.window.cursor(Reading.CLIENT, file.range, is_whole=True) as cursor:
         with pytest.raises(DigestMismatch):
             async with feeding(file, b"x" + DATA[1:]):
                 await file.run(read_on, file, cursor, PATIENCE_S)
@@ -83,9 +84,9 @@ async def test_readers_at_several_places_all_get_their_bytes(file: BlobFile) -> 
 async def test_readers_that_stall_hold_up_no_other(file: BlobFile) -> None:
     with ExitStack() as stalled:
         for start in range(4 * MIB, 7 * MIB, WINDOW // 8):
-            stalled.enter_context(file.cursor(Reading.CLIENT, ByteRange(start, file.size)))
+            stalled.enter_context(file.window.cursor(Reading.CLIENT, ByteRange(start, file.size)))
         async with feeding(file, DATA):
-            await until(lambda: not file.needed(file.range), what="their bytes")
+            await until(lambda: not file.window.needed(file.range), what="their bytes")
             assert await read(file, ByteRange(0, MIB)) == DATA[:MIB]
 
 
@@ -93,7 +94,7 @@ async def test_bytes_that_a_whole_reader_has_skipped_are_fetched_for_the_digest(
     file: BlobFile,
 ) -> None:
     """It has got them from another file, before this one became a window."""
-    with file.cursor(Reading.CLIENT, ByteRange(6 * MIB, file.size), is_whole=True) as cursor:
+    with file.window.cursor(Reading.CLIENT, ByteRange(6 * MIB, file.size), is_whole=True) as cursor:
         async with feeding(file, DATA):
             assert await file.run(read_on, file, cursor, PATIENCE_S) == DATA[6 * MIB :]
 
@@ -101,7 +102,7 @@ async def test_bytes_that_a_whole_reader_has_skipped_are_fetched_for_the_digest(
 async def test_a_later_reader_gets_no_other_bytes_than_the_digest_has_seen(file: BlobFile) -> None:
     async with feeding(file, DATA):
         await read(file, ByteRange(0, 3 * WINDOW))
-    with file.cursor(Reading.CLIENT, file.range, is_whole=True), pytest.raises(WrongPiece):
+    with file.window.cursor(Reading.CLIENT, file.range, is_whole=True), pytest.raises(WrongPiece):
         await fill(file, b"x" + DATA[1:])
 
 
@@ -110,15 +111,15 @@ async def test_a_window_waits_once_for_an_upload_that_stalls(root: Path) -> None
     cache = make_cache(root, limit=LIMIT, peer_wait_s=wait_s)
     began = monotonic()
     async with cache, creating(cache, DATA) as file, feeding(file, DATA):
-        with file.cursor(Reading.UPLOAD, ByteRange(0, MIB)):
+        with file.window.cursor(Reading.UPLOAD, ByteRange(0, MIB)):
             assert await read(file) == DATA
     assert wait_s <= monotonic() - began < 12 * wait_s
 
 
 async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: BlobFile) -> None:
     with (
-        file.cursor(Reading.FETCH, file.range, is_whole=True),
-        file.cursor(Reading.UPLOAD, file.range) as upload,
+        file.window.cursor(Reading.FETCH, file.range, is_whole=True),
+        file.window.cursor(Reading.UPLOAD, file.range) as upload,
     ):
         async with feeding(file, DATA):
             assert await file.run(read_on, file, upload, PATIENCE_S) == DATA
@@ -129,14 +130,14 @@ async def test_a_window_skips_what_a_peer_that_asks_again_has_already(file: Blob
     """The peer has lost two runs of an earlier pass, and requests nothing in between."""
 
     async def upload(wanted: ByteRange) -> bytes:
-        with file.cursor(Reading.UPLOAD, wanted) as cursor:
+        with file.window.cursor(Reading.UPLOAD, wanted) as cursor:
             return await file.run(read_on, file, cursor, PATIENCE_S)
 
     earlier = ByteRange(0, 10 * MIB)
     async with feeding(file, DATA):
-        with file.cursor(Reading.FETCH, earlier):
+        with file.window.cursor(Reading.FETCH, earlier):
             await upload(earlier)
-        with file.cursor(Reading.FETCH, earlier):
+        with file.window.cursor(Reading.FETCH, earlier):
             for lost in (ByteRange(0, MIB), ByteRange(5 * MIB, 6 * MIB)):
                 assert len(await upload(lost)) == lost.length
 
@@ -147,7 +148,7 @@ async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: Bl
         assert cache.is_kept(file)
         async with feeding(file, DATA):
             assert await read(file) == DATA
-        assert file.is_windowed
+        assert file.window.is_sliding
         assert cache.used <= cache.limit
         await cache.commit(file)
     assert not cache.has_any(file.digest)
@@ -159,12 +160,12 @@ async def test_a_seeders_blob_that_becomes_a_window_follows_the_uploads_so_far(
     cache.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
         with (
-            file.cursor(Reading.FETCH, file.range, is_whole=True),
-            file.cursor(Reading.UPLOAD, file.range) as upload,
+            file.window.cursor(Reading.FETCH, file.range, is_whole=True),
+            file.window.cursor(Reading.UPLOAD, file.range) as upload,
         ):
             await fill(file, DATA, ByteRange(0, 4 * MIB))
             start = await file.run(read_on, file, upload)
-            assert (len(start), file.is_windowed) == (4 * MIB, False)
+            assert (len(start), file.window.is_sliding) == (4 * MIB, False)
             async with feeding(file, DATA):
                 assert start + await file.run(read_on, file, upload, PATIENCE_S) == DATA
 
@@ -176,11 +177,11 @@ async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
     cache.resize(13 * MIB)
     other = content(6 * MIB, 1)
     async with creating(cache, DATA) as first:
-        with first.cursor(Reading.CLIENT, first.range, is_whole=True) as cursor:
+        with first.window.cursor(Reading.CLIENT, first.range, is_whole=True) as cursor:
             await fill(first, DATA, ByteRange(0, 12 * MIB))
             start = await first.run(read_on, first, cursor)
             async with creating(cache, other) as second, feeding(second, other):
-                assert first.is_windowed
+                assert first.window.is_sliding
                 assert len(open_files(root)) == 4
                 assert await read(second) == other
                 assert cache.used <= cache.limit
@@ -191,7 +192,7 @@ async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
 async def test_untrusted_bytes_get_no_window(cache: BlobCache) -> None:
     """No client may read them before the digest, so the window would never move."""
     async with creating(cache, DATA) as file:
-        file.distrust()
+        file.pieces.distrust()
         cache.resize(LIMIT)
         with pytest.raises(NoSpace, match="--cache-size"):
             await fill(file, DATA)

@@ -254,7 +254,7 @@ async def test_a_range_of_untrusted_bytes_is_forwarded(start: Start) -> None:
     proxy = await start(origin)
     proxy.node.origins.add(DATA, hold_at=0)
     with await proxy.node.open(BLOB) as opened:
-        opened.file.distrust()
+        opened.file.pieces.distrust()
         assert (await proxy.get(PATH, Range="bytes=0-1")).body == DATA
     assert proxy.origin.requests[-1].headers["Range"] == "bytes=0-1"
 
@@ -265,7 +265,7 @@ async def test_a_disconnect_ends_the_wish_for_a_range(proxy: RunningProxy) -> No
     async with proxy.client.get(proxy.url + PATH, headers={"Range": "bytes=1-"}) as answer:
         assert await answer.content.readexactly(1000) == DATA[1:1001]
         file = (await proxy.node.download(BLOB)).file
-    await until(lambda: not file.wanted())
+    await until(lambda: not file.window.wanted())
 
 
 async def test_a_disconnect_during_a_blocked_write_releases_the_blob(proxy: RunningProxy) -> None:

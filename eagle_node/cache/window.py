@@ -1,0 +1,394 @@
+"""Which bytes of one open blob are wanted, and which have space. It does no I/O.
+
+Readers have **cursors**, which say what is wanted. The **window** is the space of the blob. Mostly
+it grows to the blob's size. If it stays smaller, sources keep a little ahead of the cursors, and
+the pieces behind them are punched out of the file.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Self
+
+from eagle_node.cache.pieces import Pieces
+from eagle_node.common.ranges import ByteRange, IntervalSet
+
+MIN_WINDOW = 2 << 20
+"""Bytes of the smallest window."""
+
+
+class Reading(enum.Enum):
+    """What a cursor is for."""
+
+    CLIENT = enum.auto()
+    """A client of this node reads. Its bytes are fetched."""
+    FETCH = enum.auto()
+    """Another node waits for roots. Its bytes are fetched; in a window, uploads advance it."""
+    UPLOAD = enum.auto()
+    """A peer reads. It gets what is here or on its way, and causes no fetch."""
+
+
+class Cursor:
+    """A reader's position in its range; a context manager. `Window.cursor` makes it."""
+
+    def __init__(self, window: Window, kind: Reading, wanted: ByteRange, is_whole: bool) -> None:
+        self._window = window
+        self.kind = kind
+        self.offset = wanted.start
+        self.stop = wanted.stop
+        self.is_whole = is_whole
+        """Whether it wants the whole blob. A client then gets the last byte once it is verified."""
+        self.is_open = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._window.close_cursor(self)
+
+    @property
+    def unread(self) -> ByteRange:
+        """The bytes from its position on."""
+        return ByteRange(self.offset, self.stop)
+
+
+class Window:
+    """The cursors and the space of the blob that has ``pieces``. Any thread may use it.
+
+    It has ``allotted`` bytes of the cache, and may get up to ``max_bytes``. It calls ``on_change``
+    when other bytes are wanted, or may be fetched.
+    """
+
+    def __init__(
+        self, pieces: Pieces, *, allotted: int, max_bytes: int, on_change: Callable[[], None]
+    ) -> None:
+        self._pieces = pieces
+        self._lock = pieces.lock
+        self._layout = pieces.layout
+        self._size = pieces.layout.size
+        self._on_change = on_change
+        self._cursors: list[Cursor] = []
+        self._downloads = 0
+        self._is_all_wanted = False
+        self._allotted = allotted
+        self._max_bytes = max_bytes
+        self._uploaded = IntervalSet()
+
+    # Cursors
+
+    def cursor(self, kind: Reading, wanted: ByteRange, *, is_whole: bool = False) -> Cursor:
+        """A new cursor at the start of ``wanted``."""
+        cursor = Cursor(self, kind, wanted, is_whole)
+        with self._lock:
+            self._cursors.append(cursor)
+            self._is_all_wanted |= is_whole and not self._pieces.is_verified
+            self._follow_uploads()
+        if kind is not Reading.UPLOAD or self.is_sliding:
+            self._on_change()
+        return cursor
+
+    def close_cursor(self, cursor: Cursor) -> None:
+        """End a cursor. A read that waits for it returns."""
+        with self._lock:
+            self._cursors.remove(cursor)
+            cursor.is_open = False
+            self._pieces.wake()
+        if cursor.kind is not Reading.UPLOAD or self.is_sliding:
+            self._on_change()
+
+    def advance(self, cursor: Cursor, count: int) -> None:
+        """Move ``cursor`` over bytes that its reader has got."""
+        with self._lock:
+            passed = ByteRange(cursor.offset, cursor.offset + count)
+            cursor.offset = passed.stop
+            if cursor.kind is Reading.UPLOAD and (self.is_sliding or not self._pieces.is_verified):
+                self._uploaded.add(passed)
+                self._follow_uploads()
+        if self.is_sliding:
+            self._on_change()
+
+    def readable_end(self, cursor: Cursor) -> int:
+        """Up to where ``cursor`` may read now."""
+        pieces = self._pieces
+        end = min(pieces.end_of(cursor.offset), cursor.stop)
+        if cursor.kind is not Reading.CLIENT or pieces.is_verified:
+            return end
+        if not pieces.is_trusted:
+            return cursor.offset
+        return min(end, self._size - 1) if cursor.is_whole else end
+
+    def lacks(self, cursor: Cursor) -> bool:
+        """Whether ``cursor`` needs a download to come to its end."""
+        is_incomplete = self._pieces.end_of(cursor.offset) < cursor.stop
+        return is_incomplete or (cursor.is_whole and not self._pieces.is_verified)
+
+    @property
+    def has_fetch_cursors(self) -> bool:
+        """Whether another node waits for roots."""
+        with self._lock:
+            return any(each.kind is Reading.FETCH for each in self._cursors)
+
+    # What is wanted
+
+    def want_all(self, is_wanted: bool = True) -> None:
+        """Have all pieces fetched, also after the readers have left, unless the window slides."""
+        self._is_all_wanted = is_wanted
+        self._on_change()
+
+    @property
+    def wants_all(self) -> bool:
+        """Whether the whole blob is being fetched."""
+        with self._lock:
+            return bool(self._whole_from())
+
+    def wanted_of_whole(self) -> list[ByteRange]:
+        """What is missing of a blob that is wanted whole, in order."""
+        with self._lock:
+            starts = self._whole_from()
+            return self._pieces.missing(ByteRange(starts[0], self._size)) if starts else []
+
+    def wanted_ranges(self) -> list[ByteRange]:
+        """The next missing run of each cursor that wants a range, or a repair."""
+        with self._lock:
+            is_verified = self._pieces.is_verified
+            cursors = [each for each in self._fetching() if is_verified or not each.is_whole]
+            return self._next_runs([cursor.unread for cursor in cursors])
+
+    def wanted(self) -> list[ByteRange]:
+        """The next missing run of each cursor and of the whole; ranges first."""
+        with self._lock:
+            whole = self._next_runs([ByteRange(start, self._size) for start in self._whole_from()])
+            return list(dict.fromkeys([*self.wanted_ranges(), *whole]))
+
+    def next_wanted(self, run: ByteRange) -> ByteRange | None:
+        """The first pieces of ``run`` that are wanted and missing, claimed or not."""
+        with self._lock:
+            wanted = self._wanted_bytes().within(run)
+            return next((gap for each in wanted for gap in self._pieces.missing(each)), None)
+
+    def needed(self, run: ByteRange) -> list[ByteRange]:
+        """The pieces of ``run`` that a source should claim now."""
+        with self._lock:
+            wanted = self._zones() if self.is_sliding else self._wanted_bytes()
+            return [part for each in wanted.within(run) for part in self._pieces.unclaimed(each)]
+
+    def is_needed(self, offset: int) -> bool:
+        """Whether the piece at ``offset`` is wanted, missing and not claimed."""
+        byte = ByteRange(offset, offset + 1)
+        with self._lock:
+            return self._wanted_bytes().covers(byte) and bool(self._pieces.unclaimed(byte))
+
+    def is_coming(self, run: ByteRange) -> bool:
+        """Whether all of ``run`` is here, or is being fetched."""
+        with self._lock:
+            fetched = [*self._wanted_bytes(), *self._pieces.claimed()] if self._downloads else []
+            missing = self._pieces.missing(self._layout.aligned(run))
+            return all(map(IntervalSet(fetched).covers, missing))
+
+    @property
+    def is_waited_for(self) -> bool:
+        """Whether its sources are behind. They are not if a full window waits for its readers."""
+        with self._lock:
+            if not self.is_sliding:
+                return self.wants_all or bool(self.wanted())
+            return any(
+                each.unread.length and self.readable_end(each) <= each.offset
+                for each in self._fetching()
+            )
+
+    @contextmanager
+    def downloading(self) -> Iterator[None]:
+        """A download runs during the block, so readers wait for missing pieces."""
+        with self._lock:
+            self._downloads += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._downloads -= 1
+                self._pieces.wake()
+            self._on_change()
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a download runs."""
+        return self._downloads > 0
+
+    def _fetching(self) -> list[Cursor]:
+        """The cursors whose bytes are fetched. The digest has one if clients have passed it."""
+        cursors = [each for each in self._cursors if each.kind is not Reading.UPLOAD]
+        if self.is_sliding and not self._pieces.is_verified:
+            gap = self._pieces.end_of(self._pieces.digested)
+            if any(c.kind is Reading.CLIENT and c.is_whole and c.offset > gap for c in cursors):
+                cursors.append(Cursor(self, Reading.CLIENT, ByteRange(gap, self._size), True))
+        return cursors
+
+    def _wanted_bytes(self) -> IntervalSet:
+        unread = (each.unread for each in self._fetching() if each.unread.length)
+        whole = (ByteRange(start, self._size) for start in self._whole_from())
+        return IntervalSet([*map(self._layout.aligned, unread), *whole])
+
+    def _whole_from(self) -> list[int]:
+        """The offsets from which all of the blob is wanted, ascending."""
+        if self._pieces.is_verified:
+            return []
+        if not self.is_sliding:
+            return [0] if self._is_all_wanted else []
+        offsets = (each.offset for each in self._fetching() if each.is_whole)
+        return sorted({offset - offset % self._layout.piece_size for offset in offsets})
+
+    def _next_runs(self, ranges: list[ByteRange]) -> list[ByteRange]:
+        gaps = (self._pieces.missing(self._layout.aligned(each)) for each in ranges if each.length)
+        return list(dict.fromkeys(each[0] for each in gaps if each))
+
+    # Space
+
+    @property
+    def is_sliding(self) -> bool:
+        """Whether it stays smaller than the blob."""
+        return self._max_bytes < self._size
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it slides, and nobody reads."""
+        return self.is_sliding and not self._cursors
+
+    @property
+    def allotted(self) -> int:
+        """Bytes of the cache that it takes."""
+        return self._allotted
+
+    @property
+    def max_growth(self) -> int:
+        """Bytes that it may still get."""
+        return max(0, self._max_bytes - self._allotted)
+
+    @property
+    def can_hold_segments(self) -> bool:
+        """Whether it may have room for the segments that peers wait for."""
+        return not self.is_sliding or self._max_bytes >= self.segments_size
+
+    @property
+    def segments_size(self) -> int:
+        """Bytes of the four segments that a seeder needs: one that arrives, others that leave."""
+        return 4 * self._layout.at(self._size // 2).length if self._size else 0
+
+    def seen(self) -> IntervalSet:
+        """The bytes that are here, or have passed through."""
+        with self._lock:
+            found = self._pieces.here()
+            if self.is_sliding:
+                found.add(ByteRange(0, self._pieces.digested))
+            return found
+
+    def claimable(self, wanted: ByteRange) -> ByteRange | None:
+        """The start of ``wanted``, as far as it is missing, unclaimed, and near a cursor."""
+        with self._lock:
+            stop = min(wanted.stop, self._layout.at(wanted.start).stop)
+            if self.is_sliding:
+                stop = min(stop, self._zones().end_of(wanted.start))
+            runs = self._pieces.unclaimed(ByteRange(wanted.start, stop))
+        return runs[0] if runs and runs[0].start == wanted.start else None
+
+    def shortfall(self, count: int = 0) -> int:
+        """Bytes of space that it lacks for ``count`` more; 0 or less if they fit."""
+        return self._pieces.stored_bytes + count - min(self._allotted, self._max_bytes)
+
+    def grow(self, count: int) -> None:
+        """The cache has given it ``count`` more bytes."""
+        self._allotted += count
+
+    def size_without(self, count: int) -> int:
+        """Its size once it has given back as many of ``count`` bytes as it can spare."""
+        pieces = self._pieces
+        if not pieces.is_trusted or (pieces.is_verified and not self.is_sliding):
+            return self._allotted
+        return min(self._allotted, max(self._allotted - count, self.segments_size, MIN_WINDOW))
+
+    def limit(self, max_bytes: int) -> None:
+        """It slides from now on, with at most ``max_bytes``."""
+        with self._lock:
+            self._max_bytes = min(self._max_bytes, max_bytes)
+            self._follow_uploads()
+        self._on_change()
+
+    def release_space(self) -> None:
+        """Stop counting the space beyond its limit, as far as that is empty."""
+        self._allotted = min(self._allotted, max(self._max_bytes, self._pieces.stored_bytes))
+
+    def claim_to_punch(self, count: int, *, waits_for_uploads: bool) -> ByteRange | None:
+        """Claim about ``count`` bytes that are here, and that no cursor needs soon."""
+        with self._lock:
+            kept = self._kept(waits_for_uploads=waits_for_uploads)
+            run = next((gap for here in self._pieces.here() for gap in kept.gaps(here)), None)
+            if run is None:
+                return None
+            run = self._layout.aligned(ByteRange(run.start, min(run.stop, run.start + count)))
+            self._pieces.claim(run)
+            self._uploaded.discard(run)
+            return run
+
+    def check(self) -> None:
+        """Assert that all pieces have space, and that the cursors are open and within the blob."""
+        with self._lock:
+            self._pieces.check()
+            assert self._pieces.stored_bytes <= self._allotted
+            for each in self._cursors:
+                assert each.is_open
+                assert 0 <= each.offset <= each.stop <= self._size
+
+    def _zones(self) -> IntervalSet:
+        """The bytes just ahead of the cursors. They are fetched, and not punched.
+
+        They leave a quarter of the window free, so readers that stall hold up no other.
+        """
+        cursors = [each for each in self._fetching() if each.unread.length]
+        ahead = self._max_bytes // 2
+        while True:
+            zones = IntervalSet(self._zone(each, ahead) for each in cursors)
+            if 4 * zones.total <= 3 * self._max_bytes or ahead <= self._layout.piece_size:
+                return zones
+            ahead //= 2
+
+    def _zone(self, cursor: Cursor, ahead: int) -> ByteRange:
+        stop = cursor.offset + ahead
+        if cursor.kind is Reading.FETCH:  # its root needs the whole segment
+            stop = max(stop, self._layout.at(cursor.offset).stop)
+        return self._layout.aligned(ByteRange(cursor.offset, min(stop, cursor.stop)))
+
+    def _kept(self, *, waits_for_uploads: bool) -> IntervalSet:
+        """The bytes that are not punched. An upload that has lost a piece is not waited for."""
+        pieces = self._pieces
+        kept = self._zones()
+        if not pieces.is_verified:
+            kept.add(ByteRange(pieces.digested, pieces.end_of(pieces.digested)))
+        if waits_for_uploads:
+            for each in self._cursors:
+                if each.kind is Reading.UPLOAD and pieces.end_of(each.offset) > each.offset:
+                    kept.add(self._layout.aligned(ByteRange(each.offset, self._size)))
+        return kept
+
+    def _follow_uploads(self) -> None:
+        if not self.is_sliding:
+            return
+        fetches = [each for each in self._cursors if each.kind is Reading.FETCH]
+        for cursor in fetches:
+            cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
+        uploads = [c.offset for c in self._cursors if c.kind is Reading.UPLOAD and c.unread.length]
+        for offset in uploads:
+            if self._pieces.end_of(offset) == offset and self._zones().end_of(offset) == offset:
+                self._skip_to(offset, fetches, uploads)
+
+    def _skip_to(self, offset: int, fetches: list[Cursor], uploads: list[int]) -> None:
+        """An upload waits at ``offset``, beyond all zones: its peer has the bytes before it.
+
+        The nearest cursor moves there, unless those bytes are being uploaded or lack their roots.
+        """
+        behind = (each for each in fetches if each.offset < offset < each.stop)
+        if (cursor := max(behind, key=lambda each: each.offset, default=None)) is None:
+            return
+        is_uploading = any(cursor.offset <= each < offset for each in uploads)
+        if not is_uploading and self._pieces.has_hashes(ByteRange(cursor.offset, offset)):
+            cursor.offset = offset
