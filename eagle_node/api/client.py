@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from copy import copy
+from pathlib import Path
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -18,6 +19,7 @@ from eagle_node.api import schema
 from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.schema import PreheatJob
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
+from eagle_node.common.local_sockets import socket_name
 from eagle_node.common.net import error_text, new_session
 
 D = TypeVar("D", bound=Struct)
@@ -59,11 +61,21 @@ class ApiClient:
 
     Every call raises `NoAnswer` when no node answers within ``timeout_s``, and `ApiRefused` when
     it answers an error. With ``read_only``, what would change something raises `UsageError`.
+    With ``socket``, requests go to that Unix socket, and ``url`` only names the node.
     """
 
     def __init__(
-        self, url: str, *, timeout_s: float = 5.0, token: str | None = None, read_only: bool = False
+        self,
+        url: str,
+        *,
+        timeout_s: float = 5.0,
+        token: str | None = None,
+        socket: Path | None = None,
+        read_only: bool = False,
+        why_read_only: str = "--read-only",
     ) -> None:
+        self._socket = socket
+        self._why_read_only = why_read_only
         self.url = url.rstrip("/")
         self.read_only = read_only
         self._timeout_s = timeout_s
@@ -76,11 +88,20 @@ class ApiClient:
         return other
 
     async def __aenter__(self) -> Self:
-        self._session = new_session(headers=self._headers)
+        self._resources = AsyncExitStack()
+        connector = None
+        if self._socket is not None:
+            try:
+                name = self._resources.enter_context(socket_name(self._socket))
+            except OSError as error:
+                raise NoAnswer(f"no node answers at {self._socket}: {error.strerror}") from error
+            connector = aiohttp.UnixConnector(name)
+        self._session = new_session(connector, headers=self._headers)
+        self._resources.push_async_callback(self._session.close)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._session.close()
+        await self._resources.aclose()
 
     async def status(self) -> schema.Status:
         """The node's identity, cluster, traffic, cache and problems."""
@@ -249,7 +270,7 @@ class ApiClient:
     async def _post(self, path: str, body: object, kind: type[D], *, waits: bool = False) -> D:
         """A request that ``waits`` has no timeout."""
         if self.read_only:
-            raise UsageError("nothing can be changed here (--read-only)")
+            raise UsageError(f"nothing can be changed here ({self._why_read_only})")
         json = msgspec.to_builtins(body)
         return await self._request(path, kind, "POST", also=202, waits=waits, json=json)
 
@@ -272,7 +293,8 @@ class ApiClient:
                 status = response.status
                 body = await response.read()
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise NoAnswer(f"no node answers at {self.url}: {error_text(error)}") from error
+            where = f"{self.url} ({self._socket})" if self._socket else self.url
+            raise NoAnswer(f"no node answers at {where}: {error_text(error)}") from error
         try:
             if status not in (200, also):
                 raise self._refusal(path, status, body)

@@ -81,6 +81,13 @@ class Route(Struct, frozen=True):
 
 PUBLIC_PATHS = ("/healthz", "/readyz", "/metrics")
 """They need no token, and ``--metrics-listen`` serves them."""
+SUMMARY_PATHS = (
+    *("/v1/openapi.json", "/v1/status", "/v1/members", "/v1/cluster"),
+    *("/v1/transfers", "/v1/history", "/v1/settings"),
+)
+"""Every user of the host may read them, without private names."""
+SOCKET_FILE = "api.sock"
+"""The API's Unix socket in the data directory."""
 NODE_PREFIX = "/v1/nodes/{node}"
 """Before the path of any route, it forwards the request to another node."""
 ROUTES = (
@@ -189,7 +196,7 @@ _REQUEST_ID = {
 _ERRORS = {
     400: "The request is invalid.",
     401: "The token is missing or wrong.",
-    403: "The request is cross-origin, or its Host is not allowed.",
+    403: "The caller needs the Unix socket or a token, or the request is cross-origin.",
     404: "Not found.",
     409: "The request conflicts with the current state.",
     415: "The body is not application/json.",

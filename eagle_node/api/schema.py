@@ -295,6 +295,9 @@ class Status(Struct, frozen=True, kw_only=True):
     ] = None
     kept: tuple[KeptImage, ...] = ()
     problems: Annotated[tuple[NodeProblem, ...], about("Errors first; none when all is well.")] = ()
+    restricted: Annotated[
+        bool, about("Whether private names are left out, because the caller may not see them.")
+    ] = False
 
 
 class Health(Struct, frozen=True, kw_only=True):

@@ -1,14 +1,13 @@
 """Handlers and access control of the control API. Errors are problem documents (RFC 9457).
 
-With a token, callers must send it. Without one, the API listens on loopback and allows every local
-process, but no cross-origin request of a browser (`common.http_server`).
+`api.access` says what a caller may do. No cross-origin request of a browser is allowed
+(`common.http_server`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import gzip
-import hmac
 import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
@@ -23,11 +22,12 @@ from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, h
 from msgspec import Struct
 from yarl import URL
 
+from eagle_node.api.access import Access, AccessPolicy, public_problem, without_names
 from eagle_node.api.events import EventLog
 from eagle_node.api.routes import (
     NODE_PREFIX,
-    PUBLIC_PATHS,
     ROUTES,
+    SOCKET_FILE,
     EventQuery,
     Route,
     openapi_document,
@@ -45,8 +45,15 @@ log = logging.getLogger(__name__)
 Q = TypeVar("Q", bound=Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 RouteHandler = Callable[[Route, web.Request], Awaitable[web.StreamResponse]]
-Token = Callable[[], str | None]
-"""Returns the token that callers must send now; None if they need none."""
+_NEEDS_TOKEN = (
+    "this API needs the token in the node's --api-token-file: run the command as root on its host, "
+    "give it --api-token-file (EAGLE_NODE_API_TOKEN_FILE), or send the header Authorization: "
+    "Bearer TOKEN"
+)
+_NEEDS_ROOT = (
+    "this needs root: run the command with sudo, or as the node's user; programs use the socket "
+    f"{SOCKET_FILE} in the node's data directory"
+)
 _EVENT_STREAM = "text/event-stream"
 _PROBLEM = "application/problem+json"
 _MAX_BODY_BYTES = 64 * 1024
@@ -69,7 +76,7 @@ class ApiError(EagleError):
 
 
 def build_api(
-    node: Any, metrics: Metrics, events: EventLog, *, token: Token, ask_node: RouteHandler
+    node: Any, metrics: Metrics, events: EventLog, *, policy: AccessPolicy, ask_node: RouteHandler
 ) -> web.Application:
     """The aiohttp application of the control API; ``ask_node`` answers ``/v1/nodes/…``.
 
@@ -89,15 +96,17 @@ def build_api(
 
     handlers: dict[str, Handler] = {
         "healthz": _healthz,
-        "readyz": partial(_readyz, node, partial(_is_authorized, token=token)),
+        "readyz": partial(_readyz, node, policy),
         "metrics": partial(_metrics, metrics),
         "openapi": openapi,
         "members": members,
         "events": partial(_stream_events, events),
     }
-    app = json_app(partial(_authorize, token), _MAX_BODY_BYTES)
+    app = json_app(partial(_authorize, policy), _MAX_BODY_BYTES)
     for route in ROUTES:
-        handler = handlers.get(route.name) or partial(_answer, route, getattr(node, route.name))
+        handler = handlers.get(route.name)
+        if handler is None:
+            handler = partial(_answer, route, getattr(node, route.name), policy)
         app.router.add_route(route.method, route.path, handler)
         if route.method == "GET" and route.name != "events":
             app.router.add_route("HEAD", route.path, handler)
@@ -115,7 +124,7 @@ def build_metrics_api(node: Any, metrics: Metrics) -> web.Application:
 
     app = json_app(authorize, _MAX_BODY_BYTES)
     app.router.add_get("/healthz", _healthz)
-    app.router.add_get("/readyz", partial(_readyz, node, lambda _: False))
+    app.router.add_get("/readyz", partial(_readyz, node, AccessPolicy(anonymous=Access.HEALTH)))
     app.router.add_get("/metrics", partial(_metrics, metrics))
     return app
 
@@ -126,7 +135,9 @@ def add_forwarded_routes(app: web.Application, prefix: str, forward: RouteHandle
         app.router.add_route(route.method, prefix + route.path, partial(forward, route))
 
 
-async def _answer(route: Route, method: Callable[..., Any], request: web.Request) -> web.Response:
+async def _answer(
+    route: Route, method: Callable[..., Any], policy: AccessPolicy, request: web.Request
+) -> web.Response:
     """Answer with the document that a method of the node returns."""
     parts = request.match_info.items()
     arguments: list[Any] = [int(part) if name == "job" else part for name, part in parts]
@@ -139,6 +150,8 @@ async def _answer(route: Route, method: Callable[..., Any], request: web.Request
             known = ", ".join(route.body.__struct_fields__)
             raise UsageError(f"invalid body: {error}; the fields are {known}") from error
     document = await method(*arguments)
+    if policy.access_of(request) < Access.FULL:
+        document = without_names(document)
     response = _json(document, route.status)
     if route.status == HTTPStatus.ACCEPTED:
         response.headers[hdrs.LOCATION] = f"{request.path}/{document.id}"
@@ -162,12 +175,13 @@ async def _healthz(_: web.Request) -> web.Response:
     return _json(Health(healthy=True))
 
 
-async def _readyz(
-    node: Any, is_authorized: Callable[[web.Request], bool], request: web.Request
-) -> web.Response:
-    """Warnings name registries and images, so they need the token."""
+async def _readyz(node: Any, policy: AccessPolicy, request: web.Request) -> web.Response:
+    """`Access.HEALTH` gets no warnings, and only `Access.FULL` gets private names."""
+    access = policy.access_of(request)
     found = await node.problems()
-    shown = tuple(each for each in found if each.level == "error" or is_authorized(request))
+    if access < Access.FULL:
+        found = [public_problem(each) for each in found]
+    shown = tuple(each for each in found if each.level == "error" or access > Access.HEALTH)
     reasons = tuple(each.text for each in found if each.level == "error")
     readiness = Readiness(ready=not reasons, reasons=reasons, problems=shown)
     if readiness.ready:
@@ -297,31 +311,21 @@ def read_token(path: Path) -> str:
     return token
 
 
-async def _authorize(token: Token, request: web.Request) -> None:
-    """Check origin, content type and token."""
-    is_open = token() is None
-    names = () if is_open else None
+async def _authorize(policy: AccessPolicy, request: web.Request) -> None:
+    """Check origin, rights and content type."""
+    is_open = policy.anonymous > Access.HEALTH and not policy.is_socket
+    needs_local_name = is_open and not policy.has_token(request)
+    names = () if needs_local_name else None
     if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
-        raise ApiError(f"{why} (--api-token-file)" if is_open else why, status=403)
-    if request.path not in PUBLIC_PATHS and not _is_authorized(request, token):
-        raise ApiError(
-            "this API needs the token in the node's --api-token-file: run the command as root on "
-            "its host, give it --api-token-file (EAGLE_NODE_API_TOKEN_FILE), or send the header "
-            "Authorization: Bearer TOKEN",
-            status=401,
-            headers={hdrs.WWW_AUTHENTICATE: 'Bearer realm="eagle-node"'},
-        )
+        raise ApiError(f"{why} (--api-token-file)" if needs_local_name else why, status=403)
+    if policy.access_of(request) < Access.needed_for(request.method, request.path):
+        if policy.token() is None:
+            raise ApiError(_NEEDS_ROOT, status=403)
+        challenge: dict[str, str] = {hdrs.WWW_AUTHENTICATE: 'Bearer realm="eagle-node"'}
+        raise ApiError(_NEEDS_TOKEN, status=401, headers=challenge)
     is_routed = request.match_info.http_exception is None
     if is_routed and request.method == "POST" and request.content_type != "application/json":
         raise ApiError("the body must be application/json", status=415)
-
-
-def _is_authorized(request: web.Request, token: Token) -> bool:
-    if (expected := token()) is None:
-        return True
-    scheme, _, shown = request.headers.get(hdrs.AUTHORIZATION, "").partition(" ")
-    same = hmac.compare_digest(shown.strip().encode(errors="replace"), expected.encode())
-    return scheme.lower() == "bearer" and same
 
 
 MAX_FORWARDED_REQUESTS = 64
@@ -350,18 +354,26 @@ class Forwarder:
         self._slots = asyncio.Semaphore(MAX_FORWARDED_REQUESTS)
 
     async def forward(
-        self, route: Route, request: web.Request, base: str, *, to: str
+        self,
+        route: Route,
+        request: web.Request,
+        base: str,
+        *,
+        to: str,
+        added: Mapping[str, str] | None = None,
     ) -> web.StreamResponse:
         """Forward ``request`` to the same route of the API at the URL ``base``.
 
         The path is built from ``route``, never copied from the request. ``to`` names the target in
-        errors. Raises `NoAnswer`, or `ApiError` if too many requests are running.
+        errors. ``added`` are headers that replace the caller's. Raises `NoAnswer`, or `ApiError` if
+        too many requests are running.
         """
         if self._slots.locked():
             raise ApiError("too many requests for other nodes at a time; try again", status=503)
         url = URL(base + route.path_with(request.match_info), encoded=True)
         headers = {n: request.headers[n] for n in _REQUEST_HEADERS if n in request.headers}
         headers[REQUEST_ID_HEADER] = request_id.get()
+        headers.update(added or {})
         is_stream = _EVENT_STREAM in route.media_types
         silence_s = 3 * _KEEPALIVE_S if is_stream else None
         deadline = asyncio.get_running_loop().time() + _TIMEOUTS_S[route.method]

@@ -1,7 +1,9 @@
 """Starts the control API and webhooks, and forwards API requests between nodes.
 
-A node forwards ``/v1/nodes/NAME/…`` to the peer port of the named node, over mutual TLS. That
-node passes the request to its own control API, with the client's token.
+The API has a Unix socket for those who may steer the node, and a TCP port for all others.
+
+A node forwards ``/v1/nodes/NAME/…`` only for callers with `Access.FULL`. It sends the request to
+the peer port of the named node, over mutual TLS. That node passes it to its own TCP port.
 """
 
 from __future__ import annotations
@@ -9,12 +11,13 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
 
+from eagle_node.api.access import Access, AccessPolicy
 from eagle_node.api.routes import Route
 from eagle_node.api.server import (
     ApiError,
@@ -42,6 +45,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _PREFIX = "/control"
 """Path prefix of the control API on the peer port."""
+_AUTHORIZED = "X-Eagle-Authorized"
+"""The forwarding node has checked its caller. Release 0.2.0 does not, and drops this header."""
 _MIN_ID_PREFIX = 4
 
 
@@ -50,9 +55,9 @@ async def start_api(parts: Parts, control: NodeControl) -> None:
     config = parts.config
     if config.api_token_file is not None:
         parts.api_token = read_token(config.api_token_file)
-    elif not is_loopback(config.api_listen.host):
+    elif not is_loopback(config.api_address.host):
         raise UsageError(
-            f"the control API on {config.api_listen} needs a token: set --api-token-file, or "
+            f"the control API on {config.api_address} needs a token: set --api-token-file, or "
             "listen on loopback (--api-listen); for Prometheus use --metrics-listen"
         )
     own = await _forwarder(parts)
@@ -60,12 +65,26 @@ async def start_api(parts: Parts, control: NodeControl) -> None:
     if parts.identity is not None:
         others = await _forwarder(parts, parts.identity.ssl_context(server=False))
     ask_node = partial(_ask_node, parts, own, others)
-    app = build_api(
-        control, parts.metrics, parts.events, token=lambda: parts.api_token, ask_node=ask_node
-    )
-    await serve(parts, app, "api")
+    build = partial(build_api, control, parts.metrics, parts.events, ask_node=ask_node)
+    await serve(parts, build(policy=_port_policy(parts)), "api")
+    if parts.api_socket is not None:
+        policy = AccessPolicy(anonymous=Access.FULL, is_socket=True)
+        await _serve_at(parts, build(policy=policy), parts.api_socket, "api socket")
     if config.metrics_listen is not None:
         await serve(parts, build_metrics_api(control, parts.metrics), "metrics")
+
+
+def _port_policy(parts: Parts) -> AccessPolicy:
+    """A port that ``--api-listen`` names serves the whole API: with the token, if there is one."""
+    if parts.config.api_listen is None:
+        anonymous = Access.SUMMARY
+    elif parts.api_token is None:
+        anonymous = Access.FULL
+    else:
+        anonymous = Access.HEALTH
+    return AccessPolicy(
+        anonymous=anonymous, token=lambda: parts.api_token, own_token=parts.own_api_token
+    )
 
 
 async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatService) -> None:
@@ -91,11 +110,15 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
 
 async def serve(parts: Parts, app: web.Application, port: str) -> None:
     """Serve ``app`` at the port of this name until the node stops, with bounded connections."""
+    await _serve_at(parts, app, parts.listeners[port], port)
+
+
+async def _serve_at(parts: Parts, app: web.Application, listener: socket.socket, name: str) -> None:
     connections = http_server.listener_limits()
     server = await _start_server(parts, app, connections)
     tasks = await parts.open(TaskSet())
-    accepting = http_server.accept(parts.listeners[port], connections, server.serve)
-    tasks.spawn(accepting, name=f"{port} listener")
+    accepting = http_server.accept(listener, connections, server.serve)
+    tasks.spawn(accepting, name=f"{name} listener")
 
 
 async def serve_peer_port(
@@ -136,15 +159,20 @@ async def _start_server(
 
 
 async def add_forwarded_api(parts: Parts, app: web.Application) -> None:
-    """Add the control API to ``app``, which must require the cluster key."""
+    """Add the control API to ``app``, which must require the cluster key.
+
+    A node with a token requires that. Otherwise it takes the forwarding node's word.
+    """
     forwarder = await _forwarder(parts)
 
     async def answer(route: Route, request: web.Request) -> web.StreamResponse:
         if route.method == hdrs.METH_POST:
             path = printable(route.path_with(request.match_info)[:200])
             log.info("node at %s asks for a change: %s", request.remote, path)
+        is_allowed = _AUTHORIZED in request.headers and parts.config.api_token_file is None
+        added = _own_authorization(parts) if is_allowed else {}
         base = _own_api(parts)
-        return await forwarder.forward(route, request, base, to="the control API")
+        return await forwarder.forward(route, request, base, to="the control API", added=added)
 
     add_forwarded_routes(app, _PREFIX, answer)
 
@@ -155,7 +183,8 @@ async def _ask_node(
     """Forward ``/v1/nodes/NODE/…``. Raises `ApiError` if the node cannot be asked."""
     node = request.match_info["node"]
     if node in (parts.own.node_id, parts.config.name, parts.own.host):
-        return await own.forward(route, request, _own_api(parts), to="this node")
+        added = _own_authorization(parts)
+        return await own.forward(route, request, _own_api(parts), to="this node", added=added)
     member = _find_member(parts.own.cluster.members().values() if parts.own.cluster else (), node)
     name = member.meta.name or member.node_id
     host = member.address.host
@@ -166,7 +195,7 @@ async def _ask_node(
             status=409,
         )
     base = f"https://{member.address}{_PREFIX}"
-    return await others.forward(route, request, base, to=name)
+    return await others.forward(route, request, base, to=name, added={_AUTHORIZED: "1"})
 
 
 def _find_member(members: Collection[Member], text: str) -> Member:
@@ -181,6 +210,10 @@ def _find_member(members: Collection[Member], text: str) -> Member:
         ids = ", ".join(each.node_id[:8] for each in found[:5])
         raise ApiError(f"several nodes are called {text[:80]!r}: use an id: {ids}", status=409)
     return found[0]
+
+
+def _own_authorization(parts: Parts) -> Mapping[str, str]:
+    return {"Authorization": f"Bearer {parts.own_api_token}"}
 
 
 def _own_api(parts: Parts) -> str:

@@ -13,7 +13,7 @@ import json
 import logging
 import resource
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from time import thread_time
@@ -76,17 +76,17 @@ async def run_node(
     config: Config,
     *,
     load: Callable[[], Config],
-    ready: Callable[[Reloader, socket.socket | None], None],
-    proxy_listener: socket.socket | None = None,
+    ready: Callable[[Reloader, Mapping[str, socket.socket]], None],
+    listeners: Mapping[str, socket.socket],
 ) -> None:
-    """Run a node until cancelled. ``ready`` gets the proxy's listener once the node serves.
+    """Run a node until cancelled. ``ready`` gets its listeners once it serves.
 
+    Those, and the ``listeners`` that are open already, have the names of ``ports.json``.
     ``load`` reads the configuration again. Raises `StartError` or `UsageError` if the node cannot
     start. While it runs, ``ports.json`` in the data directory lists its ports.
 
     A clone that takes a new id is built again with the same listeners; ``ready`` is called again.
     """
-    listeners = {"proxy": proxy_listener} if proxy_listener is not None else {}
     with lock_data_dir(config.data_dir):
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
@@ -97,7 +97,7 @@ async def run_node(
                 reloader = Reloader(parts, load)
                 clones = CloneWatch(parts, may_replace=is_first)
                 await _start(parts, reloader, clones)
-                ready(reloader, parts.listeners.get("proxy"))
+                ready(reloader, parts.listeners)
                 await _work(parts, until=clones.until_replaced)
                 config = reloader.applied()
                 listeners = {name: each.dup() for name, each in parts.listeners.items()}
@@ -341,6 +341,7 @@ async def start_proxy(
             targets=parts.targets,
             tracer=parts.tracer,
             models_listener=parts.listeners.get("models"),
+            mirror_listener=parts.listeners.get("mirror"),
         )
     )
 

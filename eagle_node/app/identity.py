@@ -36,6 +36,7 @@ PORT_NAMES = (
     "webhook",
     "metrics",
     "models",
+    "mirror",
 )
 """The keys of ``ports.json``."""
 ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
@@ -13,18 +14,20 @@ from aiohttp import ClientSession
 
 from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
+from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.listener import PeerListener
+from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.config.config import Config
-from eagle_node.config.values import Role
+from eagle_node.config.values import MIRROR_ADDRESS, Role
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
@@ -94,6 +97,8 @@ class Parts:
         self.paths = Paths()
         self.images = KnownImages()
         self.api_token: str | None = None
+        self.own_api_token = secrets.token_urlsafe()
+        """For the requests that this node passes to its own control API. It stays in memory."""
 
     async def open(self, part: AbstractAsyncContextManager[T]) -> T:
         """Start a part; it is closed when the node stops."""
@@ -287,9 +292,12 @@ class Parts:
             "raft": config.in_cluster and config.lease_store is None,
         }
         self.ports.update({name: listener.address.port for name, runs in services.items() if runs})
-        self._listen("api", config.api_listen, "--api-listen")
+        self.api_socket = self._listen_for_owner()
+        """It opens before the API's port, so a command that finds the port finds it too."""
+        self._listen("api", config.api_address, "--api-listen")
         if self.runs(Role.PROXY):
             self._listen("proxy", config.proxy_listen, "--proxy-listen")
+            self._listen_for_runtimes()
         if self.runs(Role.PROXY) and config.models_listen is not None:
             self._listen("models", config.models_listen, "--models-listen")
         if config.metrics_listen is not None:
@@ -302,6 +310,30 @@ class Parts:
         if name not in self.listeners:
             self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
         self.ports[name] = bound_address(self.listeners[name]).port
+
+    def _listen_for_owner(self) -> socket.socket | None:
+        """The control API's socket. Some network file systems have none, and pulls need none."""
+        path = self.config.data_dir / SOCKET_FILE
+        try:
+            return self.stack.enter_context(listen_unix(path))
+        except OSError as error:
+            text = "cannot listen at %s: %s; to steer this node, set --api-token-file"
+            log.warning(text, path, error.strerror)
+            return None
+
+    def _listen_for_runtimes(self) -> None:
+        """Open the privileged port, if this process may. Runtimes fall back while it is closed."""
+        address = MIRROR_ADDRESS
+        if self.config.mirror_address is None and "mirror" not in self.listeners:
+            return
+        try:
+            self._listen("mirror", address, "--proxy-listen")
+        except StartError as error:
+            cause = error.__cause__
+            reason = cause.strerror if isinstance(cause, OSError) else error
+            level = logging.INFO if isinstance(cause, PermissionError) else logging.WARNING
+            text = "cannot listen on %s: %s; runtimes reach this node only at %s"
+            log.log(level, text, address, reason, self.config.proxy_listen)
 
     async def _open_tracer(self) -> Tracer:
         try:

@@ -6,42 +6,59 @@ import argparse
 import asyncio
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 
 import aiohttp
 from yarl import URL
 
+from eagle_node.api.client import ApiRefused
 from eagle_node.api.schema import Readiness, Status
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.doctor_host import (
     SET_CLOCK,
+    check_clock,
     check_host,
+    check_open_listeners,
     has_pem_files,
 )
 from eagle_node.cli.download_model import hub_home
-from eagle_node.cli.node_api import RunningNode, own_client, own_url, running_node
+from eagle_node.cli.node_api import (
+    RunningNode,
+    own_address,
+    own_client,
+    proxy_addresses,
+    running_node,
+)
 from eagle_node.cli.output import Exit, report
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
 from eagle_node.common.files import read_findings
+from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
-from eagle_node.config.values import Role
+from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.registry.hub import MIRROR_PATH
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
+from eagle_node.runtimes import ports
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
-from eagle_node.runtimes.system_files import HostFiles, Mirror
+from eagle_node.runtimes.system_files import (
+    HostFiles,
+    Mirror,
+    Runtime,
+)
 
 _TIMEOUT_S = 10.0
+_START = "start it: eagle-node run, or systemctl start eagle-node"
 _MAX_SKEW_S = 60.0
 """Tokens and certificates are commonly allowed a minute; the Date header counts whole seconds."""
 
@@ -52,7 +69,9 @@ def doctor(arguments: argparse.Namespace) -> Exit:
     config = load(given_options(arguments), file=file, environment=os.environ)
     logging.getLogger("eagle_node").addHandler(logging.NullHandler())
     findings = [ok("configuration", f"{file} is read")] if file else []
-    findings += asyncio.run(_check_all(config, runtimes=not arguments.no_runtimes))
+    runtimes = not arguments.no_runtimes and Role.PROXY in config.roles
+    check_all = _check_as_other_user if _is_of_another_user(config) else _check_all
+    findings += asyncio.run(check_all(config, runtimes=runtimes))
     findings += check_hub_endpoint(config, os.environ)
     return report(findings, as_json=arguments.json)
 
@@ -64,17 +83,57 @@ async def _check_all(config: Config, *, runtimes: bool) -> list[Finding]:
         asyncio.to_thread(check_host, config, running),
         check_registries(config),
         check_nodes(config),
-        *([_check_runtimes(config, running)] if runtimes and Role.PROXY in config.roles else []),
+        *([_check_runtimes(config, running)] if runtimes else []),
     )
     # The node repeats --mirror-check-file as warnings. The later finding has the true level.
     return list({(each.subject, each.text): each for group in groups for each in group}.values())
 
 
-async def check_registries(config: Config) -> list[Finding]:
+def _is_of_another_user(config: Config) -> bool:
+    """Whether the node's files are closed to this user, or another user's process has its port."""
+    user = os.geteuid()
+    if user == 0 or running_node(config.data_dir):
+        return False
+    try:
+        (config.data_dir / "lock").open("rb").close()
+    except OSError as failure:
+        if isinstance(failure, PermissionError):
+            return True
+    return any(each.uid != user for each in tcp_listeners(own_address(config, "api")))
+
+
+async def _check_as_other_user(config: Config, *, runtimes: bool) -> list[Finding]:
+    """The checks that need none of the node's files and no runtime's socket."""
+    address = own_address(config, "api")
+    findings = [warning("node", f"no node listens on {address}", _START)]
+    if tcp_listeners(address):
+        findings = await _ask_node(config)
+    closed = [each.name for each in config.registry if not _can_read_files(each)]
+    findings += await check_registries(config, skipped=closed)
+    findings += await check_nodes(config)
+    findings += [check_clock(), *check_open_listeners(config)]
+    if runtimes:
+        files = HostFiles()
+        for url, group in _by_mirror_url(config, files, installed_runtimes(files)).items():
+            findings += ports.check_runtimes(files, group, url)
+    unseen = ["the node's ports, disk and keys", *(f"registry {name}" for name in closed)]
+    if runtimes:
+        unseen.append("pulls of the container runtimes")
+    text = f"not checked, because that needs root (sudo eagle-node doctor): {'; '.join(unseen)}"
+    return [*findings, ok("access", text)]
+
+
+def _can_read_files(registry: RegistryConfig) -> bool:
+    paths = (registry.ca_file, registry.client_cert_file, registry.client_key_file)
+    return all(os.access(path, os.R_OK) for path in paths if path)
+
+
+async def check_registries(config: Config, *, skipped: Sequence[str] = ()) -> list[Finding]:
     """Whether each configured registry, and the default one, answers (OCI, "Endpoints", end-1)."""
     names = [registry.name for registry in config.registry]
     if not config.only_configured_registries:
         names.append(config.default_registry)
+    names = [name for name in names if name not in skipped]
     config = replace(config, registry_timeout=_TIMEOUT_S)
     async with Transport(config, Metrics(), RateLimit(0), DialPolicy()) as transport:
         found = await asyncio.gather(
@@ -150,7 +209,8 @@ def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
 
 def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[Finding]:
     """Whether this user's clients of Hugging Face use the node. Nothing, if there are none."""
-    own = URL(own_url(config, "proxy") + MIRROR_PATH)
+    addresses = proxy_addresses(config)
+    own = URL(f"http://{addresses[0]}{MIRROR_PATH}")
     remedy = f"export HF_ENDPOINT={own}"
     if not (endpoint := environment.get("HF_ENDPOINT", "")):
         if not (hub_home(environment) / "hub").is_dir():
@@ -161,9 +221,12 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
         is_here = (
             url.host == own.host or is_host_local(url.host or "") or is_of_this_host(url.host or "")
         )
-        is_node = is_here and (url.scheme, url.port) == (own.scheme, own.port)
+        is_node = is_here and url.scheme == own.scheme and url.port in [x.port for x in addresses]
     except ValueError:
         return [error("models", f"HF_ENDPOINT={endpoint[:200]!r} is not a URL", remedy)]
+    if is_node and url.path == own.path and url.port != own.port:
+        text = "while no node runs, any user can listen at HF_ENDPOINT, and read your token"
+        return [warning("models", text, remedy)]
     if is_node and url.path == own.path:
         return [ok("models", f"HF_ENDPOINT leads through the node to {config.hub_url}")]
     if is_node:
@@ -197,19 +260,27 @@ async def _connects(what: str, address: Address) -> Finding:
 async def check_status(config: Config, running: RunningNode | None) -> list[Finding]:
     """The running node's readiness, problems and members."""
     if running is None:
-        text = f"no node runs on {config.data_dir}"
-        return [warning("node", text, "start it: eagle-node run, or systemctl start eagle-node")]
+        return [warning("node", f"no node runs on {config.data_dir}", _START)]
+    return await _ask_node(config)
+
+
+async def _ask_node(config: Config) -> list[Finding]:
     try:
         async with own_client(config) as api:
-            return list(_reported(await api.status(), await api.ready()))
+            readiness = await api.ready()
+            try:
+                return list(_reported(await api.status(), readiness))
+            except ApiRefused as refusal:
+                if refusal.status != HTTPStatus.UNAUTHORIZED:
+                    raise
+            if readiness.ready:
+                return [ok("node", "it is ready; its warnings need the API's token")]
+            return list(_problems(readiness))
     except EagleError as failure:
         return [error("node", str(failure), "read its log; restart it if it hangs")]
 
 
-def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
-    if readiness.ready:
-        roles = ", ".join(status.node.roles)
-        yield ok("node", f"version {status.node.version} is ready; roles: {roles}")
+def _problems(readiness: Readiness) -> Iterator[Finding]:
     for problem in sorted(readiness.problems, key=lambda each: each.level != "error"):
         subject = problem.subject
         text = problem.text
@@ -218,6 +289,13 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
         else:
             text = text.removeprefix(f"{subject}: ").removeprefix(f"{subject} ")
             yield warning(subject, text, problem.remedy)
+
+
+def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
+    if readiness.ready:
+        roles = ", ".join(status.node.roles)
+        yield ok("node", f"version {status.node.version} is ready; roles: {roles}")
+    yield from _problems(readiness)
     for store in (status.containerd, *status.model_caches):
         if store is None or store.error:
             continue
@@ -242,6 +320,20 @@ async def _check_runtimes(config: Config, running: RunningNode | None) -> list[F
     files = HostFiles()
     if not (installed := installed_runtimes(files)):
         return [ok("runtimes", "no container runtime is installed on this host")]
-    url = own_url(config, "proxy")
-    found = await check(files, installed, Mirror(url=url), os.environ)
+    found = []
+    for url, group in _by_mirror_url(config, files, installed).items():
+        found += await check(files, group, Mirror(url=url), os.environ)
     return [each for each in found if running or each.subject != "node" or each.level is Level.OK]
+
+
+def _by_mirror_url(
+    config: Config, files: HostFiles, runtimes: Sequence[Runtime]
+) -> dict[str, list[Runtime]]:
+    """The runtimes by the node's address that they use, or else should use."""
+    urls = [f"http://{each}" for each in proxy_addresses(config)]
+    if config.mirror_address is not None:
+        urls += [f"http://{config.mirror_address}", *ports.UNPRIVILEGED_URLS]
+    groups: dict[str, list[Runtime]] = {}
+    for runtime in runtimes:
+        groups.setdefault(ports.url_in_use(files, [runtime], urls), []).append(runtime)
+    return groups

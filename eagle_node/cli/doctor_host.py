@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import datetime
-import glob
 import os
 import re
 import resource
@@ -18,6 +17,7 @@ from eagle_node.app.identity import ON_PEER_PORT
 from eagle_node.cli.node_api import RunningNode
 from eagle_node.cli.service import has_service, is_closed_to_service
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
+from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
@@ -38,8 +38,6 @@ _TIME_ERROR = 5
 """adjtimex(2): the clock is not synchronised."""
 _TIMEX_BYTES = 512
 """More than ``struct timex`` has on any architecture (208 on x86-64); all zero only reads."""
-_TCP_LISTEN = "0A"
-"""As /proc/net/tcp writes it (proc(5))."""
 _PEM_KEY = "PRIVATE KEY-----"
 
 
@@ -51,7 +49,8 @@ def check_host(config: Config, running: RunningNode | None) -> list[Finding]:
         *_check_data_dir(config),
         *(() if running else _check_content_store(config)),
         _check_file_limit(running.pid if running else None),
-        _check_clock(),
+        check_clock(),
+        *check_open_listeners(config),
         *check_secrets(config, now=datetime.datetime.now(datetime.UTC), is_running=bool(running)),
     ]
 
@@ -68,7 +67,7 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
     """Name in ``ports.json``, flag and address of each port, including those of elected roles."""
     roles = config.roles | config.elected
     host = config.bind or "0.0.0.0"
-    yield "api", "--api-listen", config.api_listen
+    yield "api", "--api-listen", config.api_address
     yield "peer", "--peer-port", config.listen_address(config.peer_port)
     if config.uses_bittorrent:
         yield "torrent", "--torrent-port", Address(host, config.torrent_port)
@@ -108,7 +107,7 @@ def _check_free_ports(config: Config) -> list[Finding]:
     for name, flag, address in _listeners(config):
         if not (reason := _bind_error(address, with_udp=name == "peer")):
             free.append(f"{address.port} ({name})")
-        elif (pid := _process_at(address.port)) and _node_flags(pid):
+        elif (pid := _process_at(address)) and _node_flags(pid):
             nodes.setdefault(pid, []).append(f"{address.port} ({name})")
         else:
             program = _read(f"/proc/{pid}/comm").strip() or "a program"
@@ -138,21 +137,9 @@ def _bind_error(address: Address, *, with_udp: bool) -> str:
     return ""
 
 
-def _process_at(port: int) -> int | None:
-    """The process that listens on a TCP port, if it can be found."""
-    table = _read("/proc/net/tcp") + _read("/proc/net/tcp6")
-    sockets = {
-        f"socket:[{fields[9]}]"
-        for fields in map(str.split, table.splitlines())
-        if fields[3] == _TCP_LISTEN and fields[1].endswith(f":{port:04X}")
-    }
-    if not sockets:
-        return None
-    for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with suppress(OSError):  # closed meanwhile, or access is denied
-            if os.readlink(link) in sockets:
-                return int(link.split("/")[2])
-    return None
+def _process_at(address: Address) -> int | None:
+    """The process that listens at a TCP address, if it can be found."""
+    return next(filter(None, (each.process() for each in tcp_listeners(address))), None)
 
 
 def _node_flags(pid: int) -> str:
@@ -163,6 +150,16 @@ def _node_flags(pid: int) -> str:
         return ""
     flags = re.findall(r"\0(--(?:config|data-dir)[\0=][^\0]*)", line)
     return " ".join(flags).replace("\0", " ") or "--data-dir DIR"
+
+
+def check_open_listeners(config: Config) -> Iterator[Finding]:
+    """A warning for each listener through which any user of the host can change something."""
+    if config.api_listen is not None and config.api_token_file is None:
+        text = f"every user of this host can steer the node and its cluster at {config.api_listen}"
+        yield warning("control API", text, "remove api-listen, or set api-token-file")
+    if config.webhook_listen is not None and config.webhook_token_file is None:
+        text = f"every user of this host can preheat images at {config.webhook_listen}"
+        yield warning("webhooks", text, "set webhook-token-file")
 
 
 def _check_advertised(address: str) -> Iterator[Finding]:
@@ -276,7 +273,7 @@ def _check_file_limit(pid: int | None) -> Finding:
     return warning("files", text, remedy)
 
 
-def _check_clock() -> Finding:
+def check_clock() -> Finding:
     """Certificates and tokens depend on it."""
     try:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))

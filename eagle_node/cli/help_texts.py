@@ -255,7 +255,7 @@ programs (with a configuration file: --config FILE instead of --intercept-host):
   eagle-node ca init --intercept-host registry.example
   eagle-node ca trust --intercept-host registry.example
   eagle-node run --intercept-host registry.example
-Then restart containerd and dockerd with HTTPS_PROXY=http://127.0.0.1:14302.
+Then restart containerd and dockerd with HTTPS_PROXY=http://127.0.0.1:32.
 """,
     "ca init": """Create the CA
 Create a CA in the data directory. It can only sign for the hosts

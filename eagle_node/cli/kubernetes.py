@@ -53,7 +53,7 @@ def _run_agent(arguments: argparse.Namespace) -> None:
 
 def _report(arguments: argparse.Namespace) -> None:
     """End the process with FAILURE unless all conditions are true."""
-    from eagle_node.cli.node_api import own_client, own_url
+    from eagle_node.cli.node_api import own_client, proxy_addresses
     from eagle_node.config.load import load
     from eagle_node.kubernetes import host
     from eagle_node.runtimes.system_files import Runtime
@@ -68,7 +68,7 @@ def _report(arguments: argparse.Namespace) -> None:
             socket=arguments.socket or "",
             runtime=Runtime(arguments.runtime),
             registries=arguments.registry or [PLACEHOLDER_REGISTRY],
-            proxy_url=own_url(config, "proxy"),
+            proxy_url=f"http://{proxy_addresses(config)[0]}",
         )
         async with own_client(config) as node:
             return await host.report(agent, node)

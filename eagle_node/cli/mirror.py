@@ -24,14 +24,19 @@ from eagle_node.common.net import Address
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
 from eagle_node.config.config import ENVIRONMENT_PREFIX, Config
 from eagle_node.config.load import load, parse_value, service_file
-from eagle_node.config.values import parse_registry_name, parse_registry_url
-from eagle_node.runtimes import docker, https_proxy, mirrors, services, system_files
+from eagle_node.config.values import (
+    parse_registry_name,
+    parse_registry_url,
+)
+from eagle_node.runtimes import docker, https_proxy, mirrors, ports, services, system_files
 from eagle_node.runtimes.check import check, check_node
 from eagle_node.runtimes.containerd import confirm
+from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
     ALL_OTHERS,
     DEFAULT_PROXY,
-    FORMER_PROXY,
+    FORMER_PROXIES,
+    UNPRIVILEGED_PROXY,
     Activation,
     Backup,
     Change,
@@ -121,8 +126,11 @@ def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: 
     """The mirror at ``--proxy``, by default that of the last install."""
     if (url := arguments.proxy) is None:
         urls = mirrors.installed_urls(backup, runtimes)
-        if arguments.action == "install" and FORMER_PROXY in urls:
-            urls = urls - {FORMER_PROXY} | {_current_proxy(arguments)}
+        if arguments.action == "install":
+            urls = {_successor(each, arguments) if ports.is_former(each) else each for each in urls}
+        elif not urls:  # the files may be written by hand
+            files = HostFiles(Path(arguments.root))
+            urls = {ports.url_in_use(files, runtimes, [DEFAULT_PROXY, *ports.UNPRIVILEGED_URLS])}
         url, *others = sorted(urls) or [Mirror().url]
         if others:
             choices = " or --proxy ".join([url, *others])
@@ -140,12 +148,20 @@ def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: 
     return Mirror(url=url, registries=tuple(dict.fromkeys(names)))
 
 
-def _current_proxy(arguments: argparse.Namespace) -> str:
-    """What replaces `FORMER_PROXY`. A node that is configured to listen there keeps it."""
-    if HostFiles(Path(arguments.root)).is_this_host:
-        with suppress(UsageError):
-            return _proxy_url(_node_config(arguments.config, arguments.data_dir))
-    return DEFAULT_PROXY
+def _successor(former: str, arguments: argparse.Namespace) -> str:
+    """What replaces the default of an earlier version.
+
+    A node that is configured to listen there keeps it. So does one that runs without the privileged
+    port, because Docker does not fall back from its HTTPS proxy.
+    """
+    if not HostFiles(Path(arguments.root)).is_this_host:
+        return DEFAULT_PROXY
+    url = DEFAULT_PROXY
+    with suppress(UsageError):
+        url = _proxy_url(_node_config(arguments.config, arguments.data_dir))
+    if url == DEFAULT_PROXY and ports.node_lacks_mirror_port():
+        return former if is_node(former, [UNPRIVILEGED_PROXY]) else UNPRIVILEGED_PROXY
+    return url
 
 
 def _node_config(file: str | None = None, data_dir: str | None = None) -> Config:
@@ -158,6 +174,8 @@ def _node_config(file: str | None = None, data_dir: str | None = None) -> Config
 
 def _proxy_url(config: Config) -> str:
     """Where this host's runtimes reach the node of ``config``."""
+    if config.mirror_address is not None:
+        return f"http://{config.mirror_address}"
     listen = config.proxy_listen
     host = "127.0.0.1" if listen.host in ("0.0.0.0", "::") else listen.host
     port = listen.port or read_ports(config.data_dir).get("proxy")
@@ -220,7 +238,11 @@ def _plan_https_proxy(
 
 
 def _plan_uninstall(files: HostFiles, runtimes: Sequence[Runtime], backup: Backup) -> _Operation:
-    node_urls = {DEFAULT_PROXY, FORMER_PROXY, *(each.url for each in backup.values() if each.url)}
+    node_urls = {
+        DEFAULT_PROXY,
+        *FORMER_PROXIES,
+        *(each.url for each in backup.values() if each.url),
+    }
     if files.is_this_host:
         with suppress(UsageError):  # a broken configuration must not prevent the removal
             node_urls.add(_proxy_url(_node_config()))
@@ -325,7 +347,14 @@ def _apply(operation: _Operation) -> None:
 
 def _notes(operation: _Operation) -> list[str]:
     notes = [*operation.plan.notes]
-    if operation.mirror is None or not operation.files.is_this_host:
+    if operation.mirror is None:
+        return notes
+    files = operation.files
+    risks = ports.check_runtimes(files, operation.runtimes, operation.mirror.url)
+    if not risks:  # after a dry run, no file names the address
+        risks += ports.check_port(operation.mirror.url, is_this_host=files.is_this_host)
+    notes += [f"{each.text}; {each.remedy}" for each in risks]
+    if not files.is_this_host:
         return notes
     if operation.installation:
         notes.append(operation.installation.risk)

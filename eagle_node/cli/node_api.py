@@ -1,4 +1,8 @@
-"""Which node a command talks to. By default it is the node of this host's configuration."""
+"""Which node a command talks to. By default it is the node of this host's configuration.
+
+Any user can listen on the node's ports while it is stopped. So commands prefer its Unix socket and
+its privileged port. At another port they check whose listener it is before they send a secret.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import argparse
 import fcntl
 import json
 import os
+import pwd
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -13,27 +18,100 @@ from pathlib import Path
 from msgspec import Struct
 
 from eagle_node.api.client import ApiClient
+from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.api.server import read_token
 from eagle_node.cli.arguments import API_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.local_sockets import can_connect, open_files, tcp_listeners
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, parse_value, service_file
 from eagle_node.config.values import parse_http_url
+from eagle_node.security.cluster_key import SERVICE_USER
 
 
 def api_client(arguments: argparse.Namespace, *, read_only: bool = False) -> ApiClient:
-    """A client of the node at ``--api``. With ``--node``, that node forwards the requests."""
-    path = token_file(arguments)
-    token = read_token(path) if path else None
-    client = ApiClient(api_url(arguments), token=token, read_only=read_only)
+    """A client of the node at ``--api``. With ``--node``, that node forwards the requests.
+
+    Raises `UsageError`.
+    """
+    config = _config_or_defaults(arguments)
+    named = arguments.api_token_file or os.environ.get(TOKEN_VARIABLE)
+    token_file = Path(named) if named else None
+    text = arguments.api or os.environ.get(API_VARIABLE)
+    url = parse_value(parse_http_url, text, "--api") if text else None
+    is_own = url == f"http://{own_address(config, 'api')}"
+    if url is None or (is_own and not _other_user_at(own_address(config, "api"), config)):
+        client = own_client(config, token_file=token_file, read_only=read_only)
+    else:  # the token of this host's node goes to that node only
+        token = read_token(token_file) if token_file else None
+        client = ApiClient(url, token=token, read_only=read_only)
     return client.of_node(node) if (node := getattr(arguments, "node", None)) else client
 
 
-def own_client(config: Config) -> ApiClient:
-    """A client of the node that runs with ``config``. Raises `UsageError` without its token."""
-    token = read_token(config.api_token_file) if config.api_token_file else None
-    return ApiClient(own_url(config, "api"), token=token)
+def own_client(
+    config: Config, *, token_file: Path | None = None, read_only: bool = False
+) -> ApiClient:
+    """A client of the node that runs with ``config``, with all the rights that this user has.
+
+    ``token_file`` replaces that of ``config``. Raises `UsageError` if it holds no token.
+    """
+    address = own_address(config, "api")
+    url = f"http://{address}"
+    socket: Path | None = config.data_dir / SOCKET_FILE
+    may_start_later = not tcp_listeners(address) and os.access(config.data_dir, os.R_OK)
+    if not may_start_later and not can_connect(config.data_dir / SOCKET_FILE):
+        if user := _other_user_at(address, config):
+            why = f"{address} belongs to user {user}; if that is the node, write --api {url}"
+            return ApiClient(url, read_only=True, why_read_only=why)
+        socket = _socket_of_listener(address)
+    if token_file is None and config.api_token_file and os.access(config.api_token_file, os.R_OK):
+        token_file = config.api_token_file
+    token = read_token(token_file) if token_file else None  # other nodes may ask for it
+    return ApiClient(url, token=token, socket=socket, read_only=read_only)
+
+
+def _socket_of_listener(address: Address) -> Path | None:
+    """The socket of the node at ``address``, if this user may use it.
+
+    It finds a node that was started with ``--data-dir``, by the lock file that it keeps open.
+    """
+    for listener in tcp_listeners(address):
+        if os.geteuid() in (0, listener.uid) and (pid := listener.process()):
+            for _, target in open_files(pid):
+                path = Path(f"/proc/{pid}/root{target}")
+                if path.name != "lock":
+                    continue
+                socket = path.with_name(SOCKET_FILE)
+                if can_connect(socket):
+                    return _outlasting_process(socket, Path(target).with_name(SOCKET_FILE))
+    return None
+
+
+def _outlasting_process(in_proc: Path, plain: Path) -> Path:
+    """``plain``, unless that is another file here, because the process is in a container."""
+    with suppress(OSError):
+        if plain.samefile(in_proc):
+            return plain
+    return in_proc
+
+
+def _other_user_at(address: Address, config: Config) -> str:
+    """A user who listens at ``address`` and is not known to run the node; empty if there is none.
+
+    Known are root, this user, the service's user and the owner of the data directory.
+    """
+    known = {0, os.geteuid()}
+    with suppress(KeyError):
+        known.add(pwd.getpwnam(SERVICE_USER).pw_uid)
+    with suppress(OSError):
+        known.add(config.data_dir.stat().st_uid)
+    for listener in tcp_listeners(address):
+        if listener.uid not in known:
+            with suppress(KeyError):
+                return pwd.getpwuid(listener.uid).pw_name
+            return str(listener.uid)
+    return ""
 
 
 def own_config(arguments: argparse.Namespace) -> Config:
@@ -41,29 +119,30 @@ def own_config(arguments: argparse.Namespace) -> Config:
     return load({}, file=service_file(arguments.config, os.environ), environment=os.environ)
 
 
-def api_url(arguments: argparse.Namespace) -> str:
-    """The URL of the control API. Raises `UsageError`."""
-    if text := arguments.api or os.environ.get(API_VARIABLE):
-        return parse_value(parse_http_url, text, "--api")
-    return own_url(_config_or_defaults(arguments), "api")
-
-
 def proxy_url(arguments: argparse.Namespace) -> str:
-    """The URL of the proxy. Raises `UsageError`."""
+    """The URL of the proxy, which gets the caller's credentials and resolves tags.
+
+    Raises `UsageError`, and `Unavailable` if another user listens in the node's place.
+    """
     if text := arguments.proxy or os.environ.get(PROXY_VARIABLE):
         return parse_value(parse_http_url, text, "--proxy")
-    return own_url(_config_or_defaults(arguments), "proxy")
-
-
-def token_file(arguments: argparse.Namespace) -> Path | None:
-    """The file with the API's token. The token of this host's node goes to that node only."""
-    if path := arguments.api_token_file or os.environ.get(TOKEN_VARIABLE):
-        return Path(path)
     config = _config_or_defaults(arguments)
-    own = config.api_token_file
-    if own is None or not os.access(own, os.R_OK):
-        return None
-    return own if api_url(arguments) == own_url(config, "api") else None
+    address = proxy_addresses(config)[0]
+    if user := _other_user_at(address, config):
+        raise Unavailable(
+            f"nothing was sent: {address} belongs to user {user}, who could read credentials and "
+            f"choose the content; if that is the node, write --proxy http://{address}"
+        )
+    return f"http://{address}"
+
+
+def proxy_addresses(config: Config) -> list[Address]:
+    """Where this host reaches the proxy. The privileged address comes first, if it is open."""
+    address = own_address(config, "proxy")
+    mirror = config.mirror_address
+    if mirror and address.port == config.proxy_listen.port and tcp_listeners(mirror):
+        return [mirror, address]
+    return [address]
 
 
 def _config_or_defaults(arguments: argparse.Namespace) -> Config:
@@ -76,11 +155,11 @@ def _config_or_defaults(arguments: argparse.Namespace) -> Config:
         return Config()
 
 
-def own_url(config: Config, name: str) -> str:
-    """The URL of the listener ``api`` or ``proxy``, at the port that the running node has."""
-    listen = config.api_listen if name == "api" else config.proxy_listen
+def own_address(config: Config, name: str) -> Address:
+    """The address of the listener ``api`` or ``proxy``, at the port that the running node has."""
+    listen = config.api_address if name == "api" else config.proxy_listen
     port = read_ports(config.data_dir).get(name)
-    return f"http://{local_address(Address(listen.host, port or listen.port))}"
+    return local_address(Address(listen.host, port or listen.port))
 
 
 def local_address(listen: Address) -> Address:

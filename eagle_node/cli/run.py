@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit
-from eagle_node.cli.systemd import ProxyPort, ServiceManager
+from eagle_node.cli.systemd import ProxyPorts, ServiceManager
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import escaped, without_secrets
 from eagle_node.common.tracing import request_id
@@ -55,11 +55,11 @@ def run(arguments: argparse.Namespace) -> Exit:
     reload_wanted = asyncio.Event()
     signal.signal(signal.SIGHUP, lambda *_: reload_wanted.set())  # until the node is ready
     manager = ServiceManager(os.environ)
-    port = ProxyPort(manager, os.environ)
+    ports = ProxyPorts(manager, os.environ)
 
     def read() -> Config:
         options = given_options(arguments)
-        return port.applied_to(load(options, file=arguments.config, environment=os.environ))
+        return ports.applied_to(load(options, file=arguments.config, environment=os.environ))
 
     config = read()
     _configure_logging(config)
@@ -76,7 +76,7 @@ def run(arguments: argparse.Namespace) -> Exit:
             reload_wanted.clear()
             manager.show(await reloaders[0].reload())
 
-    def ready(reloader: Reloader, proxy_listener: socket.socket | None) -> None:
+    def ready(reloader: Reloader, listeners: Mapping[str, socket.socket]) -> None:
         is_first = not reloaders
         reloaders[:] = [reloader]
         if not is_first:
@@ -85,15 +85,14 @@ def run(arguments: argparse.Namespace) -> Exit:
         loop = asyncio.get_running_loop()
         signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(reload_wanted.set))
         reloads.spawn(reload_when_wanted(), name="reload")
-        if proxy_listener is not None:
-            port.keep_open(proxy_listener)
+        ports.keep_open(listeners)
         manager.ready()
 
     def stopping() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         manager.stopping()
 
-    work = run_node(config, load=read, ready=ready, proxy_listener=port.listener_for(config))
+    work = run_node(config, load=read, ready=ready, listeners=ports.listeners_for(config))
     return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=stopping))
 
 

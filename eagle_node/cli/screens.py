@@ -6,7 +6,18 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from eagle_tui.text import Line, Style, count, join, percent, saved, served_bar, served_legend, span
+from eagle_tui.text import (
+    RESTRICTED,
+    Line,
+    Style,
+    count,
+    join,
+    percent,
+    saved,
+    served_bar,
+    served_legend,
+    span,
+)
 from rich.console import Console, Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
@@ -94,6 +105,8 @@ def _health(status: Status, readiness: Readiness) -> Iterator[_Row]:
     for problem in readiness.problems:
         sign = ("✖ ", "red") if problem.level == "error" else ("▲ ", "yellow")
         yield "problem", Text.assemble(sign, problem.text, (f"\n→ {problem.remedy}", "bold"))
+    if status.restricted:
+        yield "not shown", Text(RESTRICTED, style="dim")
 
 
 def _served(status: Status, width: int) -> Iterator[_Row]:

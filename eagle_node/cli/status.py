@@ -17,7 +17,7 @@ import msgspec
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import ClusterSummary, Readiness, Status
-from eagle_node.cli.node_api import api_client, api_url, token_file
+from eagle_node.cli.node_api import api_client
 from eagle_node.cli.output import new_console, own_command, print_json
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import is_loopback, listen_tcp, parse_address, parse_ip
@@ -147,9 +147,13 @@ async def _in_browser(arguments: argparse.Namespace, api: ApiClient) -> None:
         remedy = "write the address that they use"
         raise UsageError(f"--web: browsers cannot connect to {host}; {remedy}")
     theme = _theme(arguments)
-    command = [*own_command(), "tui", "--api", api_url(arguments)]
-    if path := token_file(arguments):
-        command += ["--api-token-file", str(path.resolve())]
+    command = [*own_command(), "tui"]
+    if arguments.api:
+        command += ["--api", arguments.api]
+    if arguments.config:
+        command += ["--config", arguments.config]
+    if arguments.api_token_file:
+        command += ["--api-token-file", arguments.api_token_file]
     if arguments.node:
         command += ["--node", arguments.node]
     command += ["--theme", theme, "--read-only" if api.read_only else "--no-read-only"]

@@ -1,4 +1,4 @@
-"""What a running node and systemd tell each other: its state, and the proxy's socket."""
+"""What a running node and systemd tell each other: its state, and the proxy's sockets."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from contextlib import suppress
 from dataclasses import replace
 
 from eagle_node.common.errors import UsageError
-from eagle_node.common.net import bind_address, bound_address
+from eagle_node.common.net import Address, bind_address, bound_address
 from eagle_node.common.text import escaped
 from eagle_node.config.config import Config
-from eagle_node.config.values import Role
+from eagle_node.config.values import MIRROR_ADDRESS, Role
 
 log = logging.getLogger(__name__)
 _PINGS_PER_TIMEOUT = 3
 """Watchdog pings per timeout, so that one may be late."""
 _FIRST_DESCRIPTOR = 3
 """SD_LISTEN_FDS_START of sd_listen_fds(3)."""
-_STORED = "stored-proxy"
-"""The name of the proxy's socket in systemd's file descriptor store."""
+_STORED = {"stored-proxy": "proxy", "stored-mirror": "mirror"}
+"""The names of the proxy's sockets in systemd's file descriptor store, and in ``ports.json``."""
 
 
 class ServiceManager:
@@ -79,24 +79,24 @@ class ServiceManager:
         asyncio.get_running_loop().call_later(self._watchdog_s / _PINGS_PER_TIMEOUT, self._ping)
 
 
-class ProxyPort:
-    """Keeps the proxy's port open during a restart: connections wait for the next process.
+class ProxyPorts:
+    """Keeps the proxy's ports open during a restart: connections wait for the next process.
 
-    systemd passes the socket (sd_listen_fds(3)). It comes from a socket unit, or the last process
-    has put it into the service's file descriptor store. Raises `UsageError` for other descriptors.
+    systemd passes the sockets (sd_listen_fds(3)). They come from a socket unit, or the last process
+    has put them into the service's file descriptor store. Raises `UsageError` for other ones.
     """
 
     def __init__(self, manager: ServiceManager, environment: MutableMapping[str, str]) -> None:
         self._manager = manager
         passed = _take_sockets(environment)
-        stored = [each for name, each in passed if name == _STORED]
-        of_units = [each for name, each in passed if name != _STORED]
-        if len(of_units) > 1:
-            raise UsageError("systemd passes several sockets; keep one ListenStream, for the proxy")
-        self._listener = next(iter(of_units + stored), None)
-        self._unit_address = bound_address(of_units[0]) if of_units else None
-        if stored:  # if this start fails, the port closes, and runtimes go to the registry
-            manager.remove_socket(_STORED)
+        stored = {_STORED[name]: each for name, each in passed if name in _STORED}
+        self._of_units = _by_port_name([each for name, each in passed if name not in _STORED])
+        self._listeners = stored | self._of_units
+        proxy = self._of_units.get("proxy")
+        self._unit_address = bound_address(proxy) if proxy else None
+        for name, _ in passed:
+            if name in _STORED:  # if this start fails, the port closes, and runtimes fall back
+                manager.remove_socket(name)
 
     def applied_to(self, config: Config) -> Config:
         """``config`` with the address of the socket unit, if there is one, as ``proxy-listen``."""
@@ -106,24 +106,45 @@ class ProxyPort:
             raise UsageError("this node has no role proxy: disable eagle-node.socket")
         return replace(config, proxy_listen=self._unit_address)
 
-    def listener_for(self, config: Config) -> socket.socket | None:
-        """The passed socket, if ``config`` has a proxy at its address. Otherwise it is closed."""
-        listener = self._listener
-        if listener is None:
-            return None
-        with suppress(OSError, UnicodeError):
-            _, wanted = bind_address(config.proxy_listen, socket.SOCK_STREAM)
-            if Role.PROXY in config.roles and listener.getsockname()[:2] == wanted[:2]:
-                log.info("the proxy uses the socket at %s from systemd", config.proxy_listen)
-                return listener
-        with listener, suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)  # the single executable's loader has it too
-        return None
+    def listeners_for(self, config: Config) -> dict[str, socket.socket]:
+        """The passed sockets that ``config`` needs, by port name. The others are closed."""
+        addresses = {"proxy": config.proxy_listen, "mirror": config.mirror_address}
+        needed = {}
+        for name, listener in self._listeners.items():
+            is_wanted = name in self._of_units or _is_at(listener, addresses[name])
+            if Role.PROXY in config.roles and is_wanted:
+                log.info("the proxy uses the socket at %s from systemd", bound_address(listener))
+                needed[name] = listener
+            else:
+                with listener, suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)  # the single executable's loader has it too
+        return needed
 
-    def keep_open(self, listener: socket.socket) -> None:
-        """Have systemd hold ``listener`` until the service is stopped."""
-        if self._unit_address is None:
-            self._manager.store_socket(_STORED, listener)
+    def keep_open(self, listeners: Mapping[str, socket.socket]) -> None:
+        """Have systemd hold the proxy's ``listeners`` until the service is stopped."""
+        for stored_name, name in _STORED.items():
+            if name in listeners and name not in self._of_units:
+                self._manager.store_socket(stored_name, listeners[name])
+
+
+def _by_port_name(sockets: list[socket.socket]) -> dict[str, socket.socket]:
+    """The sockets of a socket unit. A single one is the proxy's. Raises `UsageError`."""
+    if len(sockets) == 1:
+        return {"proxy": sockets[0]}
+    named = {"mirror" if _is_at(each, MIRROR_ADDRESS) else "proxy": each for each in sockets}
+    if len(named) < len(sockets):
+        raise UsageError(
+            f"systemd passes several sockets; keep one ListenStream beside {MIRROR_ADDRESS}"
+        )
+    return named
+
+
+def _is_at(listener: socket.socket, address: Address | None) -> bool:
+    if address is not None:
+        with suppress(OSError, UnicodeError):
+            _, wanted = bind_address(address, socket.SOCK_STREAM)
+            return bool(listener.getsockname()[:2] == wanted[:2])
+    return False
 
 
 def _take_sockets(environment: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:

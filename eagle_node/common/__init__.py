@@ -14,6 +14,7 @@
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses
 ``net``            addresses, listening sockets, interfaces
+``local_sockets``  Unix sockets, privileged ports, and who listens on a port
 ``dial``           DNS lookups and outgoing connections
 ``http_server``    limits of HTTP listeners
 ``tls_server``     TLS handshakes off the event loop

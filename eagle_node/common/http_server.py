@@ -235,7 +235,7 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
                 await asyncio.sleep(1)
                 continue
             handshake = handshakes.spawn(connect(accepted), name="connection")
-            connections.opened(handshake, str(peer[0]), handshake.cancel)
+            connections.opened(handshake, str(peer[0]) if peer else "", handshake.cancel)
             handshake.add_done_callback(connections.closed)
 
 

@@ -240,18 +240,23 @@ class Config:
         default="auto",
     )
     proxy_listen: Address = option(
-        values.address(14302),
-        "Registry mirror and HTTP proxy for container runtimes",
-        default="127.0.0.1:14302",
+        values.address(values.PROXY_ADDRESS.port),
+        "Registry mirror and HTTP proxy; with the default port, a node with CAP_NET_BIND_SERVICE "
+        f"also listens on {values.MIRROR_ADDRESS}, which other users cannot take",
+        default=str(values.PROXY_ADDRESS),
         heading="listeners (port 0 = choose a free port)",
     )
-    api_listen: Address = option(
-        values.address(14303), "Control API: status and actions", default="127.0.0.1:14303"
+    api_listen: Address | None = option(
+        values.address(values.API_ADDRESS.port),
+        "Address that serves the whole control API: to every user of the host, unless "
+        "--api-token-file is set (default: api.sock in the data directory serves it, and "
+        f"{values.API_ADDRESS} serves health, metrics and a summary)",
+        example='"127.0.0.1:14303"',
     )
     api_token_file: Path | None = option(
         values.PATH,
-        "File with the token for the control API; required if it does not listen on loopback "
-        "(default: none)",
+        "File with a token that opens the whole control API on its TCP port; required if that is "
+        "not on loopback (default: none)",
         example='"/etc/eagle-node/api-token"',
     )
     metrics_listen: Address | None = option(
@@ -466,6 +471,17 @@ class Config:
     def uses_bittorrent(self) -> bool:
         """Whether libtorrent and gRPC run."""
         return self.transport == "bittorrent"
+
+    @property
+    def api_address(self) -> Address:
+        """The TCP address of the control API."""
+        return self.api_listen or values.API_ADDRESS
+
+    @property
+    def mirror_address(self) -> Address | None:
+        """The proxy's second address, for runtimes. A proxy on another port has none."""
+        has_default_port = self.proxy_listen.port == values.PROXY_ADDRESS.port
+        return values.MIRROR_ADDRESS if has_default_port else None
 
     def listen_address(self, port: int) -> Address:
         """The bind address of a port for other nodes."""

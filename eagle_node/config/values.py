@@ -26,6 +26,14 @@ NO_PROXY = "none"
 """The value that disables a proxy."""
 PEER_PORT = 14301
 """The default port between nodes. All default ports are below Linux's ephemeral range."""
+PROXY_ADDRESS = Address("127.0.0.1", 14302)
+API_ADDRESS = Address("127.0.0.1", 14303)
+MIRROR_ADDRESS = Address("127.0.0.1", 32)
+"""Where runtimes reach the proxy. Only root can listen there, also while no node runs.
+
+IANA has not assigned the port. It is below 53, 80 and 443, to which hosts with rootless containers
+lower ``ip_unprivileged_port_start``.
+"""
 _MAX_NAME_LENGTH = 253
 """RFC 1035 section 2.3.4, without the root label."""
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")

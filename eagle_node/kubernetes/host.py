@@ -25,6 +25,7 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.config.edit import with_options
 from eagle_node.config.load import parse_toml, read_file
 from eagle_node.kubernetes.client import JOINED, KEPT, MIRROR, connect
+from eagle_node.runtimes import ports
 from eagle_node.runtimes.check import check_cri_pull
 from eagle_node.runtimes.system_files import HostFiles, MirrorError, Runtime
 
@@ -170,6 +171,8 @@ def node_conditions(status: Status) -> list[Condition]:
     problems = [each.text for each in status.problems if each.subject == "cluster"]
     has_joined = alive > 1 or not problems
     joined = Condition(JOINED, has_joined, f"{alive} nodes" if has_joined else problems[0])
+    if status.restricted:  # it does not list what is kept
+        return [joined]
     missing = [each for each in status.kept if each.state != "kept"]
     lines = [f"{len(status.kept) - len(missing)} of {len(status.kept)}"]
     lines += [f"{each.name}: {each.error or each.state}" for each in missing]
@@ -187,16 +190,18 @@ async def _until_ready(node: ApiClient) -> None:
 
 
 async def _test_mirror(agent: Agent) -> Condition:
-    findings: list[Finding] = [
-        await check_cri_pull(agent.runtime, Path(agent.socket), agent.proxy_url, registry)
-        for registry in agent.registries
-    ]
-    failed = [each for each in findings if each.level is not Level.OK]
+    """A port that users could take is a warning of the node. The condition is about pulls only."""
+    findings: list[Finding] = []
+    for registry in agent.registries:
+        found = await check_cri_pull(agent.runtime, Path(agent.socket), agent.proxy_url, registry)
+        findings += [each for each in found if each not in findings]
+    pulls = [each for each in findings if each.subject != ports.SUBJECT]
+    failed = [each for each in pulls if each.level is not Level.OK]
     document = {"ok": not failed, "findings": findings}
     write_atomically(agent.directory / CHECK_FILE, json.encode(document))
     if failed:
         return Condition(MIRROR, False, f"{failed[0].text}; {failed[0].remedy}")
-    return Condition(MIRROR, True, "; ".join(each.text for each in findings))
+    return Condition(MIRROR, True, "; ".join(each.text for each in pulls))
 
 
 async def _set_conditions(name: str, conditions: Sequence[Condition]) -> None:

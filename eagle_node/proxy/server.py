@@ -99,11 +99,12 @@ class Proxy:
         targets: DialPolicy,
         tracer: Tracer | None = None,
         models_listener: socket.socket | None = None,
+        mirror_listener: socket.socket | None = None,
     ) -> None:
-        """``models_listener`` serves only the Hugging Face mirror."""
+        """``models_listener`` serves only the Hugging Face mirror, ``mirror_listener`` all."""
         self._models_listener = models_listener
         self._config = config
-        self._listener = listener
+        self._listeners = [listener, mirror_listener] if mirror_listener else [listener]
         own = (config.proxy_listen.host.lower(),)
         self._names = own if is_loopback(bound_address(listener).host) else None
         self._blobs = blobs
@@ -134,11 +135,11 @@ class Proxy:
 
     async def __aenter__(self) -> Self:
         await self._connect.check()
-        listening = await asyncio.get_running_loop().create_server(
-            partial(_ProtocolDetector, self._http, self._connect, self._connections),
-            sock=self._listener,
-            backlog=_BACKLOG,
-        )
+        protocol = partial(_ProtocolDetector, self._http, self._connect, self._connections)
+        listening = [
+            await asyncio.get_running_loop().create_server(protocol, sock=each, backlog=_BACKLOG)
+            for each in self._listeners
+        ]
         self._resources.callback(self._pulls.close)
         self._resources.push_async_callback(self._hub.aclose)
         self._resources.push_async_callback(self._http.shutdown, _SHUTDOWN_S)
@@ -154,7 +155,7 @@ class Proxy:
     async def __aexit__(self, *_: object) -> None:
         await self._resources.aclose()
 
-    async def _stop_listening(self, listening: asyncio.Server) -> None:
+    async def _stop_listening(self, listening: list[asyncio.Server]) -> None:
         """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
 
         containerd 2 reads a layer over many connections. It falls back to the registry if a
@@ -164,7 +165,8 @@ class Proxy:
             async with asyncio.timeout(_SHUTDOWN_S):
                 await self._connections.wait_idle()
         self._pulls.stop()
-        listening.close()
+        for server in listening:
+            server.close()
         self._connections.close_waiting()
         for connection in self._http.connections:
             transport = connection.transport
@@ -419,16 +421,24 @@ def _error_response(request: web.BaseRequest, error: EagleError, identifier: str
     return web.Response(status=status, headers=headers, body=None if is_head else body)
 
 
+def _local_port(request: web.BaseRequest) -> int:
+    """The port at which a request has arrived; 0 if its client has gone."""
+    name = request.get_extra_info("sockname")
+    return int(name[1]) if name else 0
+
+
 class CheckImageHandler:
     """Serves the reserved repository of the check image, under every registry name.
 
-    Its tag list contains the tags whose config was pulled.
+    Its tag list contains the tags whose config was pulled through the same port. So a check tells
+    which of the proxy's ports a runtime uses.
     """
 
     def __init__(self) -> None:
         self._blobs: BoundedDict[Digest, tuple[bytes, str]] = BoundedDict(3 * _MAX_TAGS)
         """The content and the tag of each manifest, config and layer."""
-        self._pulled: BoundedDict[str, None] = BoundedDict(_MAX_TAGS)
+        self._pulled: BoundedDict[str, int] = BoundedDict(_MAX_TAGS)
+        """The local port of each tag."""
 
     def handle(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
         """The response, or None if the request is not for the check image."""
@@ -436,7 +446,9 @@ class CheckImageHandler:
             return None
         match route:
             case OtherRoute("tags", repository=Repository(name=name)) if name == REPOSITORY:
-                return web.json_response({"name": REPOSITORY, "tags": list(self._pulled)})
+                port = _local_port(request)
+                tags = [tag for tag, used in self._pulled.items() if used == port]
+                return web.json_response({"name": REPOSITORY, "tags": tags})
             case ImageReference(repository, reference) if repository.name == REPOSITORY:
                 digest = self._add(reference) if is_check_tag(reference) else Digest(reference)
                 return self._respond(request, digest, MANIFEST_TYPE)
@@ -460,5 +472,5 @@ class CheckImageHandler:
         if request.method == hdrs.METH_HEAD:
             return head_response(headers, len(content))
         if content == check_image(tag).config:
-            self._pulled[tag] = None
+            self._pulled[tag] = _local_port(request)
         return web.Response(headers=headers, body=content)

@@ -174,12 +174,12 @@ class Endpoints:
             return None
         url = parse_url(text)
         headers = {}
-        own = self._config.proxy_listen
+        own = filter(None, (self._config.proxy_listen, self._config.mirror_address))
         if url.user:
             register_secret(url.password or "")
             headers["Proxy-Authorization"] = basic(url.user, url.password or "").authorization
         proxy = OutboundProxy(url.origin(), headers)
-        if own is not None and proxy.address.port == own.port and _is_own(proxy.address.host):
+        if any(each.port == proxy.address.port for each in own) and _is_own(proxy.address.host):
             log.warning("proxy %s is this node itself: registries are asked directly", proxy)
             return None
         return proxy

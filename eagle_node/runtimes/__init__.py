@@ -9,6 +9,7 @@
 ``toml_blocks``      marked blocks in files that others write too
 ``node_tables``      copies a runtime's registry settings into the node's ``[[registry]]`` tables
 ``system_files``     a system's files, the planned changes and the backup
+``ports``            whether another user could answer at the address that runtimes use
 ``check``            tests the configuration with a real pull
 ``external_files``      serves the blobs in ``containerd_store`` and in ``model_caches``
 ``verification_queue``  which of these files is verified next (no IO)

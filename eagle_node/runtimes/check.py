@@ -29,14 +29,16 @@ from typing import Any
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.net import error_text, is_host_local, new_session
-from eagle_node.runtimes import containerd, docker, proxy_variables, registries_conf
+from eagle_node.runtimes import containerd, docker, ports, proxy_variables, registries_conf
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
 from eagle_node.runtimes.node_tables import CONFIG, settings_of
 from eagle_node.runtimes.system_files import (
     ACTIVATIONS,
     ALL_OTHERS,
+    DEFAULT_PROXY,
     RESTARTS,
+    UNPRIVILEGED_PROXY,
     HostFiles,
     Mirror,
     MirrorError,
@@ -77,7 +79,7 @@ async def check(
         except MirrorError as failure:
             text, _, remedy = str(failure).partition("; ")
             findings.append(error(runtime, text, remedy or "correct that, and run this again"))
-    return findings
+    return [*findings, *ports.check_runtimes(files, runtimes, mirror.url)]
 
 
 async def check_node(url: str) -> Finding:
@@ -85,19 +87,26 @@ async def check_node(url: str) -> Finding:
     try:
         await _served_tags(url)
     except NotRunning as failure:
-        return error(
-            "node",
-            f"no node answers at {url}: {failure}, so runtimes pull from the registries",
+        text = f"no node answers at {url}: {failure}, so runtimes pull from the registries"
+        remedy = (
             "start it (eagle-node run, or: systemctl start eagle-node); if it listens elsewhere: "
-            "eagle-node mirror install --proxy URL",
+            "eagle-node mirror install --proxy URL"
         )
+        if url == DEFAULT_PROXY and not (await check_node(UNPRIVILEGED_PROXY)).remedy:
+            remedy = (
+                f"the node at {UNPRIVILEGED_PROXY} lacks this port: restart it, as the service or "
+                "with CAP_NET_BIND_SERVICE; or, if you trust all users of this host: eagle-node "
+                f"mirror install --proxy {UNPRIVILEGED_PROXY}"
+            )
+        return error("node", text, remedy)
     return ok("node", f"a node answers at {url}")
 
 
-async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str) -> Finding:
+async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str) -> list[Finding]:
     """Whether the runtime at ``socket`` pulls from ``registry`` through the node at ``url``.
 
-    It needs none of the runtime's files, so it works in a container.
+    A second finding warns if a user could take the port that it has used. The check needs none of
+    the runtime's files, so it works in a container.
     """
     tag = f"check-{secrets.token_hex(8)}"
     reference = f"{registry}/{REPOSITORY}:{tag}"
@@ -105,19 +114,30 @@ async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str
     try:
         await _call_cri(socket, "PullImage", reference)
     except NotRunning as failure:
-        return warning(runtime, f"not tested with a pull: {failure}", f"start {runtime}")
+        return [warning(runtime, f"not tested with a pull: {failure}", f"start {runtime}")]
     except PullFailed:
         pass
     else:
         with suppress(NotRunning, PullFailed):
             await _call_cri(socket, "RemoveImage", reference)
+    move = (
+        f"on the host: {ACTIVATIONS[runtime].command}; if the chart does not configure {runtime}, "
+        f"first give it the mirror {DEFAULT_PROXY}"
+    )
     try:
         if tag in await _served_tags(url):
-            return ok(runtime, f"{images} are pulled through the node (CRI)")
+            used = url
+        elif url == DEFAULT_PROXY and await _has_served(UNPRIVILEGED_PROXY, tag):
+            used = UNPRIVILEGED_PROXY
+        else:
+            used = ""
     except NotRunning as failure:
-        return error("node", f"no node answers at {url}: {failure}", "read the node's log")
+        return [error("node", f"no node answers at {url}: {failure}", "read the node's log")]
+    if used:
+        passed = ok(runtime, f"{images} are pulled through the node (CRI)")
+        return [passed, *ports.check_port(used, move=move)]
     text = f"{images} bypass the node: {runtime} has not read the mirror's configuration"
-    return error(runtime, text, f"on the host: {ACTIVATIONS[runtime]}")
+    return [error(runtime, text, f"on the host: {ACTIVATIONS[runtime]}")]
 
 
 class _RuntimeCheck:
@@ -257,6 +277,9 @@ class _RuntimeCheck:
                 return ok(runtime, f"{images} are pulled through the node ({how})")
             source = "another node"
             why = "the image came, but not from this node"
+            if url == DEFAULT_PROXY and await _has_served(UNPRIVILEGED_PROXY, tag):
+                source = UNPRIVILEGED_PROXY
+                why = f"{runtime} still uses the former port"
         except NotRunning as failure:
             text = f"not tested with a pull: {failure}"
             return warning(runtime, text, f"start {runtime} and run this again")
@@ -478,6 +501,12 @@ async def _served_tags(url: str) -> list[object]:
             case {"name": name, "tags": list(tags)} if name == REPOSITORY:
                 return tags
     raise NotRunning("something else, or an older node, listens there")
+
+
+async def _has_served(url: str, tag: str) -> bool:
+    with suppress(NotRunning):
+        return tag in await _served_tags(url)
+    return False
 
 
 async def _request(

@@ -40,7 +40,7 @@ def read(files: HostFiles, runtime: Runtime, *, ignored: str = "") -> dict[str, 
     Variables that are unset or empty are left out. Raises `MirrorError`.
     """
     found = {}
-    for path in _paths(files, runtime):
+    for path in paths(files, runtime):
         if path == ignored:
             continue
         for line in _lines(files.read(path)):
@@ -64,7 +64,7 @@ def without_node(
     A line that sets anything else too stays, and a note names it. Raises `MirrorError`.
     """
     plan = InstallPlan()
-    for path in _paths(files, runtime):
+    for path in paths(files, runtime):
         if path == ignored:
             continue
         current = files.read(path)
@@ -90,7 +90,7 @@ def without_node(
     return plan
 
 
-def _paths(files: HostFiles, runtime: Runtime) -> list[str]:
+def paths(files: HostFiles, runtime: Runtime) -> list[str]:
     """The files that exist. Later ones override earlier ones."""
     if runtime not in RESTARTS:
         return files.glob("/etc/environment")

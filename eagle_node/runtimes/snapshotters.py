@@ -11,7 +11,7 @@ from collections.abc import Collection
 from msgspec import Struct
 
 from eagle_node.runtimes.containerd import ContainerdConfig
-from eagle_node.runtimes.system_files import HostFiles, Runtime
+from eagle_node.runtimes.system_files import DEFAULT_PROXY, UNPRIVILEGED_PROXY, HostFiles, Runtime
 from eagle_node.runtimes.toml_blocks import table
 
 _RANCHER_CONFIGS = ("/etc/rancher/*/config.yaml", "/etc/rancher/*/config.yaml.d/*.yaml")
@@ -31,6 +31,7 @@ _KNOWN = (
     _Snapshotter("nydus", "containerd-nydus-grpc", "/etc/nydus/config.toml"),
     _Snapshotter("overlaybd", "overlaybd-snapshotter", "/etc/overlaybd/overlaybd.json"),
 )
+CONFIG_FILES = tuple(each.config for each in _KNOWN)
 
 
 def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> list[str]:
@@ -41,12 +42,13 @@ def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> l
     if set(runtimes) <= {Runtime.PODMAN, Runtime.CRIO}:
         return []
     configured = _configured(files, runtimes)
-    address = url.partition("://")[2].encode()
+    urls = {url, UNPRIVILEGED_PROXY} if url == DEFAULT_PROXY else {url}
+    addresses = [each.partition("://")[2].encode() for each in urls]
     notes = []
     for each in _KNOWN:
         content = files.read(each.config)
         is_here = content is not None or each.name in configured or files.has_program(each.program)
-        if is_here and address not in (content or b""):
+        if is_here and not any(address in (content or b"") for address in addresses):
             notes.append(
                 f"the {each.name} snapshotter reads layers from the registries, not through the "
                 f"node: it has mirrors of its own ({each.config}); see Lazy pulling in "

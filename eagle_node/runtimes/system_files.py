@@ -22,10 +22,13 @@ from urllib.parse import quote
 from msgspec import MsgspecError, Struct, json
 
 from eagle_node.common.errors import EagleError
+from eagle_node.config.values import MIRROR_ADDRESS, PROXY_ADDRESS
 
-DEFAULT_PROXY = "http://127.0.0.1:14302"
-FORMER_PROXY = "http://127.0.0.1:43002"
-"""The default of earlier versions. ``mirror install`` replaces it."""
+DEFAULT_PROXY = f"http://{MIRROR_ADDRESS}"
+UNPRIVILEGED_PROXY = f"http://{PROXY_ADDRESS}"
+"""The same proxy at a port that any user can take while no node runs."""
+FORMER_PROXIES = (UNPRIVILEGED_PROXY, "http://127.0.0.1:43002")
+"""The defaults of earlier versions. ``mirror install`` replaces them."""
 ALL_OTHERS = "all other registries"
 """Stands for the registries without settings of their own."""
 BACKUP_DIRECTORY = "/etc/eagle-node/mirror"

@@ -1,6 +1,8 @@
 # docker compose up -d (or podman-compose): the node of one host. On several hosts, the same file on
 # each; they find each other by multicast DNS, or name one of them in EAGLE_NODE_JOIN.
 # Open port 14301, TCP and UDP, between the hosts.
+# The container's user cannot open port 32, so runtimes need a port that any user of the host can take
+# while the node is down (docs/threat-model.md): eagle-node mirror install --proxy http://127.0.0.1:14302
 #   docker load -i eagle-node.oci.tar
 services:
   eagle-node:

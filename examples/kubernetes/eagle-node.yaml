@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart 3b30132879de2e5387767ec887072ee5b9635419636ea0fb66f3d5cdb8dc8ecf.
+# `make chart` makes this file of the Helm chart de413df427bfd6db166760ee7236cd86f61f31fc56a0bfaa503100d6914ebbeb.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
@@ -128,7 +128,7 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       securityContext:
-        # The host's files belong to root. All capabilities are dropped.
+        # The host's files belong to root. Only the node has a capability.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -188,7 +188,8 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            # The runtime pulls from 127.0.0.1:32, which no user can take while this pod is gone.
+            capabilities: {drop: [ALL], add: [NET_BIND_SERVICE]}
           args: [run]
           env:
             # Commands in the pod, such as doctor, read it too.
@@ -260,6 +261,8 @@ spec:
               memory: 32Mi
           volumeMounts:
             - {name: state, mountPath: /run/eagle-node}
+            # For the socket of the control API
+            - {name: data, mountPath: /var/lib/eagle-node, readOnly: true}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             # The directory, because the runtime makes a new socket at each start.
             - {name: socket, mountPath: /host/run, readOnly: true, mountPropagation: HostToContainer}

@@ -205,7 +205,7 @@ async def _check_api_token(host: Machine) -> None:
     await host.run("systemctl", "restart", NAME)
     await host.run("eagle-node", "status")
     await host.run("eagle-node", "status", "--node", "a")
-    refusal = await host.refuses("runuser", "-u", "nobody", "eagle-node", "status")
+    refusal = await host.refuses("runuser", "-u", "nobody", "eagle-node", "images")
     assert "run the command as root" in refusal, refusal
 
 

@@ -28,7 +28,9 @@ from tests.support.waiting import until, until_value
 DROP_INS = ROOT / "examples" / "systemd"
 NAME = "eagle-node"
 CONFIG = "etc/eagle-node/config.toml"
-PROXY = "http://127.0.0.1:14302/v2/"
+PROXY = "http://127.0.0.1:32/v2/"
+NET_BIND_SERVICE = 1 << 10
+"""The capability that the unit has without a drop-in."""
 ADDRESS = "10.77.200.1"
 MAX_EXPOSURE = 2.0
 """The highest accepted score of ``systemd-analyze security``, out of ten."""
@@ -70,6 +72,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _pulls(host, net, directory)
                 await _check_restart(host)
                 await check_open_port(host)
+                await _check_other_users(host)
                 await _check_sandbox(host)
                 await _check_virtual_ip(host)
                 await _check_config_error(host)
@@ -227,7 +230,9 @@ async def _stays_open(host: Machine, *command: str) -> None:
     """The next process of the service has the same socket, and answers."""
 
     async def inode() -> list[str]:
-        return re.findall(r"ino:\d+", await host.run("ss", "-Hltne", "sport", "=", ":14302"))
+        return re.findall(
+            r"ino:\d+", await host.run("ss", "-Hltne", "sport = :32 or sport = :14302")
+        )
 
     await until_ready(host.namespace)
     before = await inode()
@@ -235,16 +240,29 @@ async def _stays_open(host: Machine, *command: str) -> None:
     await host.run("systemctl", *command, NAME)
     await _until(lambda: host.shows(NAME, "MainPID"), lambda pid: pid != old)
     assert (await http.get(PROXY, namespace=host.namespace)).status == 200
-    assert before
+    assert len(before) == 2
     assert await inode() == before
 
 
 async def _is_proxy_open(host: Machine) -> bool:
-    return ":14302" in await host.run("ss", "-Hltn")
+    return bool(await host.run("ss", "-Hltn", "sport = :32 or sport = :14302"))
+
+
+async def _check_other_users(host: Machine) -> None:
+    """They get a summary and no false fault. The service's group steers the node."""
+    nobody = ("runuser", "--user=nobody", "--", NAME)
+    assert "need root" in await host.run(*nobody, "status")
+    assert "this needs root" in await host.refuses(*nobody, "images")
+    await host.run("runuser", "--user=nobody", f"--group={NAME}", "--", NAME, "images")
+    command = "runuser --user=nobody -- eagle-node doctor --json || true"
+    findings = json.loads(await host.run("sh", "-c", command))["findings"]
+    errors = [each["subject"] for each in findings if each["level"] == "error"]
+    assert all(subject.startswith("registry ") for subject in errors), findings  # all are offline
+    assert any(each["subject"] == "access" for each in findings), findings
 
 
 async def _check_sandbox(host: Machine) -> None:
-    """The service has no capabilities, sees only its processes, and writes only its directory."""
+    """The service has one capability, sees only its processes, and writes only its directory."""
     _drop_in(host, "probe.conf", PROBE)
     await _restarts(host)
     seen = (host.root / "var/lib/eagle-node/seen").read_text()
@@ -396,10 +414,10 @@ async def status(host: Machine) -> Any:
 
 
 async def _has_capabilities(host: Machine, mask: int) -> None:
-    """Check for exactly these capabilities, no way to gain more, and a system call filter."""
+    """Check for the unit's capability and these, no way to gain more, and a system call filter."""
     pid = await host.shows(NAME, "MainPID")
     state = await host.run("cat", f"/proc/{pid}/status")
-    held = f"{mask:016x}"
+    held = f"{mask | NET_BIND_SERVICE:016x}"
     for line in (f"CapEff:\t{held}", f"CapBnd:\t{held}", "NoNewPrivs:\t1", "Seccomp:\t2"):
         assert f"\n{line}\n" in state, state
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from aiohttp import UnixConnector
+
+from eagle_node.api.routes import SOCKET_FILE
+from eagle_node.common.net import new_session
 from tests.chart.manifests import CHART
 from tests.kubernetes.cluster import PUBLIC, SLEEP, WAIT_S, Cluster, Document, conditions
-from tests.support import MIB, http, write
+from tests.support import MIB, write
 from tests.support.images import Image, push, runnable_image
+from tests.support.process import run
 from tests.support.waiting import until_value
 
 NAME = "eagle-node"
@@ -154,8 +160,15 @@ class Release:
         return {each["digest"] for each in found["blobs"] if each["complete"]}
 
     async def ask(self, host: str, path: str) -> Any:
+        """A document of the control API, from its socket, as root on the host gets it."""
         namespace = self.cluster.net[host].namespace
-        return await http.get_json(f"http://127.0.0.1:14303{path}", namespace=namespace)
+        in_use = await run(["ss", "-Hlxp", "src", f"*/{SOCKET_FILE}"], namespace=namespace)
+        if not (found := re.search(r"(/\S+) .*pid=(\d+)", in_use.stdout)):
+            raise ConnectionRefusedError(f"no node runs on {host}")
+        connector = UnixConnector(f"/proc/{found[2]}/root{found[1]}")
+        async with new_session(connector) as session, session.get(f"http://node{path}") as answer:
+            answer.raise_for_status()
+            return await answer.json()
 
 
 async def eventually(read: Callable[[], Any], fact: Callable[[Any], object]) -> Any:

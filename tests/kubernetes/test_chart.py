@@ -181,6 +181,12 @@ class TestDefaults:
         """kubectl does not have to choose a container either."""
         await release.until_condition(MIRROR, {"host1": "True"})
         assert "are pulled through the node" in await release.execute("host1", "mirror", "check")
+        assert "any user" not in await release.execute("host1", "mirror", "check")
+        assert not json.loads(await release.execute("host1", "status", "--json"))["restricted"]
+        namespace = release.cluster.net["host1"].namespace
+        assert (await http.get("http://127.0.0.1:32/v2/", namespace=namespace)).status == 200
+        refusal = await http.get("http://127.0.0.1:14303/v1/images", namespace=namespace)
+        assert refusal.status == 403
         only = "--only-configured-registries"  # Docker Hub is out of reach
         assert "/run/eagle-node/config.toml is read" in await release.execute(
             "host1", "doctor", only

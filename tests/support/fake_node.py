@@ -12,6 +12,7 @@ from aiohttp import ClientSession, web
 from msgspec.structs import replace
 
 from eagle_node.api import schema
+from eagle_node.api.access import Access, AccessPolicy
 from eagle_node.api.events import EventLog
 from eagle_node.api.rollouts import (
     Bottleneck,
@@ -48,6 +49,9 @@ def problem(level: str, text: str) -> schema.NodeProblem:
 class FakeNode:
     """Member ``at`` of a cluster. Within ``async with`` its control API listens at `url`."""
 
+    anonymous = Access.FULL
+    """What a caller may do while there is no token."""
+
     def __init__(
         self, members: int = 12, transfers: int = 5, blobs: int = 40, at: int = 2, token: str = ""
     ) -> None:
@@ -81,9 +85,9 @@ class FakeNode:
     async def __aenter__(self) -> Self:
         """Listen; after `stop`, at the same port."""
         self._session = ClientSession(auto_decompress=False)
-        app = build_api(
-            self, self.metrics, self.events, token=lambda: self._token, ask_node=self._forward
-        )
+        anonymous = Access.HEALTH if self._token else self.anonymous
+        policy = AccessPolicy(anonymous=anonymous, token=lambda: self._token)
+        app = build_api(self, self.metrics, self.events, policy=policy, ask_node=self._forward)
         self.runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self.runner.setup()
         await web.TCPSite(self.runner, "127.0.0.1", self._port).start()

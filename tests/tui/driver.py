@@ -14,6 +14,7 @@ from eagle_tui.widgets import VirtualTable
 from textual.pilot import Pilot
 from textual.widget import Widget
 
+from eagle_node.api.access import Access
 from eagle_node.api.client import ApiClient
 from tests.support.fake_node import EVENTS, FakeNode
 from tests.support.waiting import until
@@ -98,6 +99,7 @@ async def dashboard(
             node.events.publish(event)
         ui = Driver(node, api, theme)
         async with ui.app.run_test(size=size, notifications=True) as ui.pilot:
-            await ui.until(lambda: len(ui.app.node.events) == len(EVENTS))
+            if node.anonymous is Access.FULL:
+                await ui.until(lambda: len(ui.app.node.events) == len(EVENTS))
             await ui.poll(page)
             yield ui

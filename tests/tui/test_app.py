@@ -6,9 +6,11 @@ import re
 
 import pytest
 from eagle_tui.palette import DARK, LIGHT, palettes
+from eagle_tui.text import NEEDS_ROOT, RESTRICTED
 from msgspec.structs import replace
 from textual.widgets import Button
 
+from eagle_node.api.access import Access
 from eagle_node.api.schema import Status
 from eagle_node.api.server import ApiError
 from eagle_node.common.errors import UsageError
@@ -305,6 +307,19 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
         assert ui.node.changes == []
         with pytest.raises(UsageError, match="--read-only"):
             await ui.app.node.api.act("sha256:" + "0" * 64, "evict")
+
+
+async def test_a_user_without_the_right_is_told_what_is_not_shown() -> None:
+    """No page claims to be empty, names an image, or offers a change."""
+    node = FakeNode()
+    node.anonymous = Access.SUMMARY
+    async with dashboard(node=node, size=(120, 40)) as ui:
+        for page in "123456789":
+            await ui.poll(page)
+            assert RESTRICTED in ui.text
+            assert "● connected" in ui.text
+            assert (NEEDS_ROOT in ui.text) == (page in "135678"), page
+            assert not any(word in ui.text for word in ("nginx", "acme", "Evict", "Change"))
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from tests.support.origin import Origin, scripted_origin
 from tests.support.scripted_image import ScriptedImage
 
 SETTING = ("seeders", "4")
-_LEFT_OUT = ("lock", "ports.json")
+_LEFT_OUT = ("lock", "ports.json", "api.sock")
 
 
 def image_at(origin: Origin) -> ScriptedImage:

@@ -28,6 +28,7 @@ from eagle_tui import frame, text
 from eagle_tui.dialogs import Details, Dialog, Explanation, Facts, Help
 from eagle_tui.node_state import NodeState, Wanted, error_text
 from eagle_tui.palette import DARK, LIGHT, palettes
+from eagle_tui.text import NEEDS_ROOT
 from eagle_tui.widgets import Canvas, Column, VirtualTable, set_subtitle
 
 T = TypeVar("T")
@@ -65,8 +66,9 @@ class Page(Vertical):
         return str(self.id).title()
 
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
-        """Hide and disable the actions in `CHANGES` if the client is read-only."""
-        return not (self.node.api.read_only and action in self.CHANGES)
+        """Hide and disable the actions in `CHANGES` if this user can change nothing."""
+        is_read_only = self.node.api.read_only or self.node.is_restricted
+        return not (is_read_only and action in self.CHANGES)
 
     def explained(self) -> tuple[str, str]:
         """The node whose pulls ``w`` explains, and the image to begin with; empty: the latest."""
@@ -103,8 +105,11 @@ class TablePage(Page, Generic[T]):
 
     def show_rows(self, columns: Sequence[Column[T]], rows: Sequence[T], subtitle: str) -> None:
         """Update table and panels. An error of the page's document replaces ``subtitle``."""
+        error = self.node.errors.get(str(self.id))
+        if error and self.node.is_restricted:
+            self.table.empty_text = NEEDS_ROOT
         self.table.show(columns, rows)
-        set_subtitle(self.table, Content(self.node.errors.get(str(self.id)) or subtitle))
+        set_subtitle(self.table, Content(error or subtitle))
         super().show()
 
     def show_details(self, title: str, facts: Facts) -> None:

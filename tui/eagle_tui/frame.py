@@ -16,7 +16,7 @@ CSS = """
 Screen { background: $background; color: $foreground; }
 #top { height: 1; background: $panel; }
 #tabs { height: 1; background: $surface; }
-#banner { height: auto; max-height: 3; background: $panel; display: none; }
+#banner { height: auto; max-height: 4; background: $panel; display: none; }
 Footer { background: $panel; }
 Footer FooterKey.-command-palette { border-left: vkey $rule; }
 
@@ -158,7 +158,7 @@ def _connection(node: NodeState, cells: int) -> Line:
 
 
 def banner(node: NodeState, cells: int) -> list[Line]:
-    """Up to three lines about a connection failure, or the first problem and its remedy."""
+    """A connection failure; or the first problem, its remedy, and what this user cannot see."""
     age = f": what you see is {text.span(node.age_s)} old"
     if node.status is None:
         return [line(Style.BAD(" ✖ "), node.errors["status"])] if node.lost_since else []
@@ -167,12 +167,13 @@ def banner(node: NodeState, cells: int) -> list[Line]:
         return [line(since, f"{age}. ", Style.MUTED(node.errors["status"]))]
     if not node.is_fresh:
         return [line(Style.WARN(" ▲ slow answers"), age)]
+    notice = [Style.MUTED(f" {text.RESTRICTED}")] if node.is_restricted else []
     if not node.problems:
-        return []
+        return notice
     first = node.problems[0]
     many = len(node.problems)
     more = Style.MUTED(f"  (!: all {many} problems)" if many > 1 else "")
     lines = [line(" ", text.severity(first.level == "error"), Style.STRONG(first.text), more)]
     for arrow, part in zip(("→", " "), wrap(first.remedy, max(20, cells - 6)), strict=False):
         lines.append(line(Style.ACCENT(f"   {arrow} "), part))
-    return lines
+    return [*lines, *notice]

@@ -101,6 +101,11 @@ class NodeState:
         return all(problem.level != "error" for problem in self.problems)
 
     @property
+    def is_restricted(self) -> bool:
+        """Whether the node gives this user only its summary."""
+        return self.status is not None and self.status.restricted
+
+    @property
     def names(self) -> Mapping[str, str]:
         """The members' display names by id."""
         if self._names is None:

@@ -16,6 +16,11 @@ from rich.cells import cell_len, set_cell_size
 from eagle_node.api.schema import ClusterSummary, ServedFrom
 from eagle_node.common.text import format_size
 
+RESTRICTED = "names of images and models, and all changes, need root: use sudo"
+"""What a user is told who gets only the node's summary."""
+NEEDS_ROOT = "not shown: this needs root"
+"""In place of a list that such a user does not get."""
+
 
 class Style(enum.Enum):
     """What a text means; a palette gives each style its colour."""

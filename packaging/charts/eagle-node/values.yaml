@@ -65,7 +65,8 @@ mirror:
 # Read each host's labels, for its zone and for the selectors of keep. Pods may read Node objects.
 hostLabels: true
 
-# Show the state of the mirror and of keep as conditions of each pod. Pods may set their status.
+# Show the state of the mirror and of keep as conditions of each pod. The agent may then set the status
+# of every pod in the namespace, so give the chart a namespace of its own.
 podConditions: true
 
 # Trust the host's CA certificates. An init container reads the host's /etc.

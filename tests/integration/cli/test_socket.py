@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from eagle_node.config.values import MIRROR_ADDRESS
 from tests.support import http
+from tests.support.netns import network
 from tests.support.node import ANY_PORT, EAGLE_NODE
 from tests.support.origin import NAME, scripted_origin
 from tests.support.process import running
@@ -24,3 +26,15 @@ async def test_a_pull_waits_at_the_socket_until_the_node_has_started(tmp_path: P
             url = f"http://{address}/v2/{REPOSITORY}/blobs/{digest}?ns={NAME}"
             await http.download(url, digest=digest)
             assert f"the socket at {address} from systemd" in process.log()
+
+
+async def test_a_socket_unit_passes_the_privileged_port_too(tmp_path: Path) -> None:
+    async with network(["a"]) as net:
+        namespace = net["a"].namespace
+        addresses = (MIRROR_ADDRESS, "127.0.0.1:5001")
+        node = [*EAGLE_NODE, "run", f"--data-dir={tmp_path}/data", *ANY_PORT]
+        argv = ["systemd-socket-activate", *(f"--listen={each}" for each in addresses), *node]
+        async with running(argv, log=tmp_path / "log", namespace=namespace) as process:
+            await process.until_logged("Listening on", count=2)
+            for address in addresses:
+                assert (await http.get(f"http://{address}/v2/", namespace=namespace)).status == 200

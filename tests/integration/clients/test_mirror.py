@@ -130,11 +130,11 @@ async def test_different_clients_share_one_swarm(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_clients_read_the_example_files(tmp_path: Path) -> None:
     """A node listens on its default port, before Docker Hub. Each blob is sent to it once."""
-    image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:14302"
+    image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:32"
     reference, examples = f"docker.io/{REPOSITORY}:latest", ROOT / "examples"
     async with site(tmp_path, image=image, hosts=["host"]) as here:
         hub = f"--registry=docker.io={here.registry.url}"
-        namespace = (await here.node("host", hub, f"--proxy-listen={mirror}")).namespace
+        namespace = (await here.node("host", hub, "--proxy-listen=127.0.0.1:14302")).namespace
         for name, example, target in (
             ("containerd", "containerd/hosts.toml", "hosts/_default/hosts.toml"),
             ("podman", "podman/eagle-node.conf", "registries.conf"),

@@ -111,9 +111,9 @@ def test_an_option_has_a_finding(subject: str, options: Any, level: str, text: s
     assert text in finding.text
 
 
-def test_without_options_only_ports_disk_files_clock_and_key_are_checked() -> None:
+def test_with_only_ports_given_the_host_the_key_and_the_open_api_are_checked() -> None:
     subjects = {each.subject for each in check_host(NODE, None)}
-    assert subjects == {"ports", "data", "disk", "files", "clock", "cluster key"}
+    assert subjects == {"ports", "data", "disk", "files", "clock", "cluster key", "control API"}
 
 
 def test_the_file_system_type_is_detected() -> None:

@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples/https-proxy"
 
 def test_a_dry_run_prints_a_diff_and_changes_nothing(cli: Cli) -> None:
     out = cli("mirror install --root . --runtime docker --dry-run")
-    assert '+    "http://127.0.0.1:14302"\n' in out
+    assert '+    "http://127.0.0.1:32"\n' in out
     assert "would be created" in out
     assert list(Path().iterdir()) == []
 
@@ -43,7 +43,7 @@ def test_a_missing_runtime_and_a_wrong_proxy_are_usage_errors(cli: Cli) -> None:
 
 def test_an_uneditable_file_fails_with_the_lines_to_add(cli: Cli) -> None:
     write(K3S, "mirrors: {docker.io: {}}\n")
-    lines = '"*":\n      endpoint:\n        - "http://127.0.0.1:14302"'
+    lines = '"*":\n      endpoint:\n        - "http://127.0.0.1:32"'
     assert lines in cli.error("mirror install --root . --runtime k3s", status=1)
     out = cli("mirror check --root . --runtime k3s --proxy http://127.0.0.1:9", status=1)
     assert "run this again" in out
@@ -59,17 +59,47 @@ def test_later_commands_reuse_the_installed_proxy_url(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("runtime", ["containerd", "docker", "podman", "k3s"])
-def test_an_install_at_the_former_default_port_is_moved(cli: Cli, runtime: str) -> None:
+@pytest.mark.parametrize("former", ["127.0.0.1:43002", "127.0.0.1:14302", "localhost:14302"])
+def test_an_install_at_a_former_default_is_moved(cli: Cli, runtime: str, former: str) -> None:
     def texts() -> str:
         return "".join(each.read_text() for each in Path().rglob("*") if each.is_file())
 
     install = f"mirror install --root . --runtime {runtime}"
-    cli(f"{install} --proxy http://127.0.0.1:43002")
-    assert "43002" in cli(f"mirror show --root . --runtime {runtime}")
+    assert "any user of this host can listen" in cli(f"{install} --proxy http://{former}")
+    assert former in cli(f"mirror show --root . --runtime {runtime}")
     before = texts()
-    cli(install)
-    assert "43002" not in texts()
-    assert texts().count("14302") == before.count("43002")
+    assert "any user" not in cli(install)
+    assert former not in texts()
+    assert texts().count("127.0.0.1:32") == before.count(former)
+
+
+@pytest.mark.parametrize(
+    ("url", "is_open"),
+    [
+        ("http://[::1]:14302", True),
+        ("http://127.0.0.1:5001", True),
+        ("http://10.0.0.1:14302", True),
+        ("http://[::1]:900", False),
+        ("https://mirror.example:5001", False),
+    ],
+)
+def test_an_install_says_if_a_user_can_take_its_port(cli: Cli, url: str, is_open: bool) -> None:
+    for how in ("--dry-run", ""):
+        out = cli(f"mirror install --root . --runtime containerd --proxy {url} {how}")
+        assert ("can listen at" in out) == is_open
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("etc/containerd/certs.d/ghcr.io/hosts.toml", '[host."http://[::1]:14302"]\n'),
+        ("etc/default/containerd", "HTTPS_PROXY=http://localhost:14302\n"),
+        ("etc/containerd-stargz-grpc/config.toml", 'host = "127.0.0.1:14302"\n'),
+    ],
+)
+def test_an_install_names_a_former_port_written_by_hand(cli: Cli, path: str, text: str) -> None:
+    write(Path(path), text)
+    assert f"/{path} names" in cli("mirror install --root . --runtime containerd")
 
 
 def test_each_action_prints_its_changes_and_the_needed_restarts(cli: Cli) -> None:

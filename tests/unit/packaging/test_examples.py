@@ -67,7 +67,7 @@ def test_the_example_nodes_form_a_cluster() -> None:
 
 def test_runtimes_are_pointed_at_the_default_port() -> None:
     """Real clients read the mirror files of containerd and docker in ``integration/clients``."""
-    proxy = str(Config().proxy_listen)
+    proxy = str(Config().mirror_address)
     https = EXAMPLES / "https-proxy"
     proxies = json.loads((https / "daemon.json").read_text())["proxies"]
     assert proxies["https-proxy"] == proxies["http-proxy"] == f"http://{proxy}"
@@ -83,7 +83,8 @@ def test_the_package_elects_its_roles_and_stays_on_loopback() -> None:
     """A fresh node serves its own host only, and keeps its blobs where the unit may write."""
     config = loaded(DEBIAN / "config.toml")
     assert config.in_cluster
-    assert config.proxy_listen.host == config.api_listen.host == "127.0.0.1"
+    assert config.proxy_listen.host == config.api_address.host == "127.0.0.1"
+    assert config.api_listen is None, "it would open the control API to every user"
     unit = (DEBIAN / "eagle-node.service").read_text()
     assert f"StateDirectory={config.data_dir.name}\n" in unit
     assert config.data_dir.parent == Path("/var/lib")
@@ -114,7 +115,7 @@ def test_every_example_is_in_the_list() -> None:
 def test_the_drop_in_for_the_address_gives_what_the_unit_takes() -> None:
     """Only with it has the service a capability, and packets of its own making."""
     unit = (DEBIAN / "eagle-node.service").read_text()
-    assert "\nCapabilityBoundingSet=\n" in unit
+    assert "\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n" in unit
     assert "AF_PACKET" not in unit
     drop_in = (EXAMPLES / "systemd" / "vip.conf").read_text()
     for name in ("CapabilityBoundingSet", "AmbientCapabilities"):

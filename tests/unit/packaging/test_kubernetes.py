@@ -126,7 +126,7 @@ def test_containerd_is_configured_and_gets_its_files_back(tmp_path: Path) -> Non
 
 def test_probes_ask_the_control_api() -> None:
     """Probes use the API's address and its two health routes; a start has two minutes."""
-    listen = Config().api_listen
+    listen = Config().api_address
     probes = {name: CONTAINER[f"{name}Probe"] for name in ("startup", "liveness", "readiness")}
     for name, probe in probes.items():
         asked = probe["httpGet"]
@@ -151,12 +151,13 @@ def test_no_value_of_the_chart_opens_the_control_api() -> None:
 
 
 def test_the_node_has_no_rights() -> None:
-    """It has neither a token nor the runtime's socket. No container has a capability."""
+    """It has neither a token nor the runtime's socket. Its one capability is for its port."""
     assert {"token", "socket"}.isdisjoint(each["name"] for each in CONTAINER["volumeMounts"])
     assert POD["serviceAccountName"] == DOCUMENTS["ServiceAccount"]["metadata"]["name"]
     assert POD["automountServiceAccountToken"] is False
     for container in (PREPARE, INIT_CONTAINER, CONTAINER, AGENT):
         context = container["securityContext"]
-        assert context["capabilities"] == {"drop": ["ALL"]}
+        added = {"add": ["NET_BIND_SERVICE"]} if container is CONTAINER else {}
+        assert context["capabilities"] == {"drop": ["ALL"], **added}
         assert context["readOnlyRootFilesystem"] is True
         assert context["allowPrivilegeEscalation"] is False

@@ -14,6 +14,7 @@ from eagle_node.runtimes.docker import CONFIG, DROP_IN, KEY
 from eagle_node.runtimes.mirrors import apply, install
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
+    UNPRIVILEGED_PROXY,
     BackedUpFile,
     HostFiles,
     HttpsProxy,
@@ -85,14 +86,27 @@ def test_uninstall_keeps_later_changes(before: bytes | None, now: object, left: 
     assert (result and json.loads(result)) == left
 
 
-def with_proxy(root: Path, registry: str, *, has_drop_in: bool = False) -> InstallPlan:
+def with_proxy(
+    root: Path, registry: str, *, has_drop_in: bool = False, url: str = DEFAULT_PROXY
+) -> InstallPlan:
     """Install the settings of the HTTPS proxy below ``root``, beside all mirrors."""
     files = HostFiles(root)
     proxy = HttpsProxy(registries=(registry,), data_dir="/data", has_drop_in=has_drop_in)
-    mirror = Mirror(registries=(registry,), keeps_defaults=True, https_proxy=proxy)
+    mirror = Mirror(url=url, registries=(registry,), keeps_defaults=True, https_proxy=proxy)
     plan = install(files, ALL, mirror, read_backup(files)[0])
-    apply(files, plan, url=DEFAULT_PROXY)
+    apply(files, plan, url=url)
     return plan
+
+
+@pytest.mark.parametrize("has_drop_in", [False, True])
+def test_the_https_proxy_moves_with_the_mirror(tmp_path: Path, has_drop_in: bool) -> None:
+    with_proxy(tmp_path, "r.test", has_drop_in=has_drop_in, url=UNPRIVILEGED_PROXY)
+    files = HostFiles(tmp_path)
+    plan = install(files, ALL, Mirror(), read_backup(files)[0])
+    apply(files, plan, url=DEFAULT_PROXY)
+    assert plan.activations[Runtime.DOCKER].verb == "restart"
+    assert not any(b"14302" in (content or b"") for _, content in tree(tmp_path).values())
+    assert written(plan)[DROP_IN if has_drop_in else CONFIG].count(DEFAULT_PROXY) == 2 - has_drop_in
 
 
 @pytest.mark.parametrize("registry", ["r.corp.test", "r.corp.com:5000", "corp.io", "10.0.0.7:5000"])

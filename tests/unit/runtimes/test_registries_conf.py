@@ -13,7 +13,7 @@ from eagle_node.runtimes.system_files import MirrorError, Runtime
 from tests.unit.runtimes.files import plan_for, written
 
 MAIN = "/etc/containers/registries.conf"
-NODE = "127.0.0.1:14302"
+NODE = "127.0.0.1:32"
 HUB = '[[registry]]\nlocation = "docker.io"\n'
 planned = partial(plan_for, Runtime.PODMAN)
 

@@ -158,6 +158,8 @@ class NodePage(Page, can_focus=True):
         return lines
 
     def _events(self, _: int, rows: int) -> list[Line]:
+        if self.node.is_restricted:
+            return [Style.MUTED(text.NEEDS_ROOT)]
         known = self.node.events
         return [events.summary_line(known[n]) for n in range(-min(rows, len(known)), 0)]
 

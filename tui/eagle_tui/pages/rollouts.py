@@ -112,6 +112,8 @@ class RolloutsPage(TablePage[Rollout]):
     def show(self) -> None:
         """Update the list, share out the height, and draw the current roll-out."""
         listed = self.node.rollouts
+        if self.node.is_restricted:
+            self.table.empty_text = text.NEEDS_ROOT
         self.table.show(_COLUMNS, listed)
         rollout = self.rollout
         if rollout is None and self._is_open:

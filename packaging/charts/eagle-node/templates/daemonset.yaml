@@ -48,7 +48,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       securityContext:
-        # The host's files belong to root. All capabilities are dropped.
+        # The host's files belong to root. Only the node has a capability.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -104,7 +104,13 @@ spec:
         {{- end }}
       containers:
         - name: eagle-node
-          {{- include "eagle-node.container" . | nindent 10 }}
+          image: {{ include "eagle-node.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            # The runtime pulls from 127.0.0.1:32, which no user can take while this pod is gone.
+            capabilities: {drop: [ALL], add: [NET_BIND_SERVICE]}
           args: [run]
           env:
             # Commands in the pod, such as doctor, read it too.
@@ -210,6 +216,8 @@ spec:
             {{- toYaml .Values.helpers.resources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /run/eagle-node}
+            # For the socket of the control API
+            - {name: data, mountPath: /var/lib/eagle-node, readOnly: true}
             {{- if or $followsLabels .Values.podConditions }}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
