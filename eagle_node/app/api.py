@@ -126,7 +126,7 @@ async def serve_peer_port(
 ) -> http_server.HttpServer:
     """Serve the peer port until the node stops. ``app`` gets the connections without a preface."""
     listener = parts.peer_listener
-    server = await _start_server(parts, app, listener.connections)
+    server = await _start_server(parts, app, listener.connections, is_for_nodes=True)
     tasks = await parts.open(TaskSet())
     serve = server.serve if tls is None else partial(_accept_member, TlsServer(tls), server)
     tasks.spawn(listener.serve(serve), name="peer listener")
@@ -140,7 +140,11 @@ async def _accept_member(
 
 
 async def _start_server(
-    parts: Parts, app: web.Application, connections: http_server.Connections
+    parts: Parts,
+    app: web.Application,
+    connections: http_server.Connections,
+    *,
+    is_for_nodes: bool = False,
 ) -> http_server.HttpServer:
     class Runner(web.AppRunner):
         async def _make_server(self) -> web.Server:
@@ -148,7 +152,11 @@ async def _start_server(
             handler = made.request_handler
             factory = made.request_factory
             return http_server.HttpServer(
-                handler, connections, streamed=False, request_factory=factory
+                handler,
+                connections,
+                streamed=False,
+                is_for_nodes=is_for_nodes,
+                request_factory=factory,
             )
 
     runner = Runner(app, shutdown_timeout=2.0)

@@ -13,6 +13,7 @@ from eagle_node.api import schema
 from eagle_node.app.health import NetworkMonitor
 from eagle_node.app.identity import missing_family
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import (
     Finding,
     Level,
@@ -77,6 +78,10 @@ class Problems(Struct, frozen=True, kw_only=True):
                 "disk; pulls pass through meanwhile, and this node shares no new blobs"
             )
             yield warning("disk", problem, remedy)
+        for pool in current_budget().pools:
+            if shortage := pool.shortage:
+                remedy = "find the program there that asks for too much at once, or does not read"
+                yield warning("memory", shortage, remedy)
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)

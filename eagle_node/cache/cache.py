@@ -25,6 +25,7 @@ from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.window import MIN_WINDOW
+from eagle_node.common.budget import Claim, Pace, current_budget
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
@@ -45,6 +46,7 @@ _USAGE_S = 0.25
 _MAX_WINDOW = 512 << 20
 """Bytes of the cache that a blob takes which is larger than the cache."""
 _MEMORY_WINDOW = 16 << 20
+"""Bytes of a window in memory. Further ones get less, down to `MIN_WINDOW`."""
 _MIN_SCRUB_BYTES = 1 << 30
 """Before each pass the scrub pauses for as long as so many bytes would take."""
 _CLOSE_S = 2.0
@@ -135,6 +137,7 @@ class BlobCache:
         self._open = OpenFiles()
         self._created: dict[BlobFile, BlobHandle] = {}
         """The handles of those who have called `create`."""
+        self._windows: dict[BlobFile, Claim] = {}
         self._has_closed_file = asyncio.Event()
         self._inventory = Inventory(
             self._open, limit=config.cache_size, reserve=config.cache_reserve
@@ -332,7 +335,7 @@ class BlobCache:
         """An empty file for a download. It takes space as bytes arrive.
 
         It outlasts its use unless the blob is too large, is here from another origin, or the disk
-        cannot take it. Raises `Unavailable` for an impossible size.
+        cannot take it. Raises `Unavailable` for an impossible size, and `Overloaded`.
         """
         if size > MAX_SIZE:
             raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
@@ -352,9 +355,23 @@ class BlobCache:
                 return handle
         log.info("%s passes through memory: %s", digest, self.problem or "the cache has no room")
         self._metrics.fallbacks.labels("uncached").inc()
-        memory = files.create_in_memory()
-        window = min(size, _MEMORY_WINDOW)
-        return self._add(digest, size, origin, memory, Location.MEMORY, window, max_bytes=window)
+        return await self._create_in_memory(digest, size, origin)
+
+    async def _create_in_memory(self, digest: Digest, size: int, origin: Origin) -> BlobHandle:
+        """The budget may end it, if others wait and its source or its readers do not move."""
+        windows = current_budget().windows
+        spare = (windows.limit // 2 - windows.used) // 2
+        window = min(size, _MEMORY_WINDOW, max(MIN_WINDOW, spare - spare % MIN_WINDOW))
+        with ExitStack() as on_failure:
+            claim = on_failure.enter_context(await windows.take(origin, window))
+            memory = files.create_in_memory()
+            on_failure.pop_all()
+        handle = self._add(digest, size, origin, memory, Location.MEMORY, window, max_bytes=window)
+        file = handle.file
+        claim.pace = Pace(lambda: file.received, lambda: not file.window.is_waited_for)
+        claim.end = lambda: self.discard(file, windows.error())
+        self._windows[file] = claim
+        return handle
 
     def hold(self, file: BlobFile) -> BlobHandle | None:
         """Another handle of an open file. None: it is closed already."""
@@ -532,6 +549,8 @@ class BlobCache:
         is_resumable = self.is_kept(file) and file.pieces.is_trusted and file.error is None
         self._open.remove(file)
         self._has_closed_file.set()
+        if (claim := self._windows.pop(file, None)) is not None:
+            claim.release()
         if self._page_cache_ttl_s:
             self._closed_at[digest] = monotonic()
         close = partial(file.close, keeps_pieces=False)

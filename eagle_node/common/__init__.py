@@ -11,11 +11,13 @@
 ``bencode``        the encoding of BitTorrent
 ``tasks``          background tasks, shared work, rate limits
 ``patience``       timeouts that do not count the time in which this process is late
+``budget``         the node's memory and threads, with a share for each host
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses
 ``net``            addresses, listening sockets, interfaces
 ``local_sockets``  Unix sockets, privileged ports, and who listens on a port
 ``dial``           DNS lookups and outgoing connections
+``accepted``       an accepted connection: whose it is, how it moves, its handshake
 ``http_server``    limits of HTTP listeners
 ``tls_server``     TLS handshakes off the event loop
 ``listener``       the one port between nodes

@@ -87,6 +87,10 @@ class NoProgress(Unavailable):
     """A download has passed its deadline without a byte."""
 
 
+class Overloaded(Unavailable):
+    """This node has no memory or no thread for the work now."""
+
+
 class NoAnswer(Unavailable):
     """A command or the dashboard cannot reach the node."""
 

@@ -17,14 +17,25 @@ import re
 import resource
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
+from itertools import count
 from typing import Any, Self
 
 from aiohttp import typedefs, web
 
+from eagle_node.common.accepted import (
+    UNREAD_S,
+    TcpPace,
+    host_of,
+    limit_unread_time,
+    reset,
+    wait_readable,
+)
+from eagle_node.common.budget import THREAD_BYTES, UNKNOWN_PACE, Claim, Pace, current_budget
+from eagle_node.common.errors import Overloaded
 from eagle_node.common.net import parse_ip
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.thread_socket import ThreadSocket
@@ -39,6 +50,14 @@ _HOST_SHARE = 4
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
 _FLUSH_S = 0.005
+_ACCEPT_BATCH = 64
+"""Other tasks run after so many connections, also while more are queued."""
+CONNECTION_BYTES = 12 << 10
+"""What an idle connection costs, measured."""
+_REQUEST_BYTES = 32 << 10
+"""What a request costs beside its texts: its parsed head, and the tasks that answer it."""
+_MAX_UNREAD_BODY = 768 << 10
+"""aiohttp stops reading a body when so much of it waits for the handler."""
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 SocketHandler = Callable[[socket.socket], Awaitable[object]]
 """Serves a connection, and closes it."""
@@ -55,43 +74,69 @@ class Connections:
 
     A connection is idle until a complete request has arrived, and again after the response. It is
     closed after ``wait_s`` idle seconds. Above the limit, the connection that has been idle longest
-    is closed. Active connections are never closed.
+    is closed.
+
+    Each connection is also charged to `Budget.connections`. That closes active ones too, if the
+    idle and the unread ones are not enough.
     """
 
-    def __init__(self, maximum: int, *, wait_s: float = 60.0) -> None:
+    def __init__(self, maximum: int, *, wait_s: float = 60.0, unread_s: float = UNREAD_S) -> None:
         self._maximum = maximum
         self.wait_s = wait_s
-        self._hosts: dict[Hashable, str] = {}
-        """The remote host of every connection."""
+        self.unread_s = unread_s
+        self._claims: dict[Hashable, Claim] = {}
         self._per_host: Counter[str] = Counter()
         self._idle: dict[Hashable, tuple[float, Callable[[], object]]] = {}
         """Idle connections, oldest first: their deadline, and how to close them."""
         self._all_idle = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
 
-    def opened(self, key: Hashable, host: str, close: Callable[[], object]) -> None:
-        """A connection was made; ``close`` ends it."""
-        self._hosts[key] = host
+    def opened(
+        self,
+        key: Hashable,
+        host: str,
+        close: Callable[[], object],
+        pace: Pace = UNKNOWN_PACE,
+        size: int = CONNECTION_BYTES,
+    ) -> None:
+        """A connection was made, which costs ``size`` bytes; ``close`` ends it."""
+
+        def end() -> None:
+            self.closed(key)
+            close()
+
+        own_pace = Pace(is_stalled=lambda: key in self._idle or pace.is_stalled())
+        claim = current_budget().connections.empty_claim(host, own_pace)
+        claim.end = end
+        self._claims[key] = claim
         self._per_host[host] += 1
         self.mark_idle(key, close)
-        if len(self._hosts) > self._maximum:
+        claim.resize(size)
+        if len(self._claims) > self._maximum:
             has_many = self._per_host[host] * _HOST_SHARE > self._maximum
-            self._close(next(k for k in self._idle if not has_many or self._hosts[k] == host))
+            self._close(next(k for k in self._idle if not has_many or self._claims[k].host == host))
+
+    def resize(self, key: Hashable, size: int) -> None:
+        """The connection costs ``size`` bytes from now on. That may close it, or others."""
+        if key in self._claims:
+            self._claims[key].resize(size)
 
     def closed(self, key: Hashable) -> None:
         """Stop tracking a connection."""
         self._idle.pop(key, None)
-        if (host := self._hosts.pop(key, None)) is not None:
-            self._per_host[host] -= 1
-            if not self._per_host[host]:
-                del self._per_host[host]
+        if (claim := self._claims.pop(key, None)) is not None:
+            claim.release()
+            self._per_host[claim.host] -= 1
+            if not self._per_host[claim.host]:
+                del self._per_host[claim.host]
         self._notify_if_idle()
 
     def mark_idle(self, key: Hashable, close: Callable[[], object]) -> None:
         """The connection waits for its next request."""
-        if key in self._hosts:
+        if key in self._claims:
             loop = asyncio.get_running_loop()
             self._idle.pop(key, None)
+            self._claims[key].renew()
             self._idle[key] = loop.time() + self.wait_s, close
             self._notify_if_idle()
             self._timer = self._timer or loop.call_later(self.wait_s, self._expire)
@@ -105,7 +150,7 @@ class Connections:
 
         Waits `_IDLE_AFTER_S` for a further request: a client may open one connection per range.
         """
-        while len(self._hosts) > len(self._idle):
+        while len(self._claims) > len(self._idle):
             self._all_idle.clear()
             await self._all_idle.wait()
             await asyncio.sleep(_IDLE_AFTER_S)
@@ -119,7 +164,7 @@ class Connections:
             self._timer = None
 
     def _notify_if_idle(self) -> None:
-        if len(self._hosts) == len(self._idle):
+        if len(self._claims) == len(self._idle):
             self._all_idle.set()
 
     def _close(self, key: Hashable) -> None:
@@ -142,27 +187,144 @@ def listener_limits() -> Connections:
     return Connections(file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS))
 
 
+class HttpProtocol(web.RequestHandler):
+    """One HTTP connection. It tells ``connections`` how many bytes it keeps.
+
+    Those of a request count from their arrival until its response. Those of a response count until
+    the next request.
+    """
+
+    def __init__(self, server: HttpServer, connections: Connections, **options: Any) -> None:
+        super().__init__(server, **options)
+        self._connections = connections
+        self.host = ""
+        self.idle_bytes = CONNECTION_BYTES
+        self.request_bytes = _REQUEST_BYTES
+        self.is_charged = True
+        self._unanswered = 0
+        """Bytes that have arrived, less those of the answered requests."""
+        self._streaming: web.BaseRequest | None = None
+        """The request whose handler takes the body out of memory."""
+        self._is_answering = False
+        self._unsent = 0
+
+    def data_received(self, data: bytes) -> None:
+        """Parse and charge ``data``; asyncio calls this."""
+        super().data_received(data)
+        self._unanswered += len(data)
+        self._charge()
+
+    def begin_response(self, request: web.BaseRequest, *, is_streamed: bool) -> None:
+        """A handler has got ``request``."""
+        self._is_answering = True
+        self._streaming = request if is_streamed else None
+        self._unsent = self.transport.get_write_buffer_size() if self.transport else 0
+        self._charge()
+
+    def end_response(self, request: web.BaseRequest, response: web.StreamResponse | None) -> None:
+        """The handler of ``request`` has ended. aiohttp sends what is left of ``response``."""
+        self._is_answering = False
+        self._streaming = None
+        self._unanswered = max(0, self._unanswered - _length_of(request))
+        self._unsent = self.transport.get_write_buffer_size() if self.transport else 0
+        if isinstance(response, web.Response):
+            self._unsent += response.content_length or 0
+        self._charge()
+
+    def _charge(self) -> None:
+        if not self.is_charged:
+            return
+        received = self._unanswered
+        if self._streaming is not None:
+            received -= max(0, self._streaming.content.total_bytes - _MAX_UNREAD_BODY)
+        requests = len(self._messages) + self._is_answering
+        size = requests * self.request_bytes + 2 * received + self._unsent  # raw, and as text
+        self._connections.resize(self, self.idle_bytes + size)
+
+
+def _length_of(request: web.BaseRequest) -> int:
+    """Bytes of the head and of the body so far, as they were sent (RFC 9112 section 2.1)."""
+    line = len(f"{request.method} {request.raw_path} HTTP/1.1\r\n\r\n")
+    fields = sum(len(name) + len(b": \r\n") + len(value) for name, value in request.raw_headers)
+    return line + fields + request.content.total_bytes
+
+
+def client_of(request: web.BaseRequest) -> str:
+    """Whose share of the budget a request uses."""
+    assert isinstance(request.protocol, HttpProtocol)
+    return request.protocol.host
+
+
+@asynccontextmanager
+async def sending(
+    request: web.BaseRequest, origin: str = "", size: int = THREAD_BYTES
+) -> AsyncIterator[None]:
+    """Wait until the budget has ``size`` bytes for the response that the block sends.
+
+    If an ``origin`` sets its pace, the client has a share for that origin. Raises `Overloaded`, or
+    `ConnectionResetError` after it has ended a response that had begun.
+    """
+    transport = request.transport
+    if transport is None:
+        raise ConnectionResetError("the client has gone")
+    connection = transport.get_extra_info("socket")
+    client = client_of(request)
+    host = f"{client} from {origin}" if origin else client
+    try:
+        async with current_budget().responses.use(host, size, TcpPace(connection)):
+            yield
+    except Overloaded as error:
+        if not request.writer.output_size:
+            raise
+        log.debug("%s %s: ended for %s: %s", request.method, request.path, client, error)
+        if request.transport is not None:
+            reset(transport)
+        raise ConnectionResetError(str(error)) from error
+
+
 class HttpServer(web.Server):
     """An aiohttp server with the limits of ``connections``.
 
     With ``streamed``, request bodies have no timeout. Otherwise a request is complete only with its
     body.
+
+    A server that ``is_for_nodes`` keeps a connection and a request for each node of a large site.
+    So it charges only their texts to the budget, and nothing for nodes that have proved the key.
     """
 
     def __init__(
-        self, handler: Handler, connections: Connections, *, streamed: bool, **options: Any
+        self,
+        handler: Handler,
+        connections: Connections,
+        *,
+        streamed: bool,
+        is_for_nodes: bool = False,
+        **options: Any,
     ) -> None:
         super().__init__(self._handle, access_log=None, **options)
         self._handler = handler
         self._open = connections
         self._streamed = streamed
+        self._is_for_nodes = is_for_nodes
         self._abort_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
+
+    def __call__(self) -> HttpProtocol:
+        """The protocol of a new connection."""
+        return HttpProtocol(self, self._open, loop=self._loop, **self._kwargs)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Count a new connection for its client's address; aiohttp calls this."""
         super().connection_made(handler, transport)
-        peer = transport.get_extra_info("peername")
-        self._open.opened(handler, str(peer[0]) if peer else "", transport.abort)
+        assert isinstance(handler, HttpProtocol)
+        if self._is_for_nodes:
+            handler.idle_bytes = 0
+            handler.request_bytes = 0
+            handler.is_charged = not transport.get_extra_info("peercert")
+        connection = transport.get_extra_info("socket")
+        limit_unread_time(connection, self._open.unread_s)
+        handler.host = host_of(connection)
+        pace = TcpPace(connection)
+        self._open.opened(handler, handler.host, transport.abort, pace, handler.idle_bytes)
 
     def connection_lost(
         self, handler: web.RequestHandler, exc: BaseException | None = None
@@ -185,7 +347,10 @@ class HttpServer(web.Server):
         self._open.close_waiting()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        connection, is_answered = request.protocol, False
+        connection = request.protocol
+        assert isinstance(connection, HttpProtocol)
+        is_answered = False
+        response = None
 
         def mark_active() -> None:
             if not is_answered:
@@ -195,12 +360,15 @@ class HttpServer(web.Server):
             mark_active()
         else:
             request.content.on_eof(mark_active)
+        connection.begin_response(request, is_streamed=self._streamed)
         try:
-            return await self._handler(request)
+            response = await self._handler(request)
+            return response
         finally:
             is_answered = True
             if (transport := connection.transport) is not None:
                 self._open.mark_idle(connection, partial(self._close, connection, transport))
+            connection.end_response(request, response)
 
     def _close(self, connection: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Close after the last response is sent; abort if the client does not read it in time."""
@@ -227,33 +395,28 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
             raise
 
     async with TaskSet() as handshakes:
-        while True:
+        for number in count():
+            if not number % _ACCEPT_BATCH:
+                await asyncio.sleep(0)
             try:
-                accepted, peer = await _next_connection(listener)
+                accepted = await _next_connection(listener)
             except OSError as error:  # usually for lack of file descriptors
                 log.warning("no connection is accepted for 1 s: %s", error.strerror)
                 await asyncio.sleep(1)
                 continue
             handshake = handshakes.spawn(connect(accepted), name="connection")
-            connections.opened(handshake, str(peer[0]) if peer else "", handshake.cancel)
+            connections.opened(handshake, host_of(accepted), handshake.cancel)
             handshake.add_done_callback(connections.closed)
 
 
-async def _next_connection(listener: socket.socket) -> tuple[socket.socket, tuple[object, ...]]:
+async def _next_connection(listener: socket.socket) -> socket.socket:
     """``loop.sock_accept`` logs an error and loses a connection that arrives as it is cancelled."""
-    loop = asyncio.get_running_loop()
-    number = listener.fileno()
     while True:
         with suppress(BlockingIOError):
-            accepted, peer = listener.accept()
+            accepted, _ = listener.accept()
             accepted.setblocking(False)
-            return accepted, peer
-        is_readable = asyncio.Event()
-        loop.add_reader(number, is_readable.set)
-        try:
-            await is_readable.wait()
-        finally:
-            loop.remove_reader(number)
+            return accepted
+        await wait_readable(listener)
 
 
 class BodyWriter:

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Self
 
+from eagle_node.common.accepted import wait_readable
 from eagle_node.common.errors import StartError
 from eagle_node.common.http_server import Connections, SocketHandler, accept, listener_limits
 from eagle_node.common.net import Address, bound_address, listen_tcp
@@ -147,11 +148,5 @@ def _bind_udp(tcp: socket.socket) -> socket.socket:
 
 async def _first_byte(connection: socket.socket) -> bytes:
     """Wait for the first byte, and leave it unread. Empty if the connection ends before it."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection)
+    await wait_readable(connection)
     return connection.recv(1, socket.MSG_PEEK)

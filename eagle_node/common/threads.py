@@ -12,11 +12,15 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from eagle_node.common.errors import Overloaded
 from eagle_node.common.tasks import retrieve_error
 
 T = TypeVar("T")
 _IDLE_S = 5.0
 """A thread ends after this time without work."""
+NO_THREAD = (
+    "this node cannot start a thread; raise its limit of tasks (TasksMax, pids.max, ulimit -u)"
+)
 _CORES = len(os.sched_getaffinity(0))
 
 
@@ -28,13 +32,18 @@ class _Pool:
         self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
 
     def submit(self, work: Callable[[], None]) -> None:
+        """Raises `Overloaded` if it needs another thread, and the system gives none."""
         with self._lock:
             if self._idle:
                 self._idle.pop().put(work)
                 return
         inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         inbox.put(work)
-        threading.Thread(target=self._serve, args=(inbox,), name="blocking", daemon=True).start()
+        thread = threading.Thread(target=self._serve, args=(inbox,), name="blocking", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            raise Overloaded(NO_THREAD) from error
 
     def _serve(self, inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
         while True:
@@ -56,7 +65,8 @@ _pool = _Pool()
 def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T]:
     """Run ``work`` in a thread of its own. Cancelling the future does not stop it.
 
-    The process can exit while it runs. The future may be left without a waiter.
+    The process can exit while it runs. The future may be left without a waiter. It has
+    `Overloaded` if no thread can start. Who keeps a thread for long takes it from `common.budget`.
     """
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     future.add_done_callback(retrieve_error)
@@ -70,7 +80,10 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
             traceback.clear_frames(error.__traceback__)  # or they keep files open, and buffers
             settle(future, error)
 
-    _pool.submit(run)
+    try:
+        _pool.submit(run)
+    except Overloaded as error:
+        future.set_exception(error)
     return future
 
 
@@ -93,7 +106,10 @@ def beside(work: Callable[[], None], *, is_long: bool) -> Iterator[None]:
         finally:
             done.release()
 
-    _pool.submit(run)
+    try:
+        _pool.submit(run)
+    except Overloaded:
+        run()
     try:
         yield
     finally:

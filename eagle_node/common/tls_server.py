@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast
 
+from eagle_node.common.accepted import unproven
 from eagle_node.common.net import detached
 from eagle_node.common.threads import start_thread
 
@@ -36,6 +37,16 @@ class TlsServer:
 
         Raises `OSError` if that fails. The caller limits its duration.
         """
+        async with unproven(connection):
+            established = await self._shake_hands(connection)
+        context = cast("ssl.SSLContext", established)
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_accepted_socket(
+            protocol, detached(connection), ssl=context
+        )
+        return transport
+
+    async def _shake_hands(self, connection: socket.socket) -> _Established:
         loop = asyncio.get_running_loop()
         incoming = ssl.MemoryBIO()
         outgoing = ssl.MemoryBIO()
@@ -55,10 +66,7 @@ class TlsServer:
                 raise
             if outgoing.pending:
                 await loop.sock_sendall(connection, outgoing.read())
-        context = cast("ssl.SSLContext", _Established(tls, incoming, outgoing))
-        owner = detached(connection)
-        transport, _ = await loop.connect_accepted_socket(protocol, owner, ssl=context)
-        return transport
+        return _Established(tls, incoming, outgoing)
 
 
 def _continue_handshake(tls: ssl.SSLObject) -> bool:

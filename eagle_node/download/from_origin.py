@@ -178,7 +178,12 @@ class OriginFetch:
         download = self._download
         size = download.file.size if download.has_begun else None
         return ResumingStream(
-            self._source, wanted, size=size, retries=self._retries, subject=download.digest
+            self._source,
+            wanted,
+            size=size,
+            retries=self._retries,
+            subject=download.digest,
+            origin=download.request.blob.registry,
         )
 
     # One connection

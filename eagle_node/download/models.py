@@ -15,6 +15,7 @@ from functools import partial
 import msgspec
 from msgspec import Struct
 
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, Unavailable, Unverifiable
 from eagle_node.common.values import BoundedDict, Digest, digest_of
@@ -93,7 +94,7 @@ class Models:
         self._authorizations = authorizations
         self._resolver = resolver
         self._store = store
-        self._trees = BoundedDict[Digest, Tree](_MAX_TREES)
+        self._trees = DocumentCache[Digest, Tree](_MAX_TREES)
         self._names = BoundedDict[HubReference, HubReference](_MAX_NAMES)
         """The branch or tag that has last led to each commit."""
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
 from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.common.budget import THREAD_BYTES, Pace, current_budget
 from eagle_node.common.errors import Denied, EagleError, NoResponse, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
@@ -43,7 +44,10 @@ class ResumingStream:
         size: int | None,
         retries: int,
         subject: str,
+        origin: str = "",
     ) -> None:
+        """``origin`` is the host whose share of the budget its thread uses."""
+        self._origin = origin
         self._source = source
         self._size = size
         self.retries = retries
@@ -56,6 +60,7 @@ class ResumingStream:
         self.has_ranges = True
         self._failures = 0
         self._buffer = memoryview(b"")
+        """Between two turns of the thread it has only the filled bytes."""
         self._filled = 0
         """Bytes at the buffer's start that are less than a unit."""
         self._skip = 0
@@ -100,14 +105,17 @@ class ResumingStream:
     ) -> None:
         """Pass on up to ``count`` bytes: those that arrive soon. Also raises what ``write`` raises.
 
-        A thread calls ``write`` with whole units, but for the last of the ``count`` bytes.
+        A thread calls ``write`` with whole units, but for the last of the ``count`` bytes. Each
+        call takes its turn in the budget, which may end it with `Overloaded`.
         """
         assert self._response is not None
-        if len(self._buffer) < (size := min(count, BUFFER_SIZE)):
-            kept = self._buffer[: self._filled]
-            self._buffer = memoryview(bytearray(size))
+        pace = Pace(lambda: self._received)
+        async with current_budget().downloads.use(self._origin, THREAD_BYTES, pace):
+            kept = self._buffer
+            self._buffer = memoryview(bytearray(max(len(kept), min(count, BUFFER_SIZE))))
             self._buffer[: len(kept)] = kept
-        await in_thread(self._copy, self._response, count, write, unit)
+            await in_thread(self._copy, self._response, count, write, unit)
+            self._buffer = memoryview(bytes(self._buffer[: self._filled]))
         if (error := self._error) is not None:
             self._error = None
             self._response = await self._responses.athrow(error)

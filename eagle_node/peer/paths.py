@@ -23,6 +23,7 @@ from contextlib import closing, suppress
 from msgspec import Struct
 
 from eagle_node.common import patience
+from eagle_node.common.accepted import unproven
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, parse_ip, peer_address
@@ -115,17 +116,22 @@ async def check_path(node: Address, own_port: int) -> PathCheck:
 
 async def answer_check(connection: socket.socket) -> None:
     """Answer one check. The listener limits the time that it takes."""
-    reader, writer = await asyncio.open_connection(sock=connection)
-    with closing(writer), suppress(OSError, EOFError):
-        port, length = _REQUEST.unpack(await reader.readexactly(_REQUEST.size))
-        caller = peer_address(writer.get_extra_info("peername"))
-        if length > _MAX_PADDING or caller is None:
-            return
-        await reader.readexactly(length)
-        writer.write(bytes(length + 1))
-        if port:
-            is_reached = await _accepts(Address(caller.host, port))
-            writer.write(bytes([is_reached]) + caller.host.encode())
+    async with unproven(connection):
+        reader, writer = await asyncio.open_connection(sock=connection, limit=_MAX_PADDING)
+        with closing(writer), suppress(OSError, EOFError):
+            await _answer(reader, writer)
+
+
+async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    port, length = _REQUEST.unpack(await reader.readexactly(_REQUEST.size))
+    caller = peer_address(writer.get_extra_info("peername"))
+    if length > _MAX_PADDING or caller is None:
+        return
+    await reader.readexactly(length)
+    writer.write(bytes(length + 1))
+    if port:
+        is_reached = await _accepts(Address(caller.host, port))
+        writer.write(bytes([is_reached]) + caller.host.encode())
 
 
 async def _connect(node: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -9,15 +9,16 @@ import asyncio
 import hmac
 import logging
 import socket
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.hashes import root_of
 from eagle_node.cache.window import Cursor, Reading
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
+from eagle_node.common.budget import THREAD_BYTES, current_budget
+from eagle_node.common.errors import EagleError, Overloaded, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
@@ -30,14 +31,8 @@ from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
-MAX_THREADS = 256
-"""Connections that are served at a time. Others wait."""
-MAX_THREADS_OF_HOST = 96
-"""The same for one host. Its further connections are closed."""
 _NEXT_REQUEST_S = 0.3
 """A thread waits so long for the next request."""
-_UNREAD_S = 600.0
-"""A connection ends if its peer reads nothing for so long."""
 _MAX_TEXT = 200
 
 
@@ -56,8 +51,6 @@ class Sender:
         self._traffic = traffic
         self._identity = identity
         self._connections = listener_limits()
-        self._threads = asyncio.Semaphore(MAX_THREADS)
-        self._threads_of: Counter[str] = Counter()
 
     async def serve(self, accepted: socket.socket) -> None:
         """Answer a connection after its preface until it ends, and close it. Raises `OSError`."""
@@ -66,20 +59,27 @@ class Sender:
         assert task is not None
         assert peer is not None
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * _UNREAD_S))
+        limit_unread_time(accepted)
+        host = host_of(accepted)
         connection = ThreadSocket(accepted)
         upload = _Upload(connection, peer, self._traffic, UploadWatch(self._reporter))
-        self._connections.opened(task, peer.host, task.cancel)
+        self._connections.opened(task, host, task.cancel)
         try:
             if self._identity is not None:
-                await connection.start_tls(self._identity.current_context(server=True), server=True)
+                async with unproven(accepted):
+                    context = self._identity.current_context(server=True)
+                    await connection.start_tls(context, server=True)
             while True:
                 data = await connection.read(TransferRequest.LAYOUT.size)
                 request: TransferRequest | None = TransferRequest.decode(data)
                 self._connections.mark_active(task)
                 while request is not None:
-                    request = await self._answer(upload, request)
+                    pace = TcpPace(connection.socket)
+                    async with current_budget().uploads.use(host, THREAD_BYTES, pace):
+                        request = await self._answer(upload, request)
                 self._connections.mark_idle(task, task.cancel)
+        except Overloaded as error:
+            log.debug("the transfer to %s has ended: %s", peer.host, error)
         finally:
             upload.watch.close()
             self._connections.closed(task)
@@ -87,32 +87,18 @@ class Sender:
 
     async def _answer(self, upload: _Upload, request: TransferRequest) -> TransferRequest | None:
         """Answer requests for one blob. Returns the first one for another."""
-        async with self._thread_for(upload.peer.host):
-            handles = await self._cache.open_for_upload(request.digest, request.size)
-            files = [each.file for each in handles]
-            try:
-                upload.watch.follow(request, files)
-                if request.child is not None:
-                    upload.state.child = request.child.node_id
-                    self._traffic.uploads.add(upload.state)
-                return await start_thread(upload.run, request, files)
-            finally:
-                self._traffic.uploads.discard(upload.state)
-                for handle in handles:
-                    handle.close()
-
-    @asynccontextmanager
-    async def _thread_for(self, host: str) -> AsyncIterator[None]:
-        if self._threads_of[host] >= MAX_THREADS_OF_HOST:
-            raise ConnectionRefusedError(f"{host} has too many transfers")
-        self._threads_of[host] += 1
+        handles = await self._cache.open_for_upload(request.digest, request.size)
+        files = [each.file for each in handles]
         try:
-            async with self._threads:
-                yield
+            upload.watch.follow(request, files)
+            if request.child is not None:
+                upload.state.child = request.child.node_id
+                self._traffic.uploads.add(upload.state)
+            return await start_thread(upload.run, request, files)
         finally:
-            self._threads_of[host] -= 1
-            if not self._threads_of[host]:
-                del self._threads_of[host]
+            self._traffic.uploads.discard(upload.state)
+            for handle in handles:
+                handle.close()
 
 
 class _Upload:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from aiohttp import hdrs, web
@@ -16,7 +15,7 @@ from msgspec import Struct, field
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
-from eagle_node.common.http_server import BodyWriter
+from eagle_node.common.http_server import BodyWriter, client_of, sending
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.ranges import (
     MAX_RANGES,
@@ -26,6 +25,7 @@ from eagle_node.common.ranges import (
     content_range,
     resolve_ranges,
 )
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
@@ -85,7 +85,6 @@ class BlobHandler(Struct, frozen=True):
         """Serve the blob or its ranges."""
         note(blob.attributes)
         with self.pulls.blob(request, blob) as progress:
-            started = time.monotonic()
             credentials = self._credentials_for(request, blob)
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
@@ -96,35 +95,48 @@ class BlobHandler(Struct, frozen=True):
             self.on_request(blob, credentials, is_whole)
             wish = await self.manager.request(blob, credentials, is_whole=is_whole)
             try:
-                reader = await BlobReader.open(self.manager, wish)
+                async with sending(request, origin_to_ask(self.manager, blob)):
+                    with await BlobReader.open(self.manager, wish) as reader:
+                        return await self._send(request, blob, credentials, reader, progress)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
-            with reader:
-                try:
-                    response, body = _response(
-                        blob, reader.size, resolve_ranges(ranges, reader.size)
-                    )
-                except Unsatisfiable:
-                    return _unsatisfiable(blob, reader.size)
-                except TooManyRanges:
-                    why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
-                    raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
-                if ranges is None and _is_ollama(request):
-                    response.headers[hdrs.LOCATION] = self._location(request, blob, credentials)
-                async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
-                    self.metrics.first_byte_seconds.observe(time.monotonic() - started)
-                    return await _send_blob(request, response, reader, body, progress)
+
+    async def _send(
+        self,
+        request: web.BaseRequest,
+        blob: BlobRef,
+        credentials: Credentials,
+        reader: BlobReader,
+        progress: ResponseProgress,
+    ) -> web.StreamResponse:
+        ranges = _range_header(request, blob)
+        try:
+            response, body = _response(blob, reader.size, resolve_ranges(ranges, reader.size))
+        except Unsatisfiable:
+            return _unsatisfiable(blob, reader.size)
+        except TooManyRanges:
+            why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
+            raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
+        if ranges is None and _is_ollama(request):
+            response.headers[hdrs.LOCATION] = self._location(request, blob, credentials)
+        async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
+            self.metrics.first_byte_seconds.observe(monotonic() - progress.started_at)
+            return await _send_blob(request, response, reader, body, progress)
 
     def _location(self, request: web.BaseRequest, blob: BlobRef, credentials: Credentials) -> str:
         """Where ollama gets its ranges. It needs that even with a 200, and sends no credentials."""
-        return str(
-            request.rel_url.update_query({_TICKET: self._tickets.issue((blob, credentials))})
-        )
+        ticket = self._tickets.issue((blob, credentials), client_of(request))
+        return str(request.rel_url.update_query({_TICKET: ticket}))
 
     def _credentials_for(self, request: web.BaseRequest, blob: BlobRef) -> Credentials:
         named, credentials = self._tickets.use(request.query.get(_TICKET, "")) or (None, None)
         return credentials if named == blob and credentials else credentials_of(request)
+
+
+def origin_to_ask(manager: DownloadManager, blob: BlobRef) -> str:
+    """The origin on which the pace of a response depends; empty for a cache hit."""
+    return "" if manager.cache.is_whole(blob.digest) else blob.registry
 
 
 def _is_ollama(request: web.BaseRequest) -> bool:

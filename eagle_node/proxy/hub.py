@@ -107,7 +107,7 @@ class HubHandler:
         if (snapshot := await self._models.snapshot(route.reference, client)) is None:
             return None
         if route.what == "xet-read-token":
-            return self._xet.token(_mirror_url(request), snapshot, client)
+            return self._xet.token(request, _mirror_url(request), snapshot, client)
         entries = _listing(snapshot, route.path, is_recursive=query.get("recursive") in _TRUE)
         return _json_response(msgspec.json.encode(entries))
 

@@ -10,16 +10,16 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Self
 
 from aiohttp import hdrs, web
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unverifiable
-from eagle_node.common.http_server import BodyWriter
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Overloaded, Unverifiable
+from eagle_node.common.http_server import BodyWriter, sending
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
 from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
@@ -29,7 +29,7 @@ from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.models import ModelFile, Models
 from eagle_node.download.reader import BlobReader
-from eagle_node.proxy.blobs import break_off
+from eagle_node.proxy.blobs import break_off, origin_to_ask
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.hub import HubReference, repository_of_file
@@ -138,12 +138,22 @@ class FileSender(Struct, frozen=True):
             if part is not None:
                 response.headers[hdrs.CONTENT_RANGE] = content_range(part, size)
             is_whole = is_resumed or wanted.length == size
-            with await self.open(found, blob, is_whole=is_whole) as reader:
-                async with reader.fetching([wanted]):
-                    return await send(request, response, reader, wanted, progress)
+            async with (
+                self.reading(request, found, blob, is_whole=is_whole) as reader,
+                reader.fetching([wanted]),
+            ):
+                return await send(request, response, reader, wanted, progress)
 
-    async def open(self, found: ModelFile, blob: BlobRef, *, is_whole: bool) -> BlobReader:
-        """A reader for a client that checks nothing. Raises `EagleError`."""
+    @asynccontextmanager
+    async def reading(
+        self, request: web.BaseRequest, found: ModelFile, blob: BlobRef, *, is_whole: bool
+    ) -> AsyncIterator[BlobReader]:
+        """A reader for a client that checks nothing, within the budget. Raises `EagleError`."""
+        async with sending(request, origin_to_ask(self.manager, blob)):
+            with await self._open(found, blob, is_whole=is_whole) as reader:
+                yield reader
+
+    async def _open(self, found: ModelFile, blob: BlobRef, *, is_whole: bool) -> BlobReader:
         self.mismatches.check(found, blob.digest)
         wish = await self.manager.request(blob, found.client.credentials, is_whole=is_whole)
         try:
@@ -210,8 +220,9 @@ class _SteadyBody:
             while True:
                 self._has_written = False
                 await asyncio.sleep(_PAUSE_S)
-                if not self._has_written:
-                    await start_thread(self.flush, 1)
+                if not self._has_written and not self._lock.locked():
+                    with suppress(Overloaded):
+                        await start_thread(self.flush, 1)
 
     def _send(self, data: memoryview) -> None:
         if data:

@@ -25,10 +25,11 @@ from msgspec import Struct
 from multidict import MultiDict
 from yarl import URL
 
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import is_loopback, parse_url
-from eagle_node.common.values import BoundedDict, digest_of
+from eagle_node.common.values import digest_of
 from eagle_node.proxy.blobs import API_VERSION, LOGIN, client_location
 from eagle_node.registry.authenticator import (
     BasicChallenge,
@@ -108,11 +109,11 @@ class Logins:
     def __init__(self, registry_client: RegistryClient, authorizations: AuthorizationCache) -> None:
         self._registry_client = registry_client
         self._authorizations = authorizations
-        self._challenges = BoundedDict[str, Challenge | None](_MAX_KNOWN)
+        self._challenges = DocumentCache[str, Challenge | None](_MAX_KNOWN)
         """Each registry's last one; None if its ``/v2/`` needs no login."""
-        self._realms = BoundedDict[tuple[str, str], str](_MAX_KNOWN)
+        self._realms = DocumentCache[tuple[str, str], str](_MAX_KNOWN)
         """The URLs of token services, by registry and id."""
-        self._substitutes = BoundedDict[str, Credentials](_MAX_SUBSTITUTES)
+        self._substitutes = DocumentCache[str, Credentials](_MAX_SUBSTITUTES)
 
     def recognize(self, request: web.BaseRequest) -> None:
         """If the request has a substitute, `credentials_of` gives its login from now on."""

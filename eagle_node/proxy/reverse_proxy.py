@@ -18,16 +18,19 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.http_server import sending
 from eagle_node.common.metrics import Metrics
 from eagle_node.proxy.blobs import API_VERSION, client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
-from eagle_node.registry.names import READ_METHODS, Route, repository_of
+from eagle_node.registry.names import READ_METHODS, Route, authority_of, repository_of
 from eagle_node.registry.transport import Reply
 
 _UPLOAD_TIMEOUT_S = 300.0
 """Read timeout of an upload. It is long because the client may be compressing a layer."""
+_BUFFER_BYTES = 1 << 20
+"""What asyncio and aiohttp keep of a forwarded body that is not read."""
 Rewrite = Callable[[Mapping[str, str]], CIMultiDict[str]]
 
 
@@ -53,9 +56,18 @@ class ReverseProxy(Struct, frozen=True):
         body = await _body(request)
         credentials = credentials_of(request)
         named_by = client_location(request)
-        async with self.registry_client.forward(
-            request.method, registry, path, request.headers, body, credentials, named_by=named_by
-        ) as received:
+        async with (
+            sending(request, registry, _BUFFER_BYTES),
+            self.registry_client.forward(
+                request.method,
+                registry,
+                path,
+                request.headers,
+                body,
+                credentials,
+                named_by=named_by,
+            ) as received,
+        ):
             if received.status == 401 and _cannot_log_in(request, route):
                 raise Denied("the registry answered 401", status=401, code="UNAUTHORIZED")
             return await self._send(request, received)
@@ -65,9 +77,12 @@ class ReverseProxy(Struct, frozen=True):
     ) -> web.StreamResponse:
         """Forward a request to ``url``, and ``rewrite`` the headers of the response."""
         body = await _body(request)
-        async with self.registry_client.forward_url(
-            request.method, url, request.headers, body, named_by=client_location(request)
-        ) as received:
+        async with (
+            sending(request, authority_of(url), _BUFFER_BYTES),
+            self.registry_client.forward_url(
+                request.method, url, request.headers, body, named_by=client_location(request)
+            ) as received,
+        ):
             received.headers = rewrite(received.headers)
             return await self._send(request, received)
 

@@ -13,12 +13,15 @@ from typing import Self, cast
 from aiohttp import hdrs, web
 from yarl import URL
 
+from eagle_node.common.accepted import host_of
 from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.http_server import (
+    CONNECTION_BYTES,
     LISTENER_CONNECTIONS,
     Connections,
+    HttpProtocol,
     HttpServer,
     csrf_error,
     file_limit_share,
@@ -52,7 +55,7 @@ from eagle_node.proxy.hub_files import FileSender
 from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
-from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptedHost
+from eagle_node.proxy.tls_intercept import INTERCEPTED_BYTES, ConnectHandler, InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.names import (
@@ -354,8 +357,8 @@ class _ProtocolDetector(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        peer = transport.get_extra_info("peername")
-        self._connections.opened(self, str(peer[0]) if peer else "", self._transport.abort)
+        host = host_of(transport.get_extra_info("socket"))
+        self._connections.opened(self, host, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -368,6 +371,8 @@ class _ProtocolDetector(asyncio.Protocol):
         elif b"\r\n\r\n" in self._received or len(self._received) > _MAX_HEAD_SIZE:
             self._connections.closed(self)
             self._connect.begin(self._transport, self._received)
+        else:
+            self._connections.resize(self, CONNECTION_BYTES + len(self._received))
 
     def connection_lost(self, _: Exception | None) -> None:
         self._connections.closed(self)
@@ -377,13 +382,15 @@ class _Server(HttpServer):
     def __call__(
         self, intercepted: InterceptedHost | None = None, *, is_models_only: bool = False
     ) -> _Protocol:
-        protocol = _Protocol(self, loop=self._loop, **self._kwargs)
+        protocol = _Protocol(self, self._open, loop=self._loop, **self._kwargs)
         protocol.intercepted = intercepted
         protocol.is_models_only = is_models_only
+        if intercepted is not None:
+            protocol.idle_bytes = INTERCEPTED_BYTES
         return protocol
 
 
-class _Protocol(web.RequestHandler):
+class _Protocol(HttpProtocol):
     """One HTTP connection."""
 
     intercepted: InterceptedHost | None

@@ -20,8 +20,10 @@ from http import HTTPStatus
 from msgspec import Struct
 from yarl import URL
 
+from eagle_node.common.accepted import HANDSHAKE_BYTES
+from eagle_node.common.budget import STALLED
 from eagle_node.common.dial import ConnectTimeout, DialPolicy, NamedBy, Resolver, dial
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError, Overloaded
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet
@@ -53,8 +55,8 @@ After it the connection is tunnelled: the protocol may be one in which the serve
 _HANDSHAKE_S = 20
 _SHUTDOWN_S = 30
 """Time for a slow client to read the remaining data and to answer close_notify."""
-_MAX_CONNECTIONS = 4096
-"""Concurrent handshakes and tunnels."""
+INTERCEPTED_BYTES = 96 << 10
+"""What an idle connection with TLS costs."""
 _MAX_WARNED = 1024
 
 
@@ -198,7 +200,12 @@ class ConnectHandler:
 
     async def _serve(self, client: ConnectClient, head: bytes) -> None:
         try:
-            await self._connect(client, parse_head(head))
+            with client.claim:
+                async with client.claim.cancelling():
+                    client.charge()
+                    await self._connect(client, parse_head(head))
+        except Overloaded:
+            client.transport.abort()
         except EagleError as error:
             client.refuse(self._record_failure(error), str(error))
         except BaseException:  # cancellation or a bug: do not leave the client waiting
@@ -206,8 +213,6 @@ class ConnectHandler:
             raise
 
     async def _connect(self, client: ConnectClient, target: Address) -> None:
-        if len(self._tasks) > _MAX_CONNECTIONS:
-            raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
         is_listed = self._policy.is_listed(target) or await self._ca.is_marked(target)
         if not (is_listed or self._policy.may_tunnel_others):
             raise _denied(
@@ -220,6 +225,7 @@ class ConnectHandler:
             await self._tunnel(client, server, client.take())
             return
         client.transport.write(_ESTABLISHED)
+        client.claim.pace = STALLED
         first = await client.receive(self._hello_s)
         if client.is_lost:
             return
@@ -247,6 +253,7 @@ class ConnectHandler:
     async def _intercept(
         self, client: ConnectClient, target: Address, context: ssl.SSLContext, first: bytes
     ) -> None:
+        client.charge(HANDSHAKE_BYTES)
         if (hello := await self._read_hello(client, target, context, first)) is None:
             return
         http = self._make_http(self._policy.intercepted_host(target))
@@ -319,7 +326,7 @@ class ConnectHandler:
             server.close()
             return
         self._metrics.connects.labels("tunnelled").inc()
-        await run_tunnel(client.transport, server, first, self._metrics)
+        await run_tunnel(client.transport, server, first, self._metrics, claim=client.claim)
 
     def _record_failure(self, error: EagleError) -> HTTPStatus:
         """Log and count an error. Returns the status of its response."""
@@ -335,6 +342,12 @@ class ConnectHandler:
             log.warning("%s%s", cause, details)
 
 
+class _SmallSSLProtocol(SSLProtocol):
+    """It reads less at a time than the 256 KiB that asyncio keeps for each connection."""
+
+    max_size = 32 << 10
+
+
 async def _accept_tls(
     transport: asyncio.Transport, context: ssl.SSLContext, hello: bytes, http: asyncio.Protocol
 ) -> None:
@@ -345,7 +358,7 @@ async def _accept_tls(
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
-    tls = SSLProtocol(
+    tls = _SmallSSLProtocol(
         loop,
         http,
         context,

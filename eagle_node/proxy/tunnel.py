@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections.abc import Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import cast
 
+from eagle_node.common.accepted import host_of, limit_unread_time
+from eagle_node.common.budget import Claim, Pace, current_budget
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import monotonic
 
@@ -21,6 +24,10 @@ It is longer than clients' idle timeouts (Go: 90 s), and than a registry needs t
 """
 _BUFFER = 256 << 10
 """Bytes that are buffered for a slow reader before the sender is paused."""
+_CONNECT_BYTES = 24 << 10
+"""What a ``CONNECT`` costs beside the bytes in its buffers."""
+_QUIET_S = 5.0
+"""A tunnel without traffic for so long is among the first to be closed for lack of memory."""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 
@@ -35,6 +42,14 @@ class ConnectClient(asyncio.Protocol):
         self.is_lost = False
         transport.pause_reading()
         transport.set_protocol(self)
+        connection = transport.get_extra_info("socket")
+        limit_unread_time(connection)
+        self.claim = current_budget().connections.empty_claim(host_of(connection))
+        """Its memory until it is handed over. The caller releases it."""
+
+    def charge(self, more: int = 0) -> None:
+        """Charge the connection and ``more`` bytes to `claim`."""
+        self.claim.resize(_CONNECT_BYTES + len(self._received) + more)
 
     def data_received(self, data: bytes) -> None:
         """Keep ``data``, and pause reading so that the buffer stays small."""
@@ -111,16 +126,20 @@ async def run_tunnel(
     first: bytes,
     metrics: Metrics,
     idle_s: float = _IDLE_S,
+    *,
+    claim: Claim | None = None,
 ) -> None:
     """Copy in both directions until both connections are closed. ``first`` came from ``client``.
 
-    If the tunnel is idle or cancelled, both connections are reset.
+    If the tunnel is idle or cancelled, both connections are reset. ``claim`` follows its buffers.
     """
-    to_client = _TunnelEnd(metrics, "client")
-    to_server = _TunnelEnd(metrics, "server")
+    to_client = _TunnelEnd(metrics, "client", claim)
+    to_server = _TunnelEnd(metrics, "server", claim)
     ends = (to_client, to_server)
     to_client.other = to_server
     to_server.other = to_client
+    if claim is not None:
+        claim.pace = Pace(is_stalled=lambda: _is_stalled(ends))
     client.set_protocol(to_client)
     to_client.connection_made(client)
     try:
@@ -141,12 +160,18 @@ async def run_tunnel(
             end.reset()
 
 
+def _is_stalled(ends: Sequence[_TunnelEnd]) -> bool:
+    is_quiet = all(monotonic() - end.active_at > _QUIET_S for end in ends)
+    return is_quiet or any(end.is_full for end in ends)
+
+
 class _TunnelEnd(asyncio.Protocol):
     """One connection of a tunnel. It writes what it receives to the other, with backpressure."""
 
     other: _TunnelEnd
 
-    def __init__(self, metrics: Metrics, peer: str) -> None:
+    def __init__(self, metrics: Metrics, peer: str, claim: Claim | None) -> None:
+        self._claim = claim
         self._bytes = metrics.tunnel_bytes.labels(f"from_{peer}")
         self.transport: asyncio.Transport | None = None
         self.active_at = monotonic()
@@ -165,6 +190,12 @@ class _TunnelEnd(asyncio.Protocol):
         self._bytes.inc(len(data))
         if self.other.transport is not None:
             self.other.transport.write(data)
+        self._charge()
+
+    def _charge(self) -> None:
+        if self._claim is not None:
+            transports = filter(None, (self.transport, self.other.transport))
+            self._claim.resize(_CONNECT_BYTES + sum(t.get_write_buffer_size() for t in transports))
 
     def eof_received(self) -> bool:
         """Forward the half-close. The connection stays open until the other peer has finished."""
@@ -182,6 +213,7 @@ class _TunnelEnd(asyncio.Protocol):
         self.is_full = False
         if self.other.transport is not None:
             self.other.transport.resume_reading()
+        self._charge()
 
     def connection_lost(self, error: Exception | None) -> None:
         if error is not None or not self.has_finished:

@@ -25,6 +25,7 @@ from msgspec import Struct, field
 
 from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Denied, EagleError
+from eagle_node.common.http_server import client_of
 from eagle_node.common.ranges import (
     ByteRange,
     IntervalSet,
@@ -96,9 +97,11 @@ class XetServer:
         """Close the files of all sessions."""
         await self._tasks.cancel()
 
-    def token(self, mirror: str, snapshot: Snapshot, client: HubClient) -> web.Response:
+    def token(
+        self, request: web.BaseRequest, mirror: str, snapshot: Snapshot, client: HubClient
+    ) -> web.Response:
         """The answer to ``xet-read-token``. ``mirror`` is the URL that the client uses."""
-        token = self._grants.issue(_Grant(snapshot.commit, client))
+        token = self._grants.issue(_Grant(snapshot.commit, client), client_of(request))
         url = mirror + PATH
         expires = int(time.time()) + _TOKEN_S
         headers = {
@@ -142,7 +145,7 @@ class XetServer:
         is_start = request.headers.get(hdrs.RANGE, "bytes=0-").startswith("bytes=0-")
         if session is None or (is_start and self._has_failed(session)):
             session = _Session(found, blob, self._files.mismatches.count(blob.digest))
-            ticket = grant.sessions[xet_hash] = self._sessions.issue(session)
+            ticket = grant.sessions[xet_hash] = self._sessions.issue(session, client_of(request))
         return ticket, session
 
     def _has_failed(self, session: _Session) -> bool:
@@ -167,7 +170,7 @@ class XetServer:
                 text = f"{found.file.path} of {found.commit} had wrong bytes; download it again"
                 raise Denied(text, status=410, code="DIGEST_INVALID")
             progress.note_blob(session.blob.digest)
-            with await self._files.open(found, session.blob, is_whole=True) as reader:
+            async with self._files.reading(request, found, session.blob, is_whole=True) as reader:
                 await send(request, response, reader, wanted, progress, partial(_Chunks, wanted))
         if not progress.error:
             session.sent.add(wanted)

@@ -14,11 +14,11 @@ from urllib.parse import urlencode
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import parse_url
 from eagle_node.common.tasks import Clock, SingleFlight
-from eagle_node.common.values import BoundedDict
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
@@ -139,8 +139,8 @@ class Authenticator:
         self._transport = transport
         self._logins = logins
         self._clock = clock
-        self._challenges = BoundedDict[tuple[str, str], Challenge](_MAX_CACHED)
-        self._tokens = BoundedDict[tuple[str, ...], tuple[str, float]](_MAX_CACHED)
+        self._challenges = DocumentCache[tuple[str, str], Challenge](_MAX_CACHED)
+        self._tokens = DocumentCache[tuple[str, ...], tuple[str, float]](_MAX_CACHED)
         """``Authorization`` and its time of renewal, by registry, challenge and login."""
         self._in_flight = SingleFlight[tuple[str, ...], str]("registry token")
 
@@ -286,7 +286,7 @@ def _token_request(
         raise Unavailable(
             f"registry {endpoint.name} names a malformed token service: {challenge.realm[:200]!r}"
         ) from error
-    get = RegistryRequest(endpoint, "GET", realm, named_by=challenge.named_by)
+    get = RegistryRequest(endpoint, "GET", realm, named_by=challenge.named_by, is_for_token=True)
     if login is not None and login.identity_token:
         form = {
             "grant_type": "refresh_token",

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 from eagle_node.common import patience
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
@@ -130,7 +131,9 @@ class RegistryClient(RegistryApi):
         self._pings = SingleFlight[str, int]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
         self._clock = clock
-        self._redirects = BoundedDict[Resource, tuple[RegistryRequest, float]](_MAX_REDIRECTS_KEPT)
+        self._redirects = DocumentCache[Resource, tuple[RegistryRequest, float]](
+            _MAX_REDIRECTS_KEPT
+        )
         """The request to a blob's storage, and until when it is repeated for ranges."""
         self.own_login = self._logins.get
 

@@ -19,6 +19,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common import patience
+from eagle_node.common.budget import current_budget
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.net import Address, first_line
 from eagle_node.common.tasks import monotonic
@@ -152,12 +153,7 @@ async def _exchange(
         request = parser.send(h11.Request(method=method, target=target, headers=fields))
         parser.send(h11.EndOfMessage())
         await connection.send(request)
-        while not isinstance(event := parser.next_event(), h11.Response):
-            if event is h11.NEED_DATA:
-                parser.receive_data(await connection.read_some(_STEP))
-            else:
-                await asyncio.sleep(0)  # a 1xx
-        return parser, event
+        return parser, await _read_head(connection, parser, headers["Host"])
     except BaseException as error:
         connection.close()
         if isinstance(error, h11.LocalProtocolError):  # its text may have the credentials
@@ -165,6 +161,22 @@ async def _exchange(
         if isinstance(error, h11.RemoteProtocolError):
             raise HttpError(f"its response is not HTTP: {first_line(str(error))}") from error
         raise
+
+
+async def _read_head(connection: ThreadSocket, parser: h11.Connection, host: str) -> h11.Response:
+    """Raises `Overloaded` if the budget needs its bytes."""
+    with current_budget().documents.empty_claim(host) as claim:
+        async with claim.cancelling():
+            received = 0
+            while not isinstance(event := parser.next_event(), h11.Response):
+                if event is h11.NEED_DATA:
+                    claim.resize(received)
+                    data = await connection.read_some(_STEP)
+                    received += len(data)
+                    parser.receive_data(data)
+                else:
+                    await asyncio.sleep(0)  # a 1xx
+    return event
 
 
 class ThreadResponse:

@@ -11,9 +11,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
-from eagle_node.common.values import BoundedDict, digest_of
+from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.hub import HubQuery, parse_revision, parse_tree
@@ -47,7 +48,7 @@ class HubDocuments:
         self._store = store
         self._tag_ttl_s = tag_ttl_s
         self._clock = clock
-        self._recent = BoundedDict[HubQuery, tuple[float, Manifest | EagleError]](_MAX_RECENT)
+        self._recent = DocumentCache[HubQuery, tuple[float, Manifest | EagleError]](_MAX_RECENT)
         """The last outcomes, and until when they are used."""
         self._in_flight = SingleFlight[HubQuery, Manifest]("hub document")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from eagle_node.common.budget import DocumentCache
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
@@ -183,7 +184,7 @@ class ManifestCache:
         self._authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
         self._clock = clock
-        self._recent = BoundedDict[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
+        self._recent = DocumentCache[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
         """The source's last responses, each with its time."""
         self._in_flight = SingleFlight[tuple[bytes, str, bool], Manifest]("manifest")
         self._written = BoundedDict[tuple[Repository, str], float](_MAX_RECENT)
@@ -340,7 +341,7 @@ class ManifestCache:
         now = self._clock()
         self._recent[key] = now, outcome
         while self._recent and next(iter(self._recent.values()))[0] + self._tag_ttl_s <= now:
-            self._recent.popitem(last=False)
+            del self._recent[next(iter(self._recent))]
 
 
 def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:

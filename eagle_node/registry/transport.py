@@ -12,8 +12,8 @@ import os
 import socket
 import ssl
 import string
-from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from itertools import chain, product
 from pathlib import Path
@@ -23,7 +23,10 @@ from urllib.parse import quote
 import aiohappyeyeballs
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
+from aiohttp.http import RawResponseMessage
+from aiohttp.streams import StreamReader
 from msgspec import Struct
 from msgspec.structs import replace
 from multidict import CIMultiDict, MultiMapping
@@ -31,6 +34,7 @@ from yarl import URL
 
 from eagle_node import __version__
 from eagle_node.common import patience, tracing
+from eagle_node.common.budget import Claim, Pace, current_budget
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
@@ -51,6 +55,7 @@ from eagle_node.common.net import (
     limit_receive_buffer,
     new_session,
     parse_url,
+    peer_address,
 )
 from eagle_node.common.tasks import RateLimit, monotonic
 from eagle_node.common.values import BoundedDict
@@ -87,6 +92,10 @@ _KEEPALIVE_S = 30
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
 _MAX_HEADERS = 512
+_THREAD_REQUEST_BYTES = 256 << 10
+"""What a request for a blob costs: its TLS, and less than a piece that waits to be written."""
+_REQUEST_BYTES = 512 << 10
+"""What another request costs, with the buffers of asyncio and aiohttp."""
 _MAX_WARNED = 1024
 _NEXT_ADDRESS_S = 0.25
 """A host's next address is tried after this time (RFC 8305 section 5)."""
@@ -108,6 +117,7 @@ class RegistryRequest(Struct, frozen=True):
     """Whether a GET or HEAD may use an idle connection. Others never do: they are sent once."""
     is_for_thread: bool = False
     """Whether it is a GET whose body a thread will read, by `Reply.read_into`."""
+    is_for_token: bool = False
 
     def __repr__(self) -> str:
         """Omits headers, body and query, which may contain secrets."""
@@ -123,6 +133,13 @@ class RegistryRequest(Struct, frozen=True):
         """The server's name in messages."""
         via = "" if self.is_at_registry else f" (via {self.url.authority})"
         return f"registry {self.endpoint.name}{via}"
+
+    @property
+    def share(self) -> str:
+        """Whose share of the budget it uses. Blobs take long, and others wait for tokens."""
+        if self.is_for_token:
+            return f"{self.name} for tokens"
+        return f"{self.name} for blobs" if self.is_for_thread else self.name
 
     def authorized(self, authorization: str | None) -> RegistryRequest:
         """A copy with this ``Authorization`` header; None removes the header."""
@@ -148,12 +165,52 @@ class _RegistryResponse(aiohttp.ClientResponse):
         return await self.content.readany()
 
 
+class _ResponseHandler(ResponseHandler):
+    """Charges a head to the budget while it arrives. aiohttp limits only each of its fields."""
+
+    _head: Claim | None = None
+
+    def set_response_params(self, **options: Any) -> None:
+        self._release_head()
+        peer = peer_address(self.transport.get_extra_info("peername")) if self.transport else None
+        documents = current_budget().documents
+        self._head = documents.empty_claim(peer.host if peer else "")
+        self._head.end = partial(self._fail, documents.error)
+        super().set_response_params(**options)
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._head is not None:
+            self._head.resize(self._head.size + 2 * len(data))  # raw, and as text
+
+    def feed_data(self, data: tuple[RawResponseMessage, StreamReader], size: int = 0) -> None:
+        message, _ = data
+        if message.code >= 200:
+            self._release_head()
+        super().feed_data(data, size)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._release_head()
+        super().connection_lost(exc)
+
+    def _fail(self, error: Callable[[], Exception]) -> None:
+        self.set_exception(error())
+        self.abort()
+
+    def _release_head(self) -> None:
+        if self._head is not None:
+            self._head.release()
+            self._head = None
+
+
 class _Connector(aiohttp.TCPConnector):
     """Its connect timeout counts only time in which this process runs."""
 
     def __init__(self, connect_s: float, **options: Any) -> None:
         super().__init__(limit=0, **options)
         self._connect_s = connect_s
+        handler: type[ResponseHandler] = _ResponseHandler
+        self._factory = partial(handler, loop=self._loop)
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         try:
@@ -178,6 +235,7 @@ class Reply:
         request: RegistryRequest,
         response: _Response,
         first: URL,
+        claim: Claim,
     ) -> None:
         self._transport = transport
         self._response = response
@@ -193,6 +251,14 @@ class Reply:
         self.status = response.status
         self.headers: MultiMapping[str] = response.headers
         self.challenge = ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
+        self._received = 0
+        self._claim = claim
+        claim.pace = Pace(lambda: self._received)
+        claim.end = self.close
+        self._texts = current_budget().documents.empty_claim(claim.host)
+        """For the head, and for a body that is `read`."""
+        self._texts.end = self.close
+        self._texts.resize(2 * _head_length(response))  # raw, and as text
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Stream the body within the download limit. Raises `Unavailable` if it stalls or fails."""
@@ -205,6 +271,7 @@ class Reply:
                     chunk = await self._response.read_some()
             if not chunk:
                 return
+            self._received += len(chunk)
             await self._transport.download.take(self._transport.count(len(chunk)))
             yield chunk
 
@@ -217,21 +284,26 @@ class Reply:
             timeout_s *= 2
         with self._waiting(timeout_s):
             count = self._response.read_into(buffer[: limit.step(len(buffer))], timeout_s)
+        self._received += count
         limit.take_blocking(self._transport.count(count))
         return count
 
     async def read(self, limit: int, *, too_long: type[EagleError] = Unavailable) -> bytes:
         """The whole body; ``too_long`` if it is longer than ``limit`` bytes."""
         body = bytearray()
-        async for chunk in self.chunks():
-            body += chunk
-            if len(body) > limit:
-                raise too_long(f"{self.name} sent more than {limit} bytes")
+        async with self._texts.cancelling():
+            async for chunk in self.chunks():
+                body += chunk
+                if len(body) > limit:
+                    raise too_long(f"{self.name} sent more than {limit} bytes")
+                self._texts.resize(self._texts.size + len(chunk))
         return bytes(body)
 
     def close(self) -> None:
         """Release the connection. It is reused if the body was read completely."""
         self._response.release()
+        self._claim.release()
+        self._texts.release()
 
     @contextmanager
     def _waiting(self, timeout_s: float) -> Iterator[None]:
@@ -242,6 +314,10 @@ class Reply:
             self._has_body_begun = True
         finally:
             self.waiting_since = math.inf
+
+
+def _head_length(response: _Response) -> int:
+    return sum(map(len, chain(*response.raw_headers)))
 
 
 class Transport:
@@ -285,7 +361,7 @@ class Transport:
                 max_field_size=MAX_FIELD,
                 max_headers=_MAX_HEADERS,
                 auto_decompress=False,
-                read_bufsize=1 << 18,
+                read_bufsize=1 << 16,
                 response_class=_RegistryResponse,
                 skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             )
@@ -310,6 +386,17 @@ class Transport:
 
         Raises `NoResponse` if the first server times out, else `Unavailable`.
         """
+        size = _THREAD_REQUEST_BYTES if request.is_for_thread else _REQUEST_BYTES
+        with ExitStack() as on_failure:
+            claim = await current_budget().requests.take(request.share, size)
+            on_failure.enter_context(claim)
+            async with claim.cancelling():
+                last, response = await self._follow(request)
+            on_failure.pop_all()
+        return Reply(self, last, response, request.url, claim)
+
+    async def _follow(self, request: RegistryRequest) -> tuple[RegistryRequest, _Response]:
+        """The request after all redirects, and its response."""
         seen = [request.url]
         may_follow = request.follow and request.method in READ_METHODS
         while True:
@@ -322,7 +409,7 @@ class Transport:
                 raise Unavailable(str(error)) from error
             location = response.headers.get("Location")
             if not may_follow or response.status not in _REDIRECTS or location is None:
-                return Reply(self, request, response, seen[0])
+                return request, response
             response.release()
             target = next_url(seen, location, request.endpoint.config.plain_http_storage)
             if not same_origin(request.url, target):
@@ -411,7 +498,7 @@ class Transport:
             raise error from error.__cause__
         if self._unreachable.pop(url.authority, False):
             log.info("%s answers again", url.authority)
-        if sum(map(len, chain(*response.raw_headers))) > MAX_HEAD:
+        if _head_length(response) > MAX_HEAD:
             response.release()
             raise Unavailable(f"{request.name} sent more than {MAX_HEAD} bytes of headers")
         if proxy is not None:

@@ -36,6 +36,7 @@ import msgspec
 from msgspec import Struct
 
 from eagle_node.common import json
+from eagle_node.common.accepted import unproven
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, detached, error_text, peer_address
@@ -49,6 +50,8 @@ _EXPIRY_BYTES = 4
 _SIGNED_BYTES = _EXPIRY_BYTES + 33
 _MAC_BYTES = 16
 _CRC_BYTES = 4
+_JOIN_BYTES = 1 << 20
+"""What a join costs until its token is read: a TLS context, and the buffers of asyncio."""
 _TIMEOUT_S = 10.0
 
 
@@ -201,8 +204,8 @@ async def answer_join(
     """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
-    with suppress(OSError, ValueError):
-        async with asyncio.timeout(_TIMEOUT_S):
+    with closing(connection), suppress(OSError, ValueError):
+        async with unproven(connection, _JOIN_BYTES), asyncio.timeout(_TIMEOUT_S):
             transport, _ = await loop.connect_accepted_socket(
                 lambda: asyncio.StreamReaderProtocol(reader),
                 detached(connection),

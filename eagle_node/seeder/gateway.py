@@ -207,7 +207,12 @@ class FileResolver:
 
         source = self._upstreams.source(file, credentials)
         stream = ResumingStream(
-            source, RequestedRange(), size=size, retries=self._retries, subject=f"file {file}"
+            source,
+            RequestedRange(),
+            size=size,
+            retries=self._retries,
+            subject=f"file {file}",
+            origin=file.registry,
         )
         try:
             async with stream:

@@ -11,6 +11,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Self, cast
 
 from eagle_node.cluster.raft.events import PeerLost, Received
@@ -24,11 +25,14 @@ from eagle_node.cluster.raft.messages import (
     parse_message,
 )
 from eagle_node.common import patience
+from eagle_node.common.accepted import host_of
+from eagle_node.common.budget import STALLED, Claim, current_budget
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.listener import PeerListener, Preface, connect
 from eagle_node.common.net import Address, detached, peer_address
 from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.tls_server import TlsServer
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.common.wire import SPOKEN, mismatch, upgrade_advice
 from eagle_node.security.certificates import NodeIdentity
@@ -36,7 +40,7 @@ from eagle_node.security.connections import add_transport
 
 log = logging.getLogger(__name__)
 _HELLO_S = 5.0
-"""Timeout of the TLS handshake and of the hello. It allows for a busy host."""
+"""Timeout of the hello. It allows for a busy host."""
 _DIAL_S = 2.0
 _REDIAL_S = 0.3
 """Delay after a failed dial. It doubles each time for a node that has never answered."""
@@ -74,6 +78,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._owner = owner
         self._unparsed = bytearray()
         self._aborting: asyncio.Handle | None = None
+        self._claim: Claim | None = None
+        """For its buffers, unless the other side has proved the key."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -83,11 +89,16 @@ class _Connection(asyncio.BufferedProtocol):
             if (tcp := transport.get_extra_info("socket")) is not None:
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)
+                if not transport.get_extra_info("peercert"):
+                    self._claim = current_budget().connections.empty_claim(host_of(tcp), STALLED)
+                    self._claim.end = self.abort
         self._owner.on_open(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._aborting is not None:
             self._aborting.cancel()  # asyncio cannot abort a transport that has flushed and closed
+        if self._claim is not None:
+            self._claim.release()
         self._owner.on_close(self)
 
     def eof_received(self) -> None:
@@ -115,6 +126,8 @@ class _Connection(asyncio.BufferedProtocol):
                 text = f"closed the connection with node {self.node}: {error}"
                 self._owner.warn_once(text, f"bad {self.node}")
             self.abort()
+        finally:
+            self._charge()
 
     def abort(self) -> None:
         """Ignore further frames, and close in the next iteration of the event loop.
@@ -135,6 +148,11 @@ class _Connection(asyncio.BufferedProtocol):
         transport = self.transport
         if not transport.is_closing() and transport.get_write_buffer_size() < _MAX_BUFFERED:
             transport.write(data)
+            self._charge()
+
+    def _charge(self) -> None:
+        if self._claim is not None:
+            self._claim.resize(len(self._unparsed) + self.transport.get_write_buffer_size())
 
 
 class Dials:
@@ -185,7 +203,7 @@ class RaftConnections:
         self._host = host
         self._listener = listener
         self._identity = identity
-        self._server_tls = identity.ssl_context(server=True) if identity else None
+        self._server_tls = TlsServer(identity.ssl_context(server=True)) if identity else None
         self._client_tls = identity.ssl_context(server=False) if identity else None
         self._on_event = on_event
         self._tasks = TaskSet()
@@ -291,12 +309,11 @@ class RaftConnections:
 
     async def _accept(self, connection: socket.socket) -> None:
         """Return after the TLS handshake. From then on the listener's limits do not apply."""
-        await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: _Connection(self, None),
-            detached(connection),
-            ssl=self._server_tls,
-            ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
-        )
+        protocol = partial(_Connection, self, None)
+        if self._server_tls is None:
+            await asyncio.get_running_loop().connect_accepted_socket(protocol, detached(connection))
+        else:
+            await self._server_tls.accept(connection, protocol)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
         if not is_peer(address.host, self._host):

@@ -6,8 +6,10 @@ import asyncio
 import logging
 import random
 import secrets
+import socket
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import closing
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -52,12 +54,14 @@ from eagle_node.cluster.swim.transport import (
     dial,
 )
 from eagle_node.common import patience
+from eagle_node.common.accepted import unproven
+from eagle_node.common.budget import Claim
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, StartError, Unavailable
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, peer_address
+from eagle_node.common.net import Address, detached, peer_address
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import NodeId
 from eagle_node.common.wire import IncompatibleNodes, mismatch, upgrade_advice
@@ -68,10 +72,6 @@ _TIMING = SwimTiming()
 _DATAGRAM = b"datagram"
 _LEAVE_ROUNDS = 4
 """Gossip intervals that a leaving node waits. Each reaches `SwimTiming.gossip_fanout` members."""
-_MAX_CONNECTIONS = 64
-"""Concurrent incoming push-pulls."""
-_MAX_LARGE = 4
-"""Large push-pulls that are received concurrently."""
 _MERGE_BATCH = 25
 """Members that are merged in one step of the event loop: a few milliseconds, with callbacks."""
 _MAX_LOGGED_JOINS = 100
@@ -190,8 +190,6 @@ class Membership:
         self._tasks = TaskSet()
         self._dialling: set[Address] = set()
         self._checking: set[Member] = set()
-        self._connections = 0
-        self._large = asyncio.Semaphore(_MAX_LARGE)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._is_closed = False
@@ -395,28 +393,28 @@ class Membership:
         finally:
             self._checking.discard(member)
 
-    def _on_connection(self, reader: StreamReader, writer: StreamWriter) -> None:
-        source = peer_address(writer.get_extra_info("peername"))
-        if source is None or self._connections >= _MAX_CONNECTIONS or self._is_closed:
-            writer.close()
-            return
-        self._connections += 1
-        self._tasks.spawn(self._serve(reader, writer, source), name=f"push-pull from {source}")
+    async def _on_connection(self, connection: socket.socket) -> None:
+        async with unproven(connection, speaks_first=False) as claim:
+            reader, writer = await asyncio.open_connection(sock=detached(connection))
+            with closing(writer):
+                source = peer_address(writer.get_extra_info("peername"))
+                if source is not None and not self._is_closed:
+                    serving = self._serve(reader, writer, source, claim)
+                    await self._tasks.spawn(serving, name=f"push-pull from {source}")
 
-    async def _serve(self, reader: StreamReader, writer: StreamWriter, source: Address) -> None:
+    async def _serve(
+        self, reader: StreamReader, writer: StreamWriter, source: Address, claim: Claim
+    ) -> None:
         async def reply(request: PushPull) -> PushPull:
             await self._merge(request, None)
             return self._swim.push_pull_reply(request)
 
         try:
-            await answer(reader, writer, self._cipher, self._count_tcp, reply, self._large)
+            await answer(reader, writer, self._cipher, self._count_tcp, reply, claim)
         except RejectedPacket as error:
             self._reject(error, source)
         except Unavailable as error:
             log.debug("%s from %s", error, source)
-        finally:
-            self._connections -= 1
-            writer.close()
 
     async def _merge(self, push_pull: PushPull, dialled: Address | None) -> None:
         """Merge a push-pull in batches, and yield to the event loop between them."""

@@ -36,13 +36,15 @@ import secrets
 import socket
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Awaitable, Callable
-from contextlib import closing, nullcontext
+from contextlib import closing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Literal
 
 from eagle_node.cluster.swim.messages import MAX_PUSH_PULL, PushPull, decode, encode
 from eagle_node.common import patience
+from eagle_node.common.budget import UNKNOWN_PACE, Claim
 from eagle_node.common.errors import EagleError, Malformed, Unavailable
+from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.net import Address, error_text
 from eagle_node.common.wire import SPOKEN, Versions
@@ -181,7 +183,7 @@ class Endpoint:
         self,
         listener: PeerListener,
         on_datagram: Callable[[bytes, Address], None],
-        on_connection: Callable[[StreamReader, StreamWriter], None],
+        on_connection: SocketHandler,
     ) -> None:
         self._listener = listener
         self._datagrams = listener.udp
@@ -191,7 +193,7 @@ class Endpoint:
     def start(self) -> None:
         """Accept connections, and read datagrams."""
         self._datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
-        self._listener.add_handler(Preface.SWIM, self._accept)
+        self._listener.add_handler(Preface.SWIM, self._on_connection, counts_as_idle=True)
         asyncio.get_running_loop().add_reader(self._datagrams, self.drain)
 
     def drain(self) -> None:
@@ -222,10 +224,6 @@ class Endpoint:
         asyncio.get_running_loop().remove_reader(self._datagrams)
         self._listener.remove_handler(Preface.SWIM)
 
-    async def _accept(self, connection: socket.socket) -> None:
-        reader, writer = await asyncio.open_connection(sock=connection)
-        self._on_connection(reader, writer)
-
 
 _CHALLENGE = 16
 _ASK = b"push-pull ask"
@@ -233,8 +231,6 @@ _ANSWER = b"push-pull answer"
 _REFUSAL = b"push-pull refusal"
 _TIMEOUT_S = 10.0
 """Timeout of a push-pull. It normally takes a fraction of a second."""
-_LARGE = 256 << 10
-"""A push-pull above this size is large. A thousand members are about 100 KiB."""
 _MAX_INLINE_BYTES = 16 << 10
 """A message of this size is decoded in about a millisecond."""
 Count = Callable[[str, int], None]
@@ -266,22 +262,23 @@ async def answer(
     cipher: PacketCipher,
     count: Count,
     on_push_pull: Callable[[PushPull], Awaitable[PushPull]],
-    large: asyncio.Semaphore,
+    claim: Claim,
 ) -> None:
     """Serve an incoming push-pull; raises `Unavailable` or `RejectedPacket`.
 
-    ``large`` limits the large push-pulls that are received concurrently.
+    ``claim`` grows by the length of the request.
     """
     try:
         ours = secrets.token_bytes(_CHALLENGE)
         async with patience.timeout(_TIMEOUT_S):
             writer.write(ours)
-            received = await _read(reader, count, large)
+            received = await _read(reader, count, claim)
             try:
                 asked = cipher.open(received, _ASK + ours)
             except RejectedPacket:
                 await _write(writer, cipher.seal(b"", _REFUSAL), count)
                 raise
+        claim.pace = UNKNOWN_PACE
         reply = encode(await on_push_pull(await _decoded(asked[_CHALLENGE:])))
         async with patience.timeout(_TIMEOUT_S):
             await _write(writer, cipher.seal(reply, _ANSWER + asked[:_CHALLENGE]), count)
@@ -299,14 +296,13 @@ async def _decoded(content: bytes) -> PushPull:
         raise RejectedPacket("malformed") from error
 
 
-async def _read(
-    reader: StreamReader, count: Count, large: asyncio.Semaphore | None = None
-) -> bytes:
+async def _read(reader: StreamReader, count: Count, claim: Claim | None = None) -> bytes:
     length = int.from_bytes(await reader.readexactly(4))
     if not 0 < length <= MAX_PUSH_PULL + OVERHEAD + _CHALLENGE:
         raise RejectedPacket("garbage")
-    async with large if large is not None and length > _LARGE else nullcontext():
-        data = await reader.readexactly(length)
+    if claim is not None:
+        claim.resize(claim.size + 2 * length)  # in the stream's buffer, then as bytes
+    data = await reader.readexactly(length)
     count("received", 4 + length)
     return data
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from eagle_node.common.budget import THREAD_BYTES, current_budget
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.listener import Preface
@@ -21,7 +22,6 @@ from eagle_node.common.values import digest_of
 from eagle_node.common.wire import Versions
 from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
 from eagle_node.peer.receiver import Missing
-from eagle_node.peer.sender import MAX_THREADS_OF_HOST
 from eagle_node.security.cluster_key import KeyRing, new_key
 from tests.integration.peer.builders import Peer, Peers, root_for
 from tests.support.listener import open_stream
@@ -236,16 +236,19 @@ async def test_a_peer_that_does_not_read_blocks_no_other_and_its_upload_ends_wit
 
 
 @only_plain
-async def test_one_host_gets_a_bounded_number_of_threads(peers: Peers) -> None:
-    sender = await peers.add()
-    file = await sender.begin(DATA)
-    file.window.want_all()
+async def test_peers_that_do_not_read_give_their_threads_to_one_that_does(
+    peers: Peers, holder: Peer
+) -> None:
+    """They have its address, and more connections than one host gets threads."""
+    uploads = current_budget().uploads
+    node = await peers.add()
     async with AsyncExitStack() as stack:
-        stack.enter_context(file.window.downloading())
-        connections = (asking(sender, REQUEST) for _ in range(MAX_THREADS_OF_HOST + 3))
-        readers = [await stack.enter_async_context(each) for each in connections]
-        answers = await asyncio.gather(*(each.read(1) for each in readers))
-    assert answers.count(b"") == 3
+        for _ in range(uploads.share // THREAD_BYTES + 3):
+            await stack.enter_async_context(asking(holder, *[REQUEST] * 200))
+        await until(lambda: uploads.used == uploads.share, what="all threads to be taken")
+        await node.fetch(holder.address, await node.begin(DATA), DATA)
+        assert uploads.used <= uploads.share
+        assert "uploads" in uploads.shortage
 
 
 @pytest.mark.parametrize("limit", ["upload", "download"])

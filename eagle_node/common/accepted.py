@@ -1,0 +1,130 @@
+"""What an accepted connection means for the budget: whose it is, how it moves, and its proof."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+from eagle_node.common.budget import STALLED, Claim, Pace, current_budget
+from eagle_node.common.errors import Overloaded
+from eagle_node.common.net import Address, is_loopback, peer_address
+
+UNREAD_S = 180.0
+"""A connection ends if its other end reads nothing for so long."""
+HANDSHAKE_BYTES = 256 << 10
+"""OpenSSL's state, with the longest hello and certificates that it accepts."""
+_RESET = struct.pack("ii", 1, 0)
+"""SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
+_TCP_INFO = struct.Struct("=4xB19xI92xQQ8xI")
+"""``tcpi_backoff``, ``_unacked``, ``_bytes_acked``, ``_bytes_received`` and ``_notsent_bytes``."""
+_NETLINK_SOCK_DIAG = 4
+_NLM_F_REQUEST = 1
+_DIAG_BY_FAMILY = 20
+_DIAG_HEAD = struct.Struct("=IHH8xBB2xi")
+"""``nlmsghdr``, then family, protocol and states of ``inet_diag_req_v2``."""
+_DIAG_ID = struct.Struct("!HH16s16s4xq")
+"""``inet_diag_sockid``: ports, addresses and cookie."""
+_DIAG_REPLY = struct.Struct("=4xH10x64xII")
+"""The type of ``nlmsghdr``, then user and inode of ``inet_diag_msg``."""
+
+
+class TcpPace(Pace):
+    """The pace of a TCP connection, as the kernel counts it (tcp(7)).
+
+    It is stalled while the receive window of the other end is closed. A slow network is no stall.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        super().__init__(self._moved, self._is_stalled)
+        self._connection = connection
+
+    def _moved(self) -> int:
+        _, _, acked, received, _ = self._info()
+        return acked + received
+
+    def _is_stalled(self) -> bool:
+        backoff, unacked, _, _, unsent = self._info()
+        return unsent > 0 and (not unacked or backoff > 0)
+
+    def _info(self) -> tuple[int, ...]:
+        info = b""
+        with suppress(OSError):  # it is closed, or is not TCP
+            info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        return _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+
+
+def limit_unread_time(connection: socket.socket, timeout_s: float = UNREAD_S) -> None:
+    """Have the kernel end a connection that is not read (``TCP_USER_TIMEOUT``, tcp(7))."""
+    with suppress(OSError):  # it is closed, or is not TCP
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * timeout_s))
+
+
+def reset(transport: asyncio.Transport) -> None:
+    """End a connection at once. Threads that write to it wake up, and unsent bytes are freed."""
+    if (connection := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            connection.shutdown(socket.SHUT_RDWR)
+    transport.abort()
+
+
+async def wait_readable(connection: socket.socket) -> None:
+    """Wait until a non-blocking socket has bytes, a connection to accept, or has ended."""
+    loop = asyncio.get_running_loop()
+    number = connection.fileno()
+    is_readable = asyncio.Event()
+    loop.add_reader(number, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(number)
+
+
+@asynccontextmanager
+async def unproven(
+    connection: socket.socket, size: int = HANDSHAKE_BYTES, *, speaks_first: bool = True
+) -> AsyncIterator[Claim]:
+    """In the block, the other end has yet to prove the key, and costs ``size`` bytes.
+
+    If it ``speaks_first``, it costs nothing until it does. Raises `ConnectionAbortedError` if other
+    handshakes need the bytes. The caller limits the duration.
+    """
+    if speaks_first:
+        await wait_readable(connection)
+    try:
+        async with current_budget().handshakes.use(host_of(connection), size, STALLED) as claim:
+            yield claim
+    except Overloaded as error:
+        raise ConnectionAbortedError(str(error)) from error
+
+
+def host_of(connection: socket.socket) -> str:
+    """Whose share a connection uses: that of its address, or on loopback that of its user."""
+    with suppress(OSError):
+        if connection.family == socket.AF_UNIX:
+            return "the owner of this node"
+        remote = peer_address(connection.getpeername())
+        local = peer_address(connection.getsockname())
+        assert remote is not None
+        assert local is not None
+        if not is_loopback(remote.host):
+            return remote.host
+        if (user := _user_of(remote, local)) is not None:
+            return f"user {user} of this host"
+    return "an unknown host"
+
+
+def _user_of(source: Address, target: Address) -> int | None:
+    """The owner of a TCP socket of this host, by sock_diag(7). Raises `OSError`."""
+    family = socket.AF_INET6 if ":" in source.host else socket.AF_INET
+    length = _DIAG_HEAD.size + _DIAG_ID.size
+    head = _DIAG_HEAD.pack(length, _DIAG_BY_FAMILY, _NLM_F_REQUEST, family, socket.IPPROTO_TCP, -1)
+    hosts = (socket.inet_pton(family, each.host) for each in (source, target))
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(head + _DIAG_ID.pack(source.port, target.port, *hosts, -1))
+        reply = kernel.recv(_DIAG_REPLY.size, socket.MSG_DONTWAIT)
+    kind, user, inode = _DIAG_REPLY.unpack(reply.ljust(_DIAG_REPLY.size, b"\0"))
+    return user if kind == _DIAG_BY_FAMILY and inode else None  # a closed socket has no inode
