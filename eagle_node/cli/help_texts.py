@@ -226,8 +226,9 @@ reach all nodes before the next:
 """,
     "keys rotate": """Replace the key on all nodes
 Replace the key of the whole cluster, without restarts. Run it as root on any
-host. If a node cannot follow, it is named and the old key stays in use.
-All join tokens end with the old key.
+host. It names each node that gets the new key. If one cannot follow, the old
+key stays in use. All join tokens end with the old key, and nodes ask the
+registries again for tags and permissions.
 [options]
 examples:
   eagle-node keys rotate

@@ -10,6 +10,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TextIO
 
 import msgspec
 from aiohttp import ClientError, ClientSession, TCPConnector
@@ -60,7 +61,13 @@ def rotate(arguments: argparse.Namespace) -> Exit:
     if running is None or not running.ports:
         raise NoAnswer(f"no node runs on {config.data_dir}")
     own = local_address(config.listen_address(running.ports["peer"]))
-    rotation = _Rotation(old, own, excluded=arguments.exclude or (), is_forced=arguments.force)
+    rotation = _Rotation(
+        old,
+        own,
+        excluded=arguments.exclude or (),
+        is_forced=arguments.force,
+        progress=sys.stderr if arguments.json else sys.stdout,
+    )
     try:
         asyncio.run(rotation.run())
     except KeyboardInterrupt:
@@ -74,14 +81,23 @@ class _Rotation:
     """One run of the command. ``own`` is the peer port of this host's node."""
 
     def __init__(
-        self, old: KeyRing, own: Address, *, excluded: Sequence[str], is_forced: bool
+        self,
+        old: KeyRing,
+        own: Address,
+        *,
+        excluded: Sequence[str],
+        is_forced: bool,
+        progress: TextIO,
     ) -> None:
         self._old = old
         self._new = new_key()
         self._own = own
         self._excluded = excluded
         self._is_forced = is_forced
+        self._progress = progress
         self._identity = NodeIdentity(old)
+        self._recipients: list[KeyHolder] = []
+        """Those that were sent the new key, whatever they have answered."""
         self._nodes: list[KeyHolder] = []
         """Those that have taken all steps so far."""
         self._stragglers: list[Straggler] = []
@@ -96,7 +112,7 @@ class _Rotation:
         async with new_session(connector) as session:
             nodes = await self._list_nodes(session)
             self._check_excluded(nodes)
-            self._nodes = self._without_excluded(nodes)
+            self._admit(nodes)
             if not await self._spread(session):
                 await self._take(session, Step.CANCEL)
                 return
@@ -118,7 +134,7 @@ class _Rotation:
             added = []
             with suppress(Unavailable):
                 added = [each for each in await self._list_nodes(session) if each.id not in known]
-            self._nodes += self._without_excluded(added)
+            self._admit(added)
             if not added:
                 return True
         return False
@@ -135,10 +151,15 @@ class _Rotation:
                 remedy = "eagle-node status lists names and addresses"
                 raise UsageError(f"--exclude: the cluster has no node {text!r}; {remedy}")
 
-    def _without_excluded(self, nodes: list[KeyHolder]) -> list[KeyHolder]:
-        excluded = [each for each in nodes if not _names(each).isdisjoint(self._excluded)]
-        self._stragglers += [_straggler(each, "it is excluded") for each in excluded]
-        return [each for each in nodes if each not in excluded]
+    def _admit(self, nodes: list[KeyHolder]) -> None:
+        """Add those that are not excluded. Each is named before it is sent the new key."""
+        for each in sorted(nodes, key=lambda each: each.name):
+            if _names(each).isdisjoint(self._excluded):
+                print(f"{_described(each)} gets the new key", file=self._progress, flush=True)
+                self._nodes.append(each)
+                self._recipients.append(each)
+            else:
+                self._stragglers.append(_straggler(each, "it is excluded"))
 
     async def _take(self, session: ClientSession, step: Step) -> bool:
         """Have all nodes take a step. Returns whether the next one may begin."""
@@ -167,7 +188,12 @@ class _Rotation:
         if as_json:
             followed = sorted(each.name for each in self._nodes)
             head = {"finished": self.is_finished, "key": key_id}
-            print_json({**head, "followed": followed, "not_followed": stragglers})
+            sent_to = [
+                {"name": each.name, "id": each.id, "address": each.address.host}
+                for each in self._recipients
+            ]
+            nodes = {"sent_to": sent_to, "followed": followed, "not_followed": stragglers}
+            print_json(head | nodes)
             return
         for each in stragglers:
             print(f"{each.name} ({each.address}) has not followed: {each.reason}")
@@ -189,6 +215,11 @@ class _Rotation:
 
 def _names(node: KeyHolder) -> set[str]:
     return {node.name, node.id, node.address.host}
+
+
+def _described(node: KeyHolder) -> str:
+    """A member chooses its own name, so its address and id follow."""
+    return printable(f"{node.name} ({node.address.host}, id {node.id[:8]})")
 
 
 def _straggler(node: KeyHolder, reason: str) -> Straggler:

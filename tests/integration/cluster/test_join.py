@@ -200,6 +200,7 @@ async def test_a_rotation_names_the_nodes_that_have_not_followed(hosts: Hosts) -
 
     result = await hosts.rotate("a", "--force", "--exclude", "b")
     assert [each["name"] for each in result["not_followed"]] == ["b", "c"]
+    assert [each["name"] for each in result["sent_to"]] == ["a", "c"]
     assert hosts.keys("b") == hosts.keys("c") != hosts.keys("a")
     await first.until_status(
         lambda status: (
@@ -233,6 +234,8 @@ async def test_an_interrupted_rotation_says_what_to_do(hosts: Hosts, tmp_path: P
         command.signal(signal.SIGINT)
         assert await command.wait() == 130
         assert "Run this again in a minute" in command.log()
+        own_id = (await node.status())["node"]["id"]
+        assert f"a (127.0.0.1, id {own_id[:8]}) gets the new key" in command.log()
     assert "Run this again in a minute" in await hosts.refused("a", "keys", "rotate")
     assert "is being rotated" in await hosts.refused("b", "join", *invitation)
 
