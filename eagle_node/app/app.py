@@ -272,6 +272,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
             members=parts.own.live_members,
             config=parts.config,
             trust=parts.trust,
+            is_public=parts.is_public,
             worker=worker,
             on_change=JobEvents(parts.events).publish,
         )
@@ -361,6 +362,9 @@ async def _prefetch(
             own.note(BlobRef(repository, blob.digest), blob.size, effective)
     elif parts.own.shares(repository.registry):
         forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
+        first = BlobRef(repository, blobs[0].digest)
+        if not await parts.forwarding.may_ask_for(seeder, first, forwardable):
+            return
         forwarded = parts.forwarding.for_node(forwardable, seeder)
         await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
 

@@ -19,7 +19,7 @@ from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import StartError, UsageError
+from eagle_node.common.errors import EagleError, StartError, UsageError
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
@@ -46,10 +46,11 @@ from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import CredentialForwarding
+from eagle_node.registry.credentials import ANONYMOUS, CredentialForwarding, Credentials
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
+from eagle_node.registry.names import BlobRef
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.connections import MemberConnector
@@ -115,7 +116,7 @@ class Parts:
         await self._build_origins()
         await self._build_clients()
         await self._build_downloads()
-        await self.key_removal.start()
+        await self._follow_key_removals()
 
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
@@ -174,6 +175,7 @@ class Parts:
         self.forwarding = CredentialForwarding(
             own_login=self.registry.own_login,
             is_encrypted=bool(self.identity),
+            is_public=self.is_public,
             is_own=self.own.is_self,
             named=frozenset(config.seeder),
         )
@@ -236,13 +238,26 @@ class Parts:
         self.files_via_seeder = FilesViaSeeder(
             self.file_resolver, self.seeder_client, self.seeders_for, self.forwarding
         )
+        self._documents = self._hub_documents(self.authorizations)
         self.models = Models(
-            self.registry,
-            self._hub_documents(self.authorizations),
-            self.authorizations,
-            self.files_via_seeder,
-            self.files,
+            self.registry, self._documents, self.authorizations, self.files_via_seeder, self.files
         )
+
+    async def _follow_key_removals(self) -> None:
+        """These parts keep what other nodes have said. The gateway reads the same stores."""
+        for forget in (
+            self._permissions.forget,
+            self.manifests.forget,
+            self.files.forget,
+            self.cache.drop_partial_blobs,
+            self.authorizations.forget_all,
+            self._documents.forget_recent,
+            self.gateway.documents.forget_recent,
+            self.seeder_client.refusals.forget,
+            self.registry.forget_sizes,
+        ):
+            self.key_removal.subscribe(forget)
+        await self.key_removal.start()
 
     async def _join_hosts(self) -> Set[str]:
         """The IP addresses behind the names of ``--join``, if they choose this node's address."""
@@ -261,7 +276,9 @@ class Parts:
 
     def _new_key_removal(self) -> KeyRemoval:
         key_file = self.key_file
-        removal = KeyRemoval(self.config.data_dir / "key-ids", key_file.keys if key_file else None)
+        removal = KeyRemoval(
+            self.config.data_dir / "key-ids.txt", key_file.keys if key_file else None
+        )
         if key_file is not None:
             key_file.on_change.append(removal.use)
         self.work["key removal"] = removal.run
@@ -436,6 +453,19 @@ class Parts:
         )
         self.work["external files"] = files.run
         return await self.open(files)
+
+    async def is_public(self, blob: BlobRef, credentials: Credentials) -> bool:
+        """Whether the origin serves ``blob`` to anybody. A client with ``credentials`` wants it.
+
+        If it has any, only the origin is asked: a seeder would learn the name.
+        """
+        is_anonymous = credentials == ANONYMOUS
+        authorizations = self.authorizations if is_anonymous else self.gateway.authorizations
+        try:
+            await authorizations.check(blob, ANONYMOUS)
+        except EagleError:
+            return False
+        return True
 
     def cached_bytes(self, digest: Digest) -> int:
         """Bytes of a blob that are here."""

@@ -71,6 +71,8 @@ class BlobFile:
         """Where its bytes come from, directly or through other nodes."""
         self.source: Source = "cache"
         """Where they come from at this moment."""
+        self.has_used_peers = False
+        """Whether any of its pieces may rest on the roots of another node."""
         self.changed = Signal()
         """Follows finished writers, cursors, damage and the outcome; in a window also each read."""
         self.pieces = Pieces(layout, hashes, is_verified=is_verified)

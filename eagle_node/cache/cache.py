@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
+from weakref import WeakSet
 
 from eagle_node.cache import files
 from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
@@ -144,6 +145,8 @@ class BlobCache:
         )
         self._blobs = self._inventory.verified
         self._file_work = _FileWork(self._disk, self._tasks)
+        self._withdrawn = WeakSet[BlobFile]()
+        """Open files that get no new client until their digest is right."""
         self._damaged: dict[Digest, list[ByteRange]] = {}
         """What verified blobs are known to lack."""
         self._external: dict[Digest, ExternalBlob] = {}
@@ -417,6 +420,8 @@ class BlobCache:
 
     def _is_usable(self, file: BlobFile) -> bool:
         """A damaged blob needs a disk that takes its repair."""
+        if file in self._withdrawn and not file.is_verified:
+            return False
         needs_repair = (
             self._open.location_of(file) is Location.CACHE and file.digest in self._damaged
         )
@@ -455,6 +460,7 @@ class BlobCache:
             is_verified=stored.is_verified,
         )
         handle.file.drop_damaged(self._damaged.get(digest, []), is_new=False)
+        handle.file.has_used_peers = not stored.is_verified  # the disk does not say
         return handle
 
     async def _load_external(self, external: ExternalBlob) -> BlobHandle | None:
@@ -547,6 +553,7 @@ class BlobCache:
         location = self._open.location_of(file)
         is_partial = location is Location.CACHE and digest not in self._blobs
         is_resumable = self.is_kept(file) and file.pieces.is_trusted and file.error is None
+        is_resumable &= file not in self._withdrawn
         self._open.remove(file)
         self._has_closed_file.set()
         if (claim := self._windows.pop(file, None)) is not None:
@@ -702,6 +709,17 @@ class BlobCache:
         with suppress(DiskFailure):
             await self._file_work.wait_until_idle(digest)
         return True
+
+    def drop_partial_blobs(self) -> None:
+        """Delete the pieces of other nodes that no digest has proved.
+
+        An open file serves the clients that it has, and goes when they have closed it.
+        """
+        for location in Location:
+            self._withdrawn.update(each for each in self._open.at(location) if each.has_used_peers)
+        for stored in list(self._inventory.suspended.values()):
+            self._inventory.remove_suspended(stored.digest)
+            self._delete(stored.digest, stored.stored_bytes)
 
     def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"

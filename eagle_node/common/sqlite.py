@@ -314,6 +314,41 @@ class TableStore(Database):
         await self.write(work)
 
 
+class AnswerStore(TableStore):
+    """A `TableStore` with answers of other nodes, which can all be withdrawn."""
+
+    FORGET: ClassVar[Sequence[str]]
+    """The statements that delete them."""
+
+    def __init__(self, path: Path | None) -> None:
+        super().__init__(path)
+        self._withdrawn = 0
+        """Calls of `forget`."""
+        self._forgotten = 0
+        """How many of them the file has followed. Only the database thread changes it."""
+
+    def forget(self) -> Awaitable[None]:
+        """Withdraw the answers now. The result deletes them, or raises `Unavailable`.
+
+        Each other use of the store deletes them first, or fails.
+        """
+        self._withdrawn += 1
+        return self.read(lambda _: None)
+
+    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        withdrawn = self._withdrawn
+        if withdrawn != self._forgotten:
+            super()._run(self._delete_answers)
+            self._forgotten = withdrawn
+        return super()._run(work)
+
+    def _delete_answers(self, connection: sqlite3.Connection) -> None:
+        with connection:
+            for statement in ("BEGIN IMMEDIATE", *self.FORGET):
+                connection.execute(statement)
+        connection.execute("PRAGMA wal_checkpoint")  # or a power failure may bring them back
+
+
 _ANSWER_S = 3.0
 
 

@@ -2,13 +2,15 @@
 
 The tree of a commit has name, size and hash of each file. So the hub is asked for the revision, for
 the tree, and for one permission; and through the seeders, once for all nodes. Only a gated
-repository needs a permission for each file.
+repository needs a permission for each file. The hub's answer to that has the file's hash too. If
+the tree has another, it is fetched again from the hub itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import aclosing
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -17,7 +19,7 @@ from msgspec import Struct
 
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, Unavailable, Unverifiable
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.values import BoundedDict, Digest, digest_of
 from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.registry.authorization import AuthorizationCache
@@ -25,6 +27,7 @@ from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.registry.hub import (
+    ANY_DIGEST,
     MAX_FILES,
     HubFile,
     HubReference,
@@ -39,8 +42,11 @@ from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission
 from eagle_node.upstream.hub import HubUpstream
 
+log = logging.getLogger(__name__)
 _MAX_TREES = 8
 _MAX_NAMES = 1024
+_NO_COMMIT = "0" * 40
+"""The null id of git."""
 
 
 class HubClient(Struct, frozen=True):
@@ -97,6 +103,8 @@ class Models:
         self._trees = DocumentCache[Digest, Tree](_MAX_TREES)
         self._names = BoundedDict[HubReference, HubReference](_MAX_NAMES)
         """The branch or tag that has last led to each commit."""
+        self._inconsistent = BoundedDict[HubReference, None](_MAX_NAMES)
+        """Commits whose tree differs from the answers about its files, though the hub sent both."""
 
     async def document(self, path: str, client: HubClient) -> bytes:
         """A document of the hub's API. Also raises `Unverifiable` if it is too large."""
@@ -137,6 +145,21 @@ class Models:
 
     async def find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
         """A file at any revision. Nothing is downloaded."""
+        try:
+            return await self._find(reference, path, client)
+        except DigestMismatch as error:
+            log.warning("%s; asking the hub itself for the files of %s", error, reference)
+        api_path = reference.repository.api_path
+        await self._documents.discard(self.hub.query(api_path, client.credentials, client.named_by))
+        try:
+            return await self._find(reference, path, client)
+        except DigestMismatch:
+            if (snapshot := await self.snapshot(reference, client)) is not None:
+                self._inconsistent[snapshot.commit] = None
+        return await self._find(reference, path, client)
+
+    async def _find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
+        """Raises `DigestMismatch` if the hub contradicts the tree."""
         snapshot = await self.snapshot(reference, client)
         if snapshot is None:
             return await self._ask_hub(reference, path, client)
@@ -156,7 +179,8 @@ class Models:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
         file = found.file
         credentials = found.client.credentials
-        digest = file.digest or await self._digest_of(found.url, credentials)
+        with self._noting_refusal(found.commit, file.path, found.client):
+            digest = file.digest or await self._digest_of(found.url, credentials)
         blob = hub_blob(found.url, digest)
         self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
         return blob
@@ -175,12 +199,26 @@ class Models:
 
     async def _ask_hub(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
         url = self.hub.file(reference, path, client.named_by)
-        commit, file = await HubUpstream(self._registry_client).head(url, client.credentials)
+        with self._noting_refusal(reference, path, client):
+            commit, file = await HubUpstream(self._registry_client).head(url, client.credentials)
         pinned = HubReference(reference.repository, commit)
         if not reference.is_commit:
             self._names[pinned] = reference
         file = msgspec.structs.replace(file, path=path)
         return self._model_file(pinned, file, client, BlobPermission())
+
+    @contextmanager
+    def _noting_refusal(
+        self, reference: HubReference, path: str, client: HubClient
+    ) -> Iterator[None]:
+        """A refusal in the block ends the client's permissions, as that of a check does."""
+        try:
+            yield
+        except Denied as error:
+            commit = reference.revision if reference.is_commit else _NO_COMMIT
+            url = self.hub.file(HubReference(reference.repository, commit), path, client.named_by)
+            self._authorizations.revoke(url.blob(ANY_DIGEST), client.credentials, error)
+            raise
 
     def _model_file(
         self, commit: HubReference, file: HubFile, client: HubClient, permission: BlobPermission
@@ -191,9 +229,11 @@ class Models:
     async def _check(
         self, commit: HubReference, file: HubFile, client: HubClient
     ) -> BlobPermission:
-        """The permission is about the URL. So any digest serves for a file that has none yet."""
+        """The permission for a file's URL. Raises `DigestMismatch` if the hub has another hash."""
         url = self.hub.file(commit, file.path, client.named_by)
-        blob = url.blob(file.digest or digest_of(b""))
+        blob = url.blob(ANY_DIGEST)
+        if commit not in self._inconsistent:
+            blob = replace(url.blob(file.digest or ANY_DIGEST), hub_etag=file.etag)
         return await self._registry_client.fresh_or_stale(
             blob.repository,
             self._authorizations.check(blob, client.credentials),

@@ -17,6 +17,7 @@ from eagle_node.common.net import (
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
+from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 
 if TYPE_CHECKING:
@@ -125,10 +126,13 @@ class OwnNode:
         ]
 
     def shares(self, registry: str) -> bool:
-        """Whether the name ``registry`` means the same registry on other nodes.
+        """Whether other nodes may be asked for the content of ``registry``.
 
-        It always does if this node advertises loopback: then all nodes are on one host.
+        Its name must mean the same there. It always does if this node advertises loopback: then all
+        nodes are on one host. What needs a client certificate is private, so it needs a key.
         """
+        if not self._is_encrypted and has_client_certificate(self._config.registry, registry):
+            return False
         return is_loopback(self.host) or not is_host_local(registry)
 
     def is_self(self, seeder: Address) -> bool:

@@ -165,6 +165,8 @@ class RootFetch:
             raise error
         if source.is_holder:
             return
+        if isinstance(error, NotShared):
+            raise error
         refusals = self._swarm.peers.client.refusals
         question = self._swarm.request.question
         if isinstance(error, Denied):
@@ -185,6 +187,7 @@ class RootFetch:
 
     async def _read_in_time(self, source: RootSource) -> bool:
         """As `_read`. Raises `Unavailable` if the node stalls, whatever it sends meanwhile."""
+        await self._swarm.check_may_ask(source.address)
         log.debug("%s: asking %s", self._download.digest, source)
         patience = _Patience(self._swarm, source)
         about = {**self._swarm.request.blob.attributes, **peer_attributes(source.address)}

@@ -71,6 +71,11 @@ class Swarm:
         """The credentials that ``node`` may see."""
         return self.peers.forwarding.for_node(self._forwardable, node)
 
+    async def check_may_ask(self, node: Address) -> None:
+        """Raise `NotShared` if ``node`` must not learn the blob's name."""
+        if not await self.peers.forwarding.may_ask_for(node, self.request.blob, self._forwardable):
+            raise NotShared("without a cluster key, only public blobs are shared")
+
     def hides_credentials(self, node: Address) -> bool:
         """Whether ``node`` is called anonymously, though the client has credentials."""
         return self.peers.forwarding.would_hide(self._forwardable, node)
@@ -112,6 +117,7 @@ class Swarm:
         else:
             await self._begin_untrusted(source, header.size)
         self.download.file.source = "peers"
+        self.download.file.has_used_peers = True
         skipped = self._skipped.items()
         self._skipped = {peer: each for peer, each in skipped if not each.has_only_lacked_pieces}
 

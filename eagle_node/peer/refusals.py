@@ -102,6 +102,10 @@ class Refusals:
                 reports[question.registry] = served_at
                 self._reports[seeder] = reports
 
+    def forget(self) -> None:
+        """Believe no seeder's refusal until the origin has confirmed it again."""
+        self._confirmed.clear()
+
     def take_reports(self, seeder: Address) -> tuple[str, ...]:
         """The registries that have just served others what they did not serve ``seeder``."""
         oldest = self._clock() - RECENT_S

@@ -101,7 +101,7 @@ class RegistryViaSeeder(Struct, frozen=True):
     - Credentials are forwarded only with a cluster key. This includes the node's user name and
       password, but never an identity token.
     - Untrusted seeders send only the bodies of manifests. The registry answers a HEAD before, which
-      pull limits do not count.
+      pull limits do not count. They are not asked for private ones, whose names they would learn.
     """
 
     registry_client: RegistryClient
@@ -151,6 +151,10 @@ class RegistryViaSeeder(Struct, frozen=True):
         request = _Request(blob.repository, question, ask, direct)
         return await self._request(request, self._seeders(blob.repository))
 
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """See `RegistryApi.check_at_origin`."""
+        return await self.upstreams.check_blob(blob, credentials)
+
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """A verified manifest. Raises `Denied`, `Unavailable` or `Unverifiable`."""
 
@@ -199,6 +203,10 @@ class RegistryViaSeeder(Struct, frozen=True):
         if head.digest is None:
             return None
         by_digest = replace(query, reference=head.digest, credentials=ANONYMOUS)
+        if not all(map(self.forwarding.may_see_credentials, seeders)):
+            credentials = await self.effective_credentials(query.registry, query.credentials)
+            if credentials != ANONYMOUS and not await self._is_public(by_digest):
+                return None
         for seeder in seeders:
             try:
                 async with asyncio.timeout(_BODY_S):
@@ -212,6 +220,13 @@ class RegistryViaSeeder(Struct, frozen=True):
             wrong = DigestMismatch(f"it sent other bytes for manifest {by_digest}")
             self._record(seeder, query.registry, "failed", wrong)
         return None
+
+    async def _is_public(self, anonymous: ManifestQuery) -> bool:
+        try:
+            await self.registry_client.manifest(replace(anonymous, method="HEAD"))
+        except EagleError:
+            return False
+        return True
 
     def _seeders(self, repository: Repository) -> Iterator[Address]:
         """They are ranked only if the request may go to one of them."""

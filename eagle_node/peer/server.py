@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from eagle_node.common import json, patience
 from eagle_node.common.errors import EagleError, Unavailable
-from eagle_node.common.net import is_host_local, is_of_this_host, parse_url, peer_address
+from eagle_node.common.net import is_host_local, is_of_this_host, peer_address
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.tracing import (
     REQUEST_ID_HEADER,
@@ -37,6 +37,7 @@ from eagle_node.peer.protocol import (
 )
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, forwarded_credentials
+from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import (
     BadName,
@@ -77,7 +78,7 @@ class Caller(Struct, frozen=True):
         if is_host_local(name) and not is_of_this_host(self.host):
             raise Unavailable(f"{name} is another registry on each host: ask it directly")
         registry = parse_registry(name)
-        if not self.trust.knows_callers and self._has_client_certificate(registry):
+        if not self.trust.knows_callers and has_client_certificate(self.registries, registry):
             why = "without a cluster key, a seeder uses its client certificate for nobody else"
             raise Unavailable(f"{registry}: {why}")
         return registry
@@ -97,14 +98,6 @@ class Caller(Struct, frozen=True):
         if name.url_path:
             return self.file(name.registry, name.url_path).blob(name.digest)
         return BlobRef(self.repository(name.registry, name.repository), name.digest)
-
-    def _has_client_certificate(self, registry: str) -> bool:
-        host = parse_url(f"//{registry}").host
-        return any(
-            host in (parse_url(each.url).host, parse_url(f"//{each.name}").host)
-            for each in self.registries
-            if each.client_cert_file is not None
-        )
 
 
 class CallServer(Struct, frozen=True):

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import re
 import sqlite3
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -29,6 +29,7 @@ from eagle_node.download.models import HubClient, Models
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
+    ANONYMOUS,
     NODE_CREDENTIALS,
     ClientCredentials,
     Credentials,
@@ -36,9 +37,11 @@ from eagle_node.registry.credentials import (
     credentials_in,
     forwarded_credentials,
 )
+from eagle_node.registry.endpoints import has_client_certificate
+from eagle_node.registry.files import FileRef
 from eagle_node.registry.hub import is_model, model_digest, parse_model
 from eagle_node.registry.images import full_name, parse_image, parse_platform, resolve_image
-from eagle_node.registry.names import BadName
+from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import NodeInfo, PreheatTask, TaskBlob, TaskReport
@@ -58,6 +61,7 @@ _MAX_FIRST_POLLS = 20
 _POLL_S = 1.0
 """The targets' reports are polled at this interval."""
 _NEEDS_KEY = f"it takes jobs of other nodes only with a cluster key; {GET_A_KEY}"
+_IS_PRIVATE = f"it takes jobs for private content only with a cluster key; {GET_A_KEY}"
 MAX_HISTORY = 200
 """Jobs that are kept."""
 
@@ -236,6 +240,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     """The live nodes of the gossip; None while this node looks for its cluster."""
     config: Config
     trust: Trust
+    is_public: Callable[[BlobRef, Credentials], Awaitable[bool]]
+    """Whether the origin serves anybody the blob that a client with these credentials wants."""
     worker: PreheatWorker
     """Runs this node's part of a job. The trackers' reports about this node are ignored."""
     on_change: Callable[[PreheatJob], None]
@@ -465,12 +471,13 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         Matching nodes that appear meanwhile become targets too, unless the job is for a share.
         """
         is_share = parse_selection(self._jobs[number].nodes).percent < 100
+        refusal = await self._why_not_shared(task, credentials)
         progress = JobProgress(self._jobs[number].targets, len(task.blobs), monotonic())
         while True:
             own = self.node().node_id
             if own in task.targets:
                 self.worker.start(task, credentials)
-            reports, nodes = await self._poll(task)
+            reports, nodes = await self._poll(task, refusal)
             live = None if nodes is None else {node.node_id for node in nodes}
             if nodes is not None and not is_share:
                 progress.add(self._selected(self._jobs[number], nodes), monotonic())
@@ -485,15 +492,31 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def _poll(
-        self, task: PreheatTask
-    ) -> tuple[dict[NodeId, TaskReport], list[NodeInfo] | None]:
-        """The targets' reports, and the live nodes: None if no tracker answers."""
+    async def _why_not_shared(self, task: PreheatTask, credentials: Credentials) -> str:
+        """Why the trackers must not get ``task``; empty if they may."""
         if not self.trust.believes_nodes:
-            refusal = TaskReport(
-                preheat_task=task.id, blobs=0, have_bytes=0, ended=True, error=_NEEDS_KEY
+            return _NEEDS_KEY
+        if self.trust.knows_callers or not task.blobs:
+            return ""
+        if has_client_certificate(self.config.registry, task.registry):
+            return _IS_PRIVATE
+        credentials = await self.registry_client.effective_credentials(task.registry, credentials)
+        if credentials == ANONYMOUS or await self.is_public(_first_blob(task), credentials):
+            return ""
+        return _IS_PRIVATE
+
+    async def _poll(
+        self, task: PreheatTask, refusal: str
+    ) -> tuple[dict[NodeId, TaskReport], list[NodeInfo] | None]:
+        """The targets' reports, and the live nodes: None if no tracker answers.
+
+        With a ``refusal`` no tracker is asked, and it is the error of each target.
+        """
+        if refusal:
+            report = TaskReport(
+                preheat_task=task.id, blobs=0, have_bytes=0, ended=True, error=refusal
             )
-            return dict.fromkeys(task.targets, refusal), None
+            return dict.fromkeys(task.targets, report), None
         reports = {}
         try:
             reports = await self.tracker.add_task(task)
@@ -515,3 +538,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     def _task_id(self, number: int) -> str:
         return f"{self.node().node_id}-{number}"
+
+
+def _first_blob(task: PreheatTask) -> BlobRef:
+    blob = task.blobs[0]
+    if blob.url_path:
+        return FileRef(task.registry, blob.url_path).blob(blob.digest)
+    return BlobRef(Repository(task.registry, task.repository), blob.digest)

@@ -50,6 +50,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.names import BadName, BlobRef, Repository, oci_error, parse_registry
 from eagle_node.registry.responses import error_for_status, is_from_registry
+from eagle_node.registry.transport import check_redirect
 
 T = TypeVar("T")
 S = TypeVar("S")
@@ -255,12 +256,21 @@ class Logins:
         self._challenges[client.registry] = challenge
         if not isinstance(challenge, BearerChallenge) or client.origin is None:
             return header
-        if not _is_url(challenge.realm):
+        if not self._may_relay_to(client.registry, challenge.realm):
             return header
         identifier = _id_of(challenge.realm)
         self._realms[client.registry, identifier] = challenge.realm
         own = _own_realm(client.origin, client.registry, identifier)
         return header.replace(f'realm="{challenge.realm}"', f'realm="{own}"')
+
+    def _may_relay_to(self, registry: str, realm: str) -> bool:
+        """The rule is that of the node's own login. The client decides about any other realm."""
+        try:
+            url = parse_url(realm)
+            check_redirect(self._registry_client.endpoints.of(registry).base, url)
+        except (ValueError, EagleError):
+            return False
+        return url.user is None
 
     def _challenge(self, client: Client) -> Denied | None:
         """A 401 in the place of the registry's; None if the client cannot log in safely."""
@@ -280,14 +290,6 @@ class Logins:
 
 def _is_outage(error: EagleError) -> bool:
     return isinstance(error, Unavailable) or (isinstance(error, Denied) and error.status == 429)
-
-
-def _is_url(realm: str) -> bool:
-    try:
-        url = parse_url(realm)
-    except ValueError:
-        return False
-    return url.scheme in ("http", "https") and bool(url.host) and url.user is None
 
 
 def _id_of(realm: str) -> str:

@@ -66,6 +66,7 @@ from eagle_node.registry.names import (
     OtherRoute,
     Repository,
     Route,
+    check_path,
     oci_error,
     parse_route,
 )
@@ -224,6 +225,8 @@ class Proxy:
             return "intercepted", self._forward_proxy(request, intercepted)
         if not path.startswith("/"):
             return "forward", self._forward_proxy(request, None)
+        if not path.startswith("/v2/"):  # the grammar of a registry's paths is stricter
+            check_path(path)
         names = None if is_models_only else self._names
         if why := csrf_error(method, request.headers, names=names):
             raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from eagle_node.common.errors import Denied, StartError, Unavailable
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.sqlite import OptionalStore, TableStore
+from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict
@@ -41,7 +41,7 @@ from eagle_node.registry.credentials import (
     Credentials,
     identity_of,
 )
-from eagle_node.registry.hub import HubQuery
+from eagle_node.registry.hub import HubQuery, repository_path_of_file
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
@@ -50,6 +50,8 @@ DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
 _REPOSITORY_DENIALS = frozenset({401, 403})
 """Statuses that deny access to the whole repository."""
+_HIDDEN_REPOSITORY = "RepoNotFound"
+"""The code of a hub's 404 for a token that may not see a private repository."""
 _MAX_PERMISSIONS = 65536
 _MAX_TOKENS = 1024
 _RENEW_S = 60.0
@@ -57,8 +59,28 @@ _RENEW_S = 60.0
 AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
 _GROUP = slice(16)
-"""The part of a key that identifies credentials and repository."""
-_Subject = tuple[BlobRef | Repository, Credentials]
+"""The part of a key that identifies credentials and scope."""
+
+
+class _Scope(Struct, frozen=True):
+    """All that a refusal of the whole repository covers."""
+
+    permission_key: tuple[str, ...]
+
+    @classmethod
+    def of(cls, blob: BlobRef) -> _Scope:
+        """An image's repository; a model with all files, commits and documents; else one URL.
+
+        A hub ignores the case of names.
+        """
+        if not blob.url_path:
+            return cls((blob.registry, blob.repository.name.lower()))
+        if (path := repository_path_of_file(blob.url_path)) is not None:
+            return cls((blob.registry, path.lower()))
+        return cls(blob.permission_key)
+
+
+_Subject = tuple[BlobRef | _Scope, Credentials]
 
 
 class ManifestQuery(ImageReference, frozen=True):
@@ -78,6 +100,10 @@ class RegistryApi(Protocol):
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
+
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """As `check_blob`, but no seeder answers from its cache."""
+        return await self.check_blob(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """Fetch a manifest. Raises `Denied` or `Unavailable`."""
@@ -124,7 +150,7 @@ class AuthorizationCache:
 
     A permission is valid for ``--authorization-ttl``, and for ``--stale-if-error`` while the
     registry is down. A denial is valid for ``--denial-ttl`` and replaces the permission. A 401 or
-    403 revokes all earlier permissions of the credentials in the repository.
+    403 revokes all earlier permissions of the credentials in the repository, also in a hub's.
     """
 
     def __init__(
@@ -196,9 +222,15 @@ class AuthorizationCache:
                 self._store.revoke(blob, identity)
         self.source.repository_changed(blob.repository)
 
+    def forget_all(self) -> None:
+        """Drop all decisions in memory. What a denial has revoked stays revoked."""
+        self._decisions.clear()
+
     async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         try:
             found = await self.source.check_blob(blob, credentials)
+            if self._is_revoked(self.key(blob, credentials), self._clock() - found.age_s):
+                found = await self.source.check_at_origin(blob, credentials)
             self.put_allowed(blob, credentials, found.size, age_s=found.age_s)
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied):
@@ -216,12 +248,9 @@ class AuthorizationCache:
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""
-        names = blob.permission_key
-        scope = names if blob.url_path else names[:2]  # each file URL has its own permissions
-        hashed = self.salted(*scope, credentials=credentials)
-        group = hashed.digest()[_GROUP]
-        hashed.update(names[2].encode())
-        return AuthorizationKey(group + hashed.digest())
+        group = self.salted(*_Scope.of(blob).permission_key, credentials=credentials)
+        whole = self.salted(*blob.permission_key, credentials=credentials)
+        return AuthorizationKey(group.digest()[_GROUP] + whole.digest())
 
     def salted(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
         """A salted hash of ``parts`` and ``credentials``."""
@@ -266,8 +295,9 @@ class AuthorizationCache:
         key = self.key(blob, credentials)
         decided_at = self._clock() - age_s
         known = self._decisions.get(key)
-        denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
-        if denied_at > decided_at or (known is not None and known.decided_at > decided_at):
+        if self._is_revoked(key, decided_at) or (
+            known is not None and known.decided_at > decided_at
+        ):
             return
         if size is None and known is not None:
             size = known.size
@@ -284,16 +314,22 @@ class AuthorizationCache:
         is_expired = 'error="invalid_token"' in (denial.challenge or "")  # RFC 6750 section 3.1
         if not is_expired and (login := self._login_of(blob, credentials)) is not None:
             self.revoke(blob, login, denial)
+        is_of_repository = denial.status in _REPOSITORY_DENIALS or denial.code == _HIDDEN_REPOSITORY
         if self._store is not None:
-            self._store.revoke(blob, credentials, denial.status)
+            self._store.revoke(blob, credentials, with_repository=is_of_repository)
         key = self.key(blob, credentials)
-        if denial.status in _REPOSITORY_DENIALS:
+        if is_of_repository:
             if len(self._denied) == self._limit and key[_GROUP] not in self._denied:
                 _, self._evicted_denial = self._denied.popitem(last=False)
             self._denials += 1
             self._denied[key[_GROUP]] = self._clock(), self._denials
         if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
+
+    def _is_revoked(self, key: AuthorizationKey, decided_at: float) -> bool:
+        """Whether the repository was denied after a permission of that time."""
+        denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
+        return denied_at > decided_at
 
     def _last(self, key: AuthorizationKey) -> _Decision | None:
         """The last decision, unless it is a permission that a later denial has revoked."""
@@ -318,7 +354,7 @@ _SCHEMA = (
 )
 
 
-class AuthorizationStore(TableStore):
+class AuthorizationStore(AnswerStore):
     """Stores permissions in ``directory``.
 
     It is only a cache. Times are wall-clock, because they outlive the process. Entries older than
@@ -326,6 +362,7 @@ class AuthorizationStore(TableStore):
     """
 
     MIGRATIONS = (_SCHEMA,)
+    FORGET = ("DELETE FROM permission",)
 
     def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
         super().__init__(directory / "permissions.sqlite")
@@ -334,7 +371,7 @@ class AuthorizationStore(TableStore):
         self._clock = clock
         self._secret = b""
         self._pending: dict[_Subject, tuple[float | None, int | None]] = {}
-        """For a blob: time and size of its permission, or no time to delete it. For a repository:
+        """For a blob: time and size of its permission, or no time to delete it. For a scope:
         the time of its denial."""
         self._failed_at = -math.inf
         """When a write has last failed. It may have revoked any earlier permission."""
@@ -362,12 +399,21 @@ class AuthorizationStore(TableStore):
         self._pending[blob, credentials] = self._clock() - age_s, size
         self._wake.set()
 
-    def revoke(self, blob: BlobRef, credentials: Credentials, status: int = 404) -> None:
-        """Delete a permission. A 401 or 403 revokes all earlier ones in the repository too."""
+    def revoke(
+        self, blob: BlobRef, credentials: Credentials, *, with_repository: bool = False
+    ) -> None:
+        """Delete a permission, or all earlier ones in its repository."""
         self._pending[blob, credentials] = None, None
-        if status in _REPOSITORY_DENIALS and not blob.url_path:
-            self._pending[blob.repository, credentials] = self._clock(), None
+        if with_repository:
+            self._pending[_Scope.of(blob), credentials] = self._clock(), None
         self._wake.set()
+
+    def forget(self) -> Awaitable[None]:
+        """Withdraw all permissions, also those that are not written yet."""
+        self._pending = {
+            subject: row for subject, row in self._pending.items() if isinstance(subject[0], _Scope)
+        }
+        return super().forget()
 
     async def get(self, blob: BlobRef, *identities: Credentials) -> BlobPermission | None:
         """The first unexpired permission of any of ``identities``. It is always stale."""
@@ -377,7 +423,8 @@ class AuthorizationStore(TableStore):
         )
 
         def work(connection: sqlite3.Connection) -> list[tuple[float, int | None]]:
-            keys = ((self._row_key(blob, i), self._row_key(blob.repository, i)) for i in identities)
+            scope = _Scope.of(blob)
+            keys = ((self._row_key(blob, i), self._row_key(scope, i)) for i in identities)
             return [row for each in keys for row in connection.execute(query, each)]
 
         await self._flush()
@@ -404,7 +451,7 @@ class AuthorizationStore(TableStore):
         def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
             for (resource, identity), (at, size) in pending.items():
                 name = self._row_key(resource, identity)
-                if isinstance(resource, Repository):
+                if isinstance(resource, _Scope):
                     connection.execute("INSERT OR REPLACE INTO refusal VALUES (?, ?)", (name, at))
                 elif at is None:
                     connection.execute("DELETE FROM permission WHERE name = ?", (name,))
@@ -425,7 +472,7 @@ class AuthorizationStore(TableStore):
         if pending and await self._optional.attempt(self.write(work)) is None:
             self._failed_at = self._clock()
 
-    def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
+    def _row_key(self, resource: BlobRef | _Scope, identity: Credentials) -> bytes:
         text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")
         keyed = hashlib.blake2b(text + b"\0" + self._identity(identity), key=self._secret)
         return keyed.digest()[:_KEY_SIZE]

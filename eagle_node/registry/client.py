@@ -56,7 +56,13 @@ from eagle_node.registry.responses import (
     validator_of,
     whole_size,
 )
-from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end
+from eagle_node.registry.transport import (
+    RegistryRequest,
+    Reply,
+    Transport,
+    check_redirect,
+    end_to_end,
+)
 from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
 
 log = logging.getLogger(__name__)
@@ -174,6 +180,10 @@ class RegistryClient(RegistryApi):
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
 
+    def forget_sizes(self) -> None:
+        """Take back all of `remember_size`."""
+        self._sizes.clear()
+
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
         return await self._logins.effective(registry, credentials)
@@ -288,9 +298,14 @@ class RegistryClient(RegistryApi):
         *,
         named_by: NamedBy,
     ) -> AsyncIterator[Reply]:
-        """Forward a request to ``/v2/`` or a token service, with the settings of ``registry``."""
+        """Forward a request to ``/v2/`` or a token service, with the settings of ``registry``.
+
+        Raises `Unavailable`, also if ``url`` is plain HTTP and the registry is not.
+        """
+        endpoint = self.endpoints.of(registry)
+        check_redirect(endpoint.base, url)
         headers = end_to_end(headers, *_NOT_FORWARDED, "accept-encoding")
-        request = RegistryRequest(self.endpoints.of(registry), method, url, headers, body, named_by)
+        request = RegistryRequest(endpoint, method, url, headers, body, named_by)
         sent_at = self._clock()
         try:
             reply = await self._waiter.response(request, partial(self._transport.open, request))

@@ -340,12 +340,14 @@ def credentials_in(paths: Iterable[Path], registry: str) -> Credentials:
 
 
 class CredentialForwarding(Struct, kw_only=True):
-    """Which credentials go to which seeder: with a cluster key all, else none leave this host."""
+    """Which credentials and private names go to which node: with a cluster key all, else none."""
 
     own_login: Callable[[str], Awaitable[RegistryLogin | None]]
     """Returns this node's login for a registry. Raises like `DockerCredentials.get`."""
     is_encrypted: bool
     """Whether there is a cluster key, so that all connections between nodes use mutual TLS."""
+    is_public: Callable[[BlobRef, Credentials], Awaitable[bool]]
+    """Whether the origin serves anybody the blob that a client with these credentials wants."""
     is_own: Callable[[Address], bool] = lambda _: False
     """Whether a seeder is this process."""
     named: Collection[Address] = ()
@@ -360,6 +362,18 @@ class CredentialForwarding(Struct, kw_only=True):
     def may_see_name(self, seeder: Address, name: BlobRef | FileRef) -> bool:
         """Whether ``name`` may be sent to ``seeder``. A signed URL is a credential."""
         return self.may_see_credentials(seeder) or not is_signed(name.url_path)
+
+    async def may_ask_for(self, node: Address, blob: BlobRef, credentials: Credentials) -> bool:
+        """Whether ``node`` may learn the name of a blob; ``credentials`` are `forwardable`.
+
+        For an anonymous client, a seeder of ``--seeder`` is asked in the place of the origin.
+        """
+        if self.may_see_credentials(node) or (credentials == ANONYMOUS and node in self.named):
+            return True
+        if await self.is_public(blob, credentials):
+            return True
+        self._warn_once(credentials)
+        return False
 
     async def forwardable(self, registry: str, credentials: Credentials) -> Credentials:
         """Replace `NODE_CREDENTIALS` with the node's login: a seeder does not use its own.
@@ -376,6 +390,14 @@ class CredentialForwarding(Struct, kw_only=True):
         """The credentials to send to ``node``."""
         if self.may_see_credentials(node):
             return forwarded_credentials(authorization_of(credentials))
+        self._warn_once(credentials)
+        return ANONYMOUS
+
+    def would_hide(self, credentials: Credentials, node: Address) -> bool:
+        """Whether there are credentials that are not sent to ``node``."""
+        return credentials != ANONYMOUS and self.for_node(credentials, node) == ANONYMOUS
+
+    def _warn_once(self, credentials: Credentials) -> None:
         if credentials != ANONYMOUS and not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -383,8 +405,3 @@ class CredentialForwarding(Struct, kw_only=True):
                 "private images come straight from their registry; with a cluster key, "
                 "seeders fetch them once for all nodes"
             )
-        return ANONYMOUS
-
-    def would_hide(self, credentials: Credentials, node: Address) -> bool:
-        """Whether there are credentials that are not sent to ``node``."""
-        return credentials != ANONYMOUS and self.for_node(credentials, node) == ANONYMOUS

@@ -40,7 +40,7 @@ from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import NO_PROXY, RegistryConfig
 from eagle_node.registry.credentials import basic
 from eagle_node.registry.hub import Hub
-from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, parse_registry
+from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, check_path, parse_registry
 
 log = logging.getLogger(__name__)
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
@@ -73,7 +73,7 @@ class RegistryEndpoint(Struct, frozen=True):
     def url(self, path: str, query: str = "") -> URL:
         """The URL of a path and a query string that are encoded already.
 
-        Raises `ValueError` unless ``path`` starts with a slash.
+        Raises `ValueError` unless ``path`` starts with a slash, and `BadName` as `to_registry`.
         """
         if not path.startswith("/"):
             raise ValueError(f"{path!r} is not an absolute path")
@@ -224,9 +224,24 @@ def same_origin(one: URL, other: URL) -> bool:
     return is_same_host and (one.scheme, one.port) == (other.scheme, other.port)
 
 
+def has_client_certificate(registries: Iterable[RegistryConfig], registry: str) -> bool:
+    """Whether this node shows a certificate to the host of ``registry``."""
+    host = parse_url(f"//{registry}").host
+    return any(
+        host in (parse_url(each.url).host, parse_url(f"//{each.name}").host)
+        for each in registries
+        if each.client_cert_file is not None
+    )
+
+
 def to_registry(base: URL, path: str) -> str:
-    """The registry URL for a client's path and query, which starts with ``/``."""
+    """The registry URL for a client's path and query, which starts with ``/``.
+
+    Raises `BadName` if it could leave the path of ``base``.
+    """
     root, prefix = _split_base(base)
+    if root or prefix:
+        check_path(path)
     rest = path.removeprefix("/v2/")
     if prefix and rest != path and _has_name(rest):
         rest, _, query = rest.partition("?")

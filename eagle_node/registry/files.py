@@ -13,7 +13,7 @@ from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.layout import MAX_SIZE
-from eagle_node.common.sqlite import OptionalStore, TableStore, tables
+from eagle_node.common.sqlite import AnswerStore, OptionalStore, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
@@ -110,10 +110,16 @@ class TrustedDigest(FileDigest, frozen=True, kw_only=True):
     """When it was recorded, in UTC, for messages."""
 
 
-class FileStore(TableStore):
+class FileStore(AnswerStore):
     """The last fetched and the trusted digest of each file. Database errors raise `Unavailable`."""
 
     MIGRATIONS = (_CREATE, _CREATE_WRONG)
+    FORGET = (
+        "DELETE FROM seen WHERE name NOT LIKE '%/%'",
+        "DELETE FROM trusted WHERE (name, digest) NOT IN (SELECT name, digest FROM seen)",
+    )
+    """A seeder may have told the digest of a git blob, whose name has no path. All other rows of
+    ``seen`` are this node's own fetches, so they prove a trusted digest."""
 
     def __init__(self, path: Path | None) -> None:
         super().__init__(path)

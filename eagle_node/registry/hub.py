@@ -20,10 +20,10 @@ from yarl import URL
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import MAX_SIZE
-from eagle_node.common.values import Digest
+from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileRef, GitBlob
-from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.registry.names import BadName, BlobRef, Repository, check_path
 
 SCHEME = "hf://"
 MAIN = "main"
@@ -31,6 +31,8 @@ MIRROR_PATH = "/hf"
 """Where a node's proxy mirrors the hub."""
 MAX_FILES = 4096
 """A repository with more files is not listed: the hub is asked about each file."""
+ANY_DIGEST = digest_of(b"")
+"""In a request for a file's permission, it stands for a digest that is not known."""
 _PART = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}"
 _NAME = rf"(?P<name>{_PART}(?:/{_PART})?)"
 _KIND = r"(?:(?P<kind>datasets|spaces)/)?"
@@ -188,6 +190,12 @@ def repository_of_file(url_path: str) -> HubRepository | None:
     return found and HubRepository.of(found)
 
 
+def repository_path_of_file(url_path: str) -> str | None:
+    """``[PREFIX/][datasets/]ORG/NAME``, if this is the URL of a hub's file at a commit."""
+    found = _PINNED_FILE.search(url_path)
+    return found and url_path[1 : found.end("name")]
+
+
 def without_commit(url_path: str) -> str:
     """The URL of a hub's file at a commit, as it is for all commits."""
     found = _PINNED_FILE.search(url_path)
@@ -210,6 +218,7 @@ class HubQuery(Struct, frozen=True):
         is_url = _PREFIX.fullmatch(self.prefix) and _URL_TEXT.fullmatch(self.path)
         if not is_url or self.route.what == "xet-read-token":
             raise BadName(f"{(self.prefix + self.path)[:200]!r} is not a document of a hub")
+        check_path(self.prefix + self.path)
 
     @property
     def route(self) -> ApiRoute:
@@ -221,9 +230,14 @@ class HubQuery(Struct, frozen=True):
 
     @property
     def repository(self) -> Repository:
-        """The scope of its permission."""
+        """The name that chooses its seeder, and under which it is stored."""
         name = self.prefix + self.route.reference.repository.api_path
         return Repository(self.registry, name.lstrip("/"), self.named_by)
+
+    @property
+    def repository_path(self) -> str:
+        """What `repository_path_of_file` says for the files of its repository."""
+        return f"{self.prefix}/{self.route.reference.repository.path}".removeprefix("/")
 
     def __str__(self) -> str:
         return f"{self.registry}{self.prefix}{self.path}"

@@ -19,7 +19,7 @@ from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.hub import HubQuery, parse_revision, parse_tree
 from eagle_node.registry.manifests import ManifestStore, TagResponse
-from eagle_node.registry.names import BlobRef
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
 STALE_AFTER_S = 2.0
@@ -69,6 +69,15 @@ class HubDocuments:
     def invalidate(self, query: HubQuery) -> None:
         """Ask the hub itself again, after a client of this node has changed the repository."""
         self._authorizations.source.repository_changed(query.repository)
+        self.forget_recent()
+
+    async def discard(self, query: HubQuery) -> None:
+        """Delete the documents of a repository, because the hub has contradicted one."""
+        await self._store.untag(query.repository)
+        self.invalidate(query)
+
+    def forget_recent(self) -> None:
+        """Drop the answers that are in memory."""
         self._recent.clear()
 
     async def _fetch(self, query: HubQuery) -> Manifest:
@@ -145,4 +154,5 @@ class HubDocuments:
 
 def _access(query: HubQuery) -> BlobRef:
     """The name under which the permission for all documents of a repository is cached."""
-    return BlobRef(query.repository, digest_of(b""), is_manifest=True)
+    repository = Repository(query.registry, query.repository_path, query.named_by)
+    return BlobRef(repository, digest_of(b""), is_manifest=True)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
-from eagle_node.common.sqlite import OptionalStore, TableStore
+from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
@@ -60,7 +60,7 @@ _SCHEMA = (
 )
 
 
-class ManifestStore(TableStore):
+class ManifestStore(AnswerStore):
     """Stores manifests and tags. A database error counts as a cache miss.
 
     It holds at most ``max_bytes`` of manifests, and evicts the least recently used entries.
@@ -68,6 +68,8 @@ class ManifestStore(TableStore):
 
     MIGRATIONS = ((), (), (), _SCHEMA)
     """Version 4 drops the tables of all earlier ones: manifests are fetched again."""
+    FORGET = ("DELETE FROM tag_answer", "DELETE FROM manifest")
+    """A digest proves the body of a manifest, but neither its media type nor its registry."""
 
     def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
         super().__init__(path)
@@ -136,6 +138,12 @@ class ManifestStore(TableStore):
         )
         evict = "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?"
         await self._optional.attempt(self._execute((insert, [row]), (evict, [(_MAX_TAGS,)])))
+
+    async def untag(self, repository: Repository) -> None:
+        """Delete all tags of ``repository``."""
+        delete = "DELETE FROM tag_answer WHERE registry = ? AND repository = ?"
+        row = (repository.registry, repository.name)
+        await self._optional.attempt(self._execute((delete, [row])))
 
     async def tagged(self, repository: Repository, tag: str) -> list[TagResponse]:
         """The last response for a tag per set of accepted media types, newest first."""

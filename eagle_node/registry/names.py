@@ -9,11 +9,12 @@ import hashlib
 import ipaddress
 import json
 import re
+import unicodedata
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import ClassVar, Literal, NewType
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 from msgspec import Struct
 from yarl import URL
@@ -98,6 +99,8 @@ class BlobRef:
     """The key that chooses its seeder; empty for the digest."""
     is_manifest: bool = False
     """Whether it is asked for as a manifest: registries do not serve these as blobs."""
+    hub_etag: str = field(default="", compare=False)
+    """The hash of a hub's file in the list of its commit; empty if that is not at hand."""
     kind: ClassVar[str] = "blob"
 
     @property
@@ -240,6 +243,23 @@ MAX_PATH = 2048
 _PORT_IN_PATH = re.compile(r"(localhost|[^_.]*\.[^_]*)__([0-9]{1,5})\Z")
 """``host__port``: no element of an image's name holds a colon, and no host a ``_``."""
 READ_METHODS = frozenset({"GET", "HEAD"})
+_DOT_SEGMENT = re.compile(r"(?:\A|[/\\])\s*+\.\.?\s*+(?:[/\\;?#\0]|\Z)")
+"""Servers also take a backslash for a slash, and drop white space, parameters and what follows a
+null byte."""
+_MAX_DECODINGS = 4
+"""Each proxy before a server may decode a path once."""
+
+
+def check_path(raw_path: str) -> None:
+    """Raise `BadName` if a server could find ``.`` or ``..`` in a path, which may have a query.
+
+    Such a path may leave the prefix that is put before it (RFC 3986 section 5.2.4).
+    """
+    path = raw_path.partition("?")[0]
+    for _ in range(_MAX_DECODINGS):
+        path = unquote(path.replace("%u00", "%").replace("%U00", "%"))
+    if unquote(path) != path or _DOT_SEGMENT.search(unicodedata.normalize("NFKC", path)):
+        raise BadName(f"path {raw_path.partition('?')[0][:200]!r} holds a relative element")
 
 
 _OtherKind = Literal["ping", "catalog", "tags", "referrers", "upload", "otherdigest"]

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from yarl import URL
 
-from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable, Unverifiable
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import printable
 from eagle_node.common.values import Origin, digest_of
@@ -20,6 +20,7 @@ from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.endpoints import next_link, same_origin
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.hub import (
+    ANY_DIGEST,
     HubFile,
     HubQuery,
     is_commit,
@@ -67,8 +68,10 @@ class HubUpstream(Struct, frozen=True):
         return FileState(size=found.size, validator=found.etag, digest=found.digest)
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Ask with a HEAD."""
+        """Ask with a HEAD. Raises `DigestMismatch` if the hub names another hash for the file."""
         _, found = await self.head(blob, credentials)
+        if _contradicts(found, blob):
+            raise DigestMismatch(f"the hub has another hash for {blob.repository}: {found.etag}")
         return BlobPermission(size=found.size)
 
     def open(
@@ -142,6 +145,12 @@ def hub_origin(server: str, url_path: str) -> Origin:
     """The origin of a hub's file at a commit."""
     name = server + without_commit(url_path)
     return Origin(f"hub:{hashlib.sha256(name.encode('utf-8', 'surrogateescape')).hexdigest()}")
+
+
+def _contradicts(found: HubFile, blob: BlobRef) -> bool:
+    if blob.hub_etag:
+        return found.etag != blob.hub_etag
+    return found.digest is not None and blob.digest not in (found.digest, ANY_DIGEST)
 
 
 def _resource(name: Name, credentials: Credentials) -> Resource:

@@ -68,6 +68,8 @@ class Liar:
         """It waits for every node."""
         self.asked: Counter[str] = Counter()
         self.credentials: set[Credentials] = set()
+        self.heard: list[bytes] = []
+        """Each call, and each request to the tracker."""
 
     def app(self) -> web.Application:
         """The HTTP side of its peer port."""
@@ -98,6 +100,7 @@ class Liar:
 
     def _note(self, call: Call, caller: Caller) -> None:
         self.asked[call.PATH.rpartition("/")[2]] += 1
+        self.heard.append(msgspec.json.encode(call))
         self.credentials.add(caller.credentials)
         if self.error is not None:
             raise self.error
@@ -136,6 +139,7 @@ class Liar:
         return hash_pieces(data, layout_of(len(self.content)).piece_size)
 
     async def _track(self, request: web.Request) -> web.Response:
+        self.heard.append(request.raw_path.encode() + await request.read())
         self.asked[request.path] += 1
         elsewhere = (TrackerAddress("127.0.0.1", 9),)
         replies = {

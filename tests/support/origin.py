@@ -222,6 +222,11 @@ class Origin:
                 await asyncio.sleep(len(chunk) / behaviour.rate)
 
 
+async def all_are_public(*_: object) -> bool:
+    """The ``is_public`` of a `CredentialForwarding` for an origin that asks for no login."""
+    return True
+
+
 def _media_type(path: str, content: bytes) -> str:
     """The media type that a manifest declares, if any."""
     declared: object = None

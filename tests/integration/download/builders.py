@@ -70,7 +70,7 @@ from eagle_node.upstream.interface import ByteSource, ByteStream, Name, stream_o
 from eagle_node.upstream.upstreams import Upstreams
 from tests.support import KIB, MIB
 from tests.support.listener import http_handler
-from tests.support.origin import NAME
+from tests.support.origin import NAME, all_are_public
 from tests.support.waiting import until
 
 LOOPBACK = "127.0.0.1"
@@ -483,7 +483,9 @@ class LocalNode:
         options = self._options
         enter = self._stack.enter_async_context
         forwarding = CredentialForwarding(
-            own_login=DockerCredentials(None).get, is_encrypted=options.trust is Trust.KEY
+            own_login=DockerCredentials(None).get,
+            is_public=all_are_public,
+            is_encrypted=options.trust is Trust.KEY,
         )
         return Peers(
             own_node=self.own,

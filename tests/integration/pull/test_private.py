@@ -16,7 +16,15 @@ from tests.support.capture import capture
 from tests.support.images import MANIFEST_TYPE, Image, random_image
 from tests.support.node import Node, cluster_key
 from tests.support.origin import NAME
-from tests.support.pulls import blob_url, manifest_url, pull_blob, pull_image, refusal, traffic
+from tests.support.pulls import (
+    REPOSITORY,
+    blob_url,
+    manifest_url,
+    pull_blob,
+    pull_image,
+    refusal,
+    traffic,
+)
 from tests.support.registry import USER, Credentials
 from tests.support.site import scripted_site, site
 from tests.support.tokens import token_site
@@ -113,8 +121,9 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(
             assert (await traffic(node))["peer_download_bytes"] == 0
             assert (await seeder.status())["cache"]["blobs"] == 0
             assert (await traffic(seeder))["registry_bytes"] < 2048  # the registry's refusals
-        assert _leaked([digest], wire)
-        assert not _leaked(_secrets(USER), wire)
+            await http.get(blob_url(node, digest, repository="any/name"), namespace=node.namespace)
+        assert _leaked(["any/name"], wire)
+        assert not _leaked([*_secrets(USER), REPOSITORY], wire)
         assert node.log().count(WITHHELD) == 1
         assert "credentials stay on this node" in node.log()
 

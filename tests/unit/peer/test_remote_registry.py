@@ -38,6 +38,7 @@ from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.security.trust import Trust
 from eagle_node.upstream.upstreams import Upstreams
+from tests.support.origin import all_are_public
 
 REPOSITORY = Repository("r.test", "team/app")
 BLOB = BlobRef(REPOSITORY, digest_of(b"{}"))
@@ -125,7 +126,7 @@ class Node:
         self.now, self.metrics = 7.0, Metrics()
         self.gateways.refusals = Refusals(lambda: self.now)
         self.keys: list[str] = []
-        trust = {"is_encrypted": False, "named": SEEDERS, **trust}
+        trust = {"is_encrypted": False, "named": SEEDERS, "is_public": all_are_public, **trust}
         self.trust = CredentialForwarding(
             own_login=self.direct.own_login, is_own=lambda at: SEEDERS.index(at) == own, **trust
         )

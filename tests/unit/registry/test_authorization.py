@@ -319,7 +319,7 @@ async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:
             store.allowed(BLOB, reader)
             store.allowed(SIBLING, reader)
         env.now += 1
-        store.revoke(BLOB, PASSWORD, 401)
+        store.revoke(BLOB, PASSWORD, with_repository=True)
     async with env.store() as store:
         assert await store.get(SIBLING, PASSWORD) is None
         assert await store.get(SIBLING, TOKEN) is not None

@@ -31,6 +31,7 @@ from eagle_node.registry.credentials import (
     parse_helper_reply,
 )
 from eagle_node.registry.files import FileRef
+from tests.support.origin import all_are_public
 
 Install = Callable[[str], None]
 KEYS = st.sampled_from(["auths", "credHelpers", "credsStore", "auth", "a.test", "username"])
@@ -277,7 +278,9 @@ def trust_of(own: RegistryLogin | None = None, *, encrypted: bool = False) -> Cr
         assert registry == "r.test"
         return own
 
-    return CredentialForwarding(own_login=credential, is_encrypted=encrypted, named=(HERE, THERE))
+    return CredentialForwarding(
+        own_login=credential, is_public=all_are_public, is_encrypted=encrypted, named=(HERE, THERE)
+    )
 
 
 @pytest.mark.parametrize(("encrypted", "node"), [(True, THERE), (False, HERE)])
