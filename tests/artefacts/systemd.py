@@ -80,6 +80,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _check_interrupted_init(host)
                 await _check_single_executable(host, dist.file(NAME))
                 await _is_upgraded(host, deb)
+                await _check_former_socket_unit(host, deb)
             async with machine(root, namespace=namespace, log=directory / "boot.log") as host:
                 await until_ready(host.namespace)  # enabled: it starts with the machine
                 await _stops(host)
@@ -366,6 +367,24 @@ async def _is_upgraded(host: Machine, deb: Path) -> None:
     assert (host.root / CONFIG).read_text() == config
 
 
+async def _check_former_socket_unit(host: Machine, deb: Path) -> None:
+    """An upgrade adds the privileged port to a socket unit that runs without it, as in 0.2.0."""
+    unit = host.root / f"usr/lib/systemd/system/{NAME}.socket"
+    unit.write_text(unit.read_text().replace("ListenStream=127.0.0.1:32\n", ""))
+    _drop_in(host, "former.conf", "[Service]\nAmbientCapabilities=\n")
+    await host.run("systemctl", "daemon-reload")
+    await host.run("systemctl", "stop", NAME)
+    await host.run("systemctl", "reset-failed")
+    await host.run("systemctl", "start", f"{NAME}.socket", NAME)
+    _drop_in(host, "former.conf", None)
+    await _is_upgraded(host, deb)
+    await host.run("systemctl", "is-active", f"{NAME}.socket")
+    await host.run("systemctl", "stop", NAME)
+    assert (await http.get(PROXY, namespace=host.namespace)).status == 200
+    await host.run("systemctl", "stop", f"{NAME}.socket", NAME)
+    await _restarts(host)
+
+
 async def _stops(host: Machine) -> None:
     """The node stops cleanly and can restart at once."""
     await host.run("systemctl", "stop", NAME)
@@ -377,9 +396,17 @@ async def _stops(host: Machine) -> None:
 
 
 async def _check_removal(host: Machine, deb: Path) -> None:
-    """A removal stops it and leaves configuration and cache; a purge leaves nothing."""
+    """A removal stops it and leaves configuration and cache; a purge leaves nothing.
+
+    No runtime keeps a port that users could take afterwards.
+    """
     await until_ready(host.namespace)
+    write(host.root / "usr/local/bin/podman", "#!/bin/sh\n").chmod(0o755)
+    await host.run(NAME, "mirror", "install", "--proxy=http://127.0.0.1:14302")
+    mirrors = host.root / f"etc/containers/registries.conf.d/{NAME}.conf"
+    assert mirrors.exists()
     await host.run("apt-get", "remove", "--yes", NAME, timeout=300)
+    assert not mirrors.exists()
     assert not await http.answers(READY, namespace=host.namespace)
     assert (host.root / CONFIG).exists()
     assert (host.root / "var/lib/eagle-node").exists()
