@@ -327,5 +327,5 @@ if __name__ == "__main__":
         seconds=(5.0, "for each kind of call"),
         look_ups=(1000, "per second, in the live site"),
         store=("sqlite", "or postgresql"),
-        cluster_key=(False, "all calls use TLS"),
+        cluster_key=(True, "all calls use TLS"),
     )

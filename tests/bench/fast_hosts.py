@@ -1,167 +1,123 @@
-"""A registry, a seeder's host and a reader's host on unshaped links, and downloads between them."""
+"""A registry and a few hosts on unshaped links, and downloads on the last of them."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
-import socket
-import time
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+import tempfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from ssl import SSLContext
 
-from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.cluster_key import ClusterKeyFile
-from tests.bench.fast_figures import Trial
+from tests.bench.fast_figures import Figure, Trial, memory_figure
+from tests.bench.installed import cluster
 from tests.bench.layout_registry import layout_registry
-from tests.bench.usage import (
-    Fetched,
-    cpu_seconds,
-    fetch,
-    main_thread_cpu_seconds,
-    peak_rss_mib,
-    touch_memory,
-    until_idle,
-)
-from tests.support import MIB, http
-from tests.support.images import Image, random_image
-from tests.support.netns import Network, network
-from tests.support.node import Node, eagle_node
-from tests.support.pulls import REPOSITORY
+from tests.bench.usage import Fetched, fetch, peak_rss_mib, touch_memory, until_idle
+from tests.support.clients.containerd import Containerd, containerd
+from tests.support.clients.route import OFFLINE, Route
+from tests.support.images import Image
+from tests.support.netns import network
+from tests.support.node import Node
+from tests.support.origin import NAME
+from tests.support.pulls import REPOSITORY, blob_url, traffic
 from tests.support.registry import Registry
+from tests.support.site import Site
 
-
-@dataclass(frozen=True, slots=True)
-class Cpu:
-    """CPU seconds of a node."""
-
-    total_s: float
-    loop_s: float
-    """Those of the event loop's thread."""
-
-
-@dataclass(frozen=True, slots=True)
-class TlsCost:
-    """CPU seconds of a thread's ``sendall`` and of a thread's ``recv_into``, over TLS."""
-
-    send_s: float
-    receive_s: float
+PAIR = ("seeder", "reader")
 
 
 class Hosts:
-    """The hosts ``origin``, ``seeder`` and ``reader``. `blob` is the first image's only layer."""
+    """The registry's host and the nodes' hosts, of which the last is ``reader``."""
 
-    def __init__(
-        self, trial: Trial, net: Network, registry: Registry, images: Mapping[str, Image]
-    ) -> None:
-        self.net = net
-        self.registry = registry
-        self.images = images
-        """By tag. The first is ``latest``."""
-        self.blob = images["latest"].layers[0]
-        self.peaks_mib: list[float] = []
-        """Peak resident memory of each node that has stopped."""
+    def __init__(self, trial: Trial, site: Site[Registry], images: Sequence[Image]) -> None:
+        self.registry = site.registry
+        self.blob = images[0].layers[0]
+        self.nodes: list[Node] = []
         self._trial = trial
+        self._site = site
+        self._namespace = site.net["reader"].namespace
 
-    @asynccontextmanager
-    async def node(self, host: str, *flags: str) -> AsyncIterator[Node]:
-        """Run an idle node with an empty cache. Without ``flags`` it has every role."""
+    @property
+    def pids(self) -> list[int]:
+        """The process of each node."""
+        return [node.process.pid for node in self.nodes]
+
+    async def start(self, *, readers: int = 1) -> list[Node]:
+        """Start a node on each host, and wait until they are an idle cluster."""
         trial = self._trial
-        directory = trial.directory / host
-        flags = (*self.registry.flags, *trial.key_flags, *flags)
-        async with eagle_node(directory, *flags, on=self.net[host], program=trial.program) as node:
-            await until_idle([node.process.pid])
-            yield node
-            self.peaks_mib.append(peak_rss_mib(node.process.pid))
-        await asyncio.to_thread(shutil.rmtree, directory)
+        names = [host.name for host in self._site.net.hosts if host.name != "origin"]
+        self.nodes = await cluster(
+            self._site, *names, readers=readers, has_key=trial.has_key, program=trial.program
+        )
+        await until_idle(self.pids)
+        return self.nodes
 
-    @asynccontextmanager
-    async def pair(self) -> AsyncIterator[tuple[Node, Node]]:
-        """Run a seeder, and a reader that uses it."""
-        async with self.node("seeder") as seeder, self.node("reader", *seeder.pins) as reader:
-            yield seeder, reader
+    def memory_figure(self) -> Figure:
+        """The peak of the nodes' resident memory so far."""
+        return memory_figure(map(peak_rss_mib, self.pids))
 
     async def prepare_memory(self, copies: int) -> None:
         """Call this before timing anything that writes ``copies`` of the blob, node or baseline."""
-        await asyncio.to_thread(os.sync)
-        size = (copies + 1) * self.blob.size
+        size = int((copies + 0.25) * self.blob.size)
         await asyncio.to_thread(touch_memory, self._trial.directory / "touched", size)
 
-    async def plain_client(self, url: str = "", *, clients: int = 1) -> Fetched:
+    async def discard(self, node: Node) -> float:
+        """Seconds to get the blob through ``node``, for a client that discards it."""
+        fetched = await fetch(blob_url(node, self.blob.digest), {}, namespace=node.namespace)
+        return fetched.seconds
+
+    async def verify(self, reader: Node) -> None:
+        """Check that ``reader`` has the right bytes, and got them from another node."""
+        assert not (await traffic(reader))["registry_bytes"], "the reader fell back to the registry"
+        digest = self.blob.digest
+        await fetch(blob_url(reader, digest), {}, digest=digest, namespace=reader.namespace)
+
+    async def plain_client(self, url: str = "") -> Fetched:
         """Receive, hash and write the blob on the reader's host; by default from the registry."""
         return await fetch(
             url or f"{self.registry.url}/v2/{REPOSITORY}/blobs/{self.blob.digest}",
             {},
             digest=self.blob.digest,
             write_to=self._trial.directory,
-            clients=clients,
-            namespace=self.net["reader"].namespace,
+            namespace=self._namespace,
         )
 
-    async def tls_cost(self) -> TlsCost:
-        """Send as many bytes as the blob has from seeder to reader, with the cluster key's TLS."""
-        identity = NodeIdentity(ClusterKeyFile(Path(self._trial.key_flags[1])).keys)
-        with http.entered(self.net["seeder"].namespace):
-            listener = socket.create_server((self.net["seeder"].address, 0))
-        with listener:
-            with http.entered(self.net["reader"].namespace):
-                receiver = socket.create_connection(listener.getsockname())
-            sender, _ = listener.accept()
-        size = self.blob.size
-        send_s, receive_s = await asyncio.gather(
-            asyncio.to_thread(_send, sender, identity.current_context(server=True), size),
-            asyncio.to_thread(_receive, receiver, identity.current_context(server=False)),
-        )
-        return TlsCost(send_s, receive_s)
+    @asynccontextmanager
+    async def containerd(
+        self, mirror: str, env: Mapping[str, str] = OFFLINE, settings: str = ""
+    ) -> AsyncIterator[Containerd]:
+        """An empty containerd on the reader's host. It must have the blob at the end."""
+        route = Route(name=NAME, mirror=mirror)
+        with tempfile.TemporaryDirectory(dir=self._site.directory) as name:
+            async with containerd(
+                Path(name), route, namespace=self._namespace, env=env, settings=settings
+            ) as client:
+                yield client
+                assert client.file(self.blob.digest).exists(), "containerd lacks the layer"
+
+
+def reference(number: int = 0) -> str:
+    """The name of one of the images that `hosts` was given."""
+    return f"{NAME}/{REPOSITORY}:v{number}"
 
 
 @asynccontextmanager
 async def hosts(
-    trial: Trial, size: int, *, images: int = 1, connection_rate: int = 0
+    trial: Trial,
+    *images: Image,
+    names: Sequence[str] = PAIR,
+    connection_rate: int = 0,
+    registry_rtt_ms: float = 0.0,
+    is_on_disk: bool = False,
 ) -> AsyncIterator[Hosts]:
-    """The registry has ``images`` of one layer of ``size`` bytes; see `layout_registry`."""
-    tags = ["latest", *(f"v{number}" for number in range(1, images))]
-    layout = trial.directory / "images"
-    by_tag = {tag: await asyncio.to_thread(random_image, layout, [size], seed=tag) for tag in tags}
+    """Hosts without nodes, and a `layout_registry` that has the images."""
+    by_tag = {f"v{number}": image for number, image in enumerate(images)}
     log = trial.directory / "registry.log"
     async with (
-        network(["origin", "seeder", "reader"]) as net,
+        network(["origin", *names], rtt_ms=registry_rtt_ms, distant=["origin"]) as net,
         layout_registry(
             by_tag, on=net["origin"], log=log, connection_rate=connection_rate
         ) as registry,
+        AsyncExitStack() as stack,
     ):
-        yield Hosts(trial, net, registry, by_tag)
-
-
-async def cpu_of(nodes: Sequence[Node], work: Awaitable[object]) -> list[Cpu]:
-    """The CPU time of each node during ``work``, and afterwards until all are idle."""
-    pids = [node.process.pid for node in nodes]
-    total_before = {pid: cpu_seconds(pid) for pid in pids}
-    loop_before = {pid: main_thread_cpu_seconds(pid) for pid in pids}
-    await work
-    await until_idle(pids)
-    return [
-        Cpu(cpu_seconds(pid) - total_before[pid], main_thread_cpu_seconds(pid) - loop_before[pid])
-        for pid in pids
-    ]
-
-
-def _send(connection: socket.socket, context: SSLContext, size: int) -> float:
-    buffer = memoryview(os.urandom(MIB))
-    with context.wrap_socket(connection, server_side=True) as tls:
-        before = time.thread_time()
-        for offset in range(0, size, MIB):
-            tls.sendall(buffer[: size - offset])
-        return time.thread_time() - before
-
-
-def _receive(connection: socket.socket, context: SSLContext) -> float:
-    buffer = bytearray(MIB)
-    with context.wrap_socket(connection) as tls:
-        before = time.thread_time()
-        while tls.recv_into(buffer):
-            pass
-        return time.thread_time() - before
+        directory = trial.disk if is_on_disk else trial.directory
+        yield Hosts(trial, Site(directory, registry, (), stack, net), images)

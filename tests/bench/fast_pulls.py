@@ -1,115 +1,133 @@
-"""The rows of `tests.bench.fast` with one or two nodes: CPU per byte, and the time of one pull."""
+"""The rows of `tests.bench.fast` in which at most one host pulls, on unshaped links."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import tempfile
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from pathlib import Path
+from statistics import mean, median
 
-from tests.bench.fast_figures import MAX_LOOP_TO_C, Figure, Trial, memory_figure
-from tests.bench.fast_hosts import Cpu, Hosts, TlsCost, cpu_of, hosts
-from tests.bench.usage import fetch, until_idle
-from tests.support import MIB
-from tests.support.clients.containerd import PARALLEL_RANGES, Containerd, containerd
-from tests.support.clients.route import OFFLINE, Route
+from tests.bench.fast_figures import Figure, Trial, cpu_figures
+from tests.bench.fast_hosts import Hosts, hosts, reference
+from tests.bench.usage import metered, until_idle, written_bytes
+from tests.bench.wave_scenario import Pull
+from tests.support import KIB, MIB
+from tests.support.clients.containerd import PARALLEL_RANGES, Containerd
+from tests.support.clients.route import OFFLINE
 from tests.support.go_program import CONTAINERDS, CTR
-from tests.support.node import Node
-from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, traffic
+from tests.support.pulls import blob_url
 
+FOUR_HOSTS = ("one", "two", "three", "reader")
 CONNECTION_RATE = 10_000_000
 """Bytes/s of each connection to the limited registry."""
-SMALL_LAYER = 3_000_320
-"""3 MB, in whole tar blocks."""
-SMALL_IMAGES = 20
-REFERENCE = f"{NAME}/{REPOSITORY}:latest"
-
-
-async def cpu(trial: Trial) -> list[Figure]:
-    """CPU s/GB of each role and of its event loop. The clients discard the body.
-
-    A node that sends or receives over TLS may use what a thread needs for that, in addition.
-    """
-    async with hosts(trial, trial.size(512)) as here:
-        gb = here.blob.size / 1e9
-        await here.prepare_memory(1)
-        before = await here.plain_client()
-        used = await _cpu_by_role(here)
-        tls = await here.tls_cost() if trial.key_flags else TlsCost(0.0, 0.0)
-        await here.prepare_memory(1)
-        after = await here.plain_client()
-    h = (before.hashing_s + after.hashing_s) / 2 / gb
-    c = (before.cpu_s["client"] + after.cpu_s["client"]) / 2 / gb - h
-    figures = [Figure("H, s/GB", h), Figure("C, s/GB", c)]
-    if trial.key_flags:
-        figures += [
-            Figure("TLS sendall, s/GB", tls.send_s / gb),
-            Figure("TLS recv_into, s/GB", tls.receive_s / gb),
-            Figure("upload to TLS sendall", used["holder"].total_s / tls.send_s, at_most=1.3),
-        ]
-    tls_s = {
-        "seeder": 0.0,
-        "reader of a holder": tls.receive_s,
-        "remote seeder": tls.send_s,
-        "reader of a seeder": tls.receive_s,
-    }
-    for role, extra_s in tls_s.items():
-        limit = 1.15 * h + 2 * c + extra_s / gb
-        figures.append(Figure(f"{role}, s/GB", used[role].total_s / gb, at_most=limit))
-    figures.append(Figure("holder, s/GB", used["holder"].total_s / gb))
-    for role, each in used.items():
-        figures.append(Figure(f"loop of {role}, s/GB", each.loop_s / gb, at_most=MAX_LOOP_TO_C * c))
-    return [*figures, memory_figure(here.peaks_mib)]
+SMALL_LAYERS = (3 * MIB, 200, 1400 * KIB, 2 * KIB, 600 * KIB, 46 * KIB)
+"""Bytes of six layers, 5 MiB together."""
+SMALL_IMAGES = 5
+SETTLE_S = 15.0
+"""Seconds in which a new cluster of four finishes adding its voters."""
+IDLE_S = 20.0
 
 
 async def pair(trial: Trial) -> list[Figure]:
-    """The rate from a warm holder through a reader, whose client discards the verified bytes."""
-    async with hosts(trial, trial.size(1024)) as here, here.pair() as (holder, reader):
-        await _discard(here, holder)
-        await until_idle([holder.process.pid])
+    """2 GiB from a warm holder through a reader."""
+    async with hosts(trial, await trial.one_layer(2048)) as here:
+        holder, _ = await here.start()
+        await here.discard(holder)
+        await until_idle(here.pids)
         await here.prepare_memory(1)
-        plain = await here.plain_client()
-        await here.prepare_memory(1)
-        seconds = await _discard(here, reader)
-        await _verify(here, reader)
-    return [
-        Figure("plain client, MB/s", here.blob.size / plain.seconds / 1e6),
-        Figure("rate to it", plain.seconds / seconds, at_least=0.7 if trial.key_flags else 0.85),
-        memory_figure(here.peaks_mib),
-    ]
+        return await _through_reader(here, sender="holder", min_to_other=2.5)
 
 
 async def cold(trial: Trial) -> list[Figure]:
-    """``ctr content fetch`` through one cold node, from a registry without a limit."""
+    """2 GiB from the registry through a remote seeder and a reader."""
+    async with hosts(trial, await trial.one_layer(2048)) as here:
+        await here.start()
+        await here.prepare_memory(2)
+        return await _through_reader(here, sender="seeder", min_to_other=2)
 
-    async def timed_fetch(here: Hosts, address: str) -> float:
-        async with _containerd(trial, here, address) as client:
-            await here.prepare_memory(2)
-            started = time.monotonic()
-            await client.fetch(REFERENCE)
-            return time.monotonic() - started
 
-    async with hosts(trial, trial.size(512)) as here:
-        direct_s = await timed_fetch(here, here.registry.address)
-        async with here.node("reader") as node:
-            seconds = await timed_fetch(here, node.proxy_address)
-    return _time_figures(here, seconds, direct_s, at_most=1.2)
+async def small(trial: Trial) -> list[Figure]:
+    """containerd pulls and unpacks cold images of 5 MiB, in turns directly and through a node.
+
+    The registry is 20 ms away, and the seeders are on other hosts. The first image does not count.
+    """
+    count = 1 + max(1, round(SMALL_IMAGES * trial.scale))
+    images = await trial.images.of_files(SMALL_LAYERS, count=count)
+    direct_s, through_s, total_s, user_s = [], [], [], []
+    async with hosts(trial, *images, names=FOUR_HOSTS, registry_rtt_ms=20) as here:
+        *_, reader = await here.start()
+        async with (
+            here.containerd(here.registry.address) as direct,
+            here.containerd(reader.proxy_address) as through,
+        ):
+            for number in range(count):
+                direct_s.append(await _timed_pull(direct, number))
+                async with metered(here.pids) as meters:
+                    through_s.append(await _timed_pull(through, number))
+                total_s.append(sum(meter.used.total_s for meter in meters))
+                user_s.append(sum(meter.used.user_s for meter in meters))
+        return [
+            *_time_figures(median(through_s[1:]), median(direct_s[1:]), at_most=1.15),
+            Figure("first pull, s", through_s[0]),
+            Figure("all nodes: CPU s", median(total_s[1:]), max_to_other=0.35),
+            Figure("all nodes: user", median(user_s[1:])),
+            here.memory_figure(),
+        ]
+
+
+async def idle(trial: Trial) -> list[Figure]:
+    """CPU seconds a minute in a cluster of four. `tests.bench.failover` shows what they buy."""
+    seconds = IDLE_S * trial.scale
+    async with hosts(trial, await trial.one_layer(1), names=FOUR_HOSTS) as here:
+        await here.start(readers=0)
+        await asyncio.sleep(SETTLE_S * trial.scale)
+        async with metered(here.pids, settle_s=0) as meters:
+            await asyncio.sleep(seconds)
+        totals = [meter.used.total_s * 60 / seconds for meter in meters]
+        return [
+            Figure("a node: CPU s/minute", mean(totals), max_to_other=0.4),
+            Figure("a node: user", mean(meter.used.user_s for meter in meters) * 60 / seconds),
+            Figure("busiest node: CPU s/minute", max(totals), max_to_other=0.4),
+            here.memory_figure(),
+        ]
+
+
+async def disk(trial: Trial) -> list[Figure]:
+    """What a host writes to its disk while containerd pulls and unpacks the realistic image."""
+
+    async def written_mib(here: Hosts, mirror: str, *node_pids: int) -> float:
+        async with here.containerd(mirror) as client:
+            pids = [client.process.pid, *node_pids]
+            before = sum(map(written_bytes, pids))
+            await client.pull_as_overlays(reference())
+            await until_idle(pids)
+            return (sum(map(written_bytes, pids)) - before) / MIB
+
+    image = await trial.realistic_image()
+    async with hosts(trial, image, is_on_disk=True) as here:
+        without_mib = await written_mib(here, here.registry.address)
+        assert without_mib, f"{trial.disk} is not on a disk: set TMPDIR"
+        _, reader = await here.start()
+        with_mib = await written_mib(here, reader.proxy_address, reader.process.pid)
+    return [
+        Figure("image, MiB", image.size / MIB),
+        Figure("written without the node, MiB", without_mib),
+        Figure("written with the node, MiB", with_mib),
+    ]
 
 
 async def limited(trial: Trial) -> list[Figure]:
-    """A plain client behind a remote seeder, from a registry that limits each connection."""
-    async with hosts(trial, trial.size(512), connection_rate=CONNECTION_RATE) as here:
-        if "direct_s" not in trial.shared:
+    """A client that hashes and writes, behind a remote seeder; the registry limits connections."""
+    async with hosts(trial, await trial.one_layer(512), connection_rate=CONNECTION_RATE) as here:
+        if not trial.direct:
             await here.prepare_memory(1)
-            trial.shared["direct_s"] = (await here.plain_client()).seconds
-        async with here.pair() as (_, reader):
-            await here.prepare_memory(3)
-            through = await here.plain_client(blob_url(reader, here.blob.digest))
-    return _time_figures(here, through.seconds, trial.shared["direct_s"], at_most=0.25)
+            trial.direct.append(Pull(node="reader", finished=(await here.plain_client()).seconds))
+        _, reader = await here.start()
+        await here.prepare_memory(3)
+        through = await here.plain_client(blob_url(reader, here.blob.digest))
+        direct_s = trial.direct[0].took
+        assert direct_s is not None
+        return [*_time_figures(through.seconds, direct_s, at_most=0.25), here.memory_figure()]
 
 
 async def ranges(trial: Trial) -> list[Figure]:
@@ -122,94 +140,42 @@ async def ranges(trial: Trial) -> list[Figure]:
     settings = PARALLEL_RANGES.format(count=8, size=8 * MIB)
 
     async def timed_transfer(here: Hosts, address: str) -> float:
-        async with _containerd(trial, here, address, {**OFFLINE, "PATH": path}, settings) as client:
+        async with here.containerd(address, {**OFFLINE, "PATH": path}, settings) as client:
             await here.prepare_memory(3)
             started = time.monotonic()
-            await client.transfer(REFERENCE)
+            await client.transfer(reference())
             return time.monotonic() - started
 
-    async with hosts(trial, trial.size(512), connection_rate=CONNECTION_RATE) as here:
+    async with hosts(trial, await trial.one_layer(512), connection_rate=CONNECTION_RATE) as here:
         direct_s = await timed_transfer(here, here.registry.address)
-        async with here.pair() as (_, reader):
-            seconds = await timed_transfer(here, reader.proxy_address)
-    return _time_figures(here, seconds, direct_s, at_most=1.2)
+        _, reader = await here.start()
+        seconds = await timed_transfer(here, reader.proxy_address)
+        return [*_time_figures(seconds, direct_s, at_most=1.2), here.memory_figure()]
 
 
-async def small(trial: Trial) -> list[Figure]:
-    """CPU of both nodes for a cold image of 3 MB. An uncounted first pull warms the processes."""
-    count = max(1, round(SMALL_IMAGES * trial.scale))
-    async with hosts(trial, SMALL_LAYER, images=1 + count) as here, here.pair() as nodes:
-        _, reader = nodes
-        pulls = [
-            await cpu_of(nodes, pull_image(reader, image, tag=tag))
-            for tag, image in here.images.items()
-        ]
-    seeder_ms = sum(seeder.total_s for seeder, _ in pulls[1:]) / count * 1000
-    reader_ms = sum(reader.total_s for _, reader in pulls[1:]) / count * 1000
+async def _through_reader(here: Hosts, *, sender: str, min_to_other: float) -> list[Figure]:
+    """The rate of one download through the second node, and the CPU time of both."""
+    _, reader = here.nodes
+    size = here.blob.size
+    async with metered(here.pids) as meters:
+        seconds = await here.discard(reader)
+    await here.verify(reader)
     return [
-        Figure("seeder, CPU ms", seeder_ms),
-        Figure("reader, CPU ms", reader_ms),
-        Figure("both nodes, CPU ms", seeder_ms + reader_ms, max_to_other=0.4),
-        memory_figure(here.peaks_mib),
+        Figure("rate, MB/s", size / seconds / 1e6, min_to_other=min_to_other),
+        *cpu_figures(sender, [meters[0].used], size),
+        *cpu_figures("reader", [meters[1].used], size),
+        here.memory_figure(),
     ]
 
 
-async def _cpu_by_role(here: Hosts) -> dict[str, Cpu]:
-    """A seeder serves its own client, then a reader. Then a cold seeder serves a reader."""
-    used: dict[str, Cpu] = {}
-    async with here.pair() as (seeder, reader):
-        await _warm_up(here, seeder, reader)
-        await here.prepare_memory(1)
-        (used["seeder"],) = await cpu_of([seeder], _discard(here, seeder))
-        await here.prepare_memory(1)
-        both = await cpu_of([seeder, reader], _discard(here, reader))
-        used["holder"], used["reader of a holder"] = both
-        await _verify(here, reader)
-    async with here.pair() as (seeder, reader):
-        await _warm_up(here, seeder, reader)
-        await here.prepare_memory(2)
-        both = await cpu_of([seeder, reader], _discard(here, reader))
-        used["remote seeder"], used["reader of a seeder"] = both
-        await _verify(here, reader)
-    return used
+async def _timed_pull(client: Containerd, number: int) -> float:
+    started = time.monotonic()
+    await client.pull_as_overlays(reference(number))
+    return time.monotonic() - started
 
 
-async def _warm_up(here: Hosts, seeder: Node, reader: Node) -> None:
-    """Pull the image's config, so that the cost of a first request does not count per byte."""
-    await pull_blob(reader, here.images["latest"].config.digest)
-    await until_idle([seeder.process.pid, reader.process.pid])
-
-
-async def _discard(here: Hosts, node: Node) -> float:
-    """Seconds to get the blob through ``node``, for a client that discards it."""
-    fetched = await fetch(blob_url(node, here.blob.digest), {}, namespace=node.namespace)
-    return fetched.seconds
-
-
-async def _verify(here: Hosts, reader: Node) -> None:
-    """Check that ``reader`` has the right bytes, and got them from the other node."""
-    assert not (await traffic(reader))["registry_bytes"], "the reader fell back to the registry"
-    digest = here.blob.digest
-    await fetch(blob_url(reader, digest), {}, digest=digest, namespace=reader.namespace)
-
-
-@asynccontextmanager
-async def _containerd(
-    trial: Trial, here: Hosts, mirror: str, env: Mapping[str, str] = OFFLINE, settings: str = ""
-) -> AsyncIterator[Containerd]:
-    """An empty containerd on the reader's host. It must have the blob at the end."""
-    route = Route(name=NAME, mirror=mirror)
-    namespace = here.net["reader"].namespace
-    with tempfile.TemporaryDirectory(dir=trial.directory) as name:
-        started = containerd(Path(name), route, namespace=namespace, env=env, settings=settings)
-        async with started as client:
-            yield client
-            assert client.file(here.blob.digest).exists(), "containerd has not stored the layer"
-
-
-def _time_figures(here: Hosts, seconds: float, direct_s: float, *, at_most: float) -> list[Figure]:
+def _time_figures(seconds: float, direct_s: float, *, at_most: float) -> list[Figure]:
     return [
         Figure("direct, s", direct_s),
         Figure("time to direct", seconds / direct_s, at_most=at_most),
-        memory_figure(here.peaks_mib),
     ]

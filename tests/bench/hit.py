@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
+from tests.bench.installed import first_node
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import fetch
 from tests.support import MIB, http
@@ -32,7 +33,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     async with site(directory, image=image) as here:
         registry, path = here.registry, f"/v2/{REPOSITORY}/blobs/{blob.digest}"
         here.flags = ["--registry", f"docker.io={registry.url}"]
-        node = await here.node("node")
+        node = await first_node(here, "node")
         pids = {registry.url + path: registry.process.pid, node.proxy_url + path: node.process.pid}
         for url in pids:
             await http.download(url, digest=blob.digest)

@@ -4,9 +4,9 @@
     python -m tests.bench.idle --nodes 9
     python -m tests.bench.idle --everything
 
-``--nodes`` starts a cluster with elected roles. ``--everything`` starts at least three nodes, with
-a cluster key, a virtual IP, a blob store and webhooks. The limit is an interpreter that has only
-imported the libraries that every node needs.
+The nodes have a cluster key and elect their roles. ``--everything`` starts at least three, with a
+virtual IP, a blob store and webhooks. The limit is an interpreter that has only imported the
+libraries that every node needs.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.bench.installed import until_elected
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import memory_mib, resident_mib
 from tests.support.fleet import fleet
-from tests.support.node import Node, cluster_key, eagle_node
+from tests.support.node import ELECTED, Node, cluster_key, eagle_node
 from tests.support.process import running
 
 BARE = "import aiohttp.web, signal; print('up', flush=True); signal.pause()"
@@ -88,12 +89,14 @@ def _usage(pid: int) -> tuple[float, int]:
 @asynccontextmanager
 async def _nodes(options: argparse.Namespace, directory: Path) -> AsyncIterator[Sequence[Node]]:
     count = max(3, options.nodes) if options.everything else options.nodes
+    key = cluster_key(directory / "key")
     if count == 1:
-        async with eagle_node(directory / "node") as node:
+        async with eagle_node(directory / "node", *ELECTED, *key) as node:
+            await until_elected([node])
             yield [node]
         return
     flags = _all_options(directory) if options.everything else ()
-    async with fleet(directory / "fleet", count, *flags, blobs=1) as made:
+    async with fleet(directory / "fleet", count, *key, *flags, blobs=1) as made:
         await made.agreed()
         await asyncio.sleep(options.settle)  # the leader adds voters one at a time
         yield list(made.nodes.values())
@@ -101,8 +104,8 @@ async def _nodes(options: argparse.Namespace, directory: Path) -> AsyncIterator[
 
 def _all_options(directory: Path) -> Sequence[str]:
     (directory / "storage").mkdir()
-    store, key = f"--blob-store=file://{directory}/storage", cluster_key(directory / "key")
-    return (*key, "--vip", VIRTUAL, store, "--webhook-listen", "127.0.0.1:14304")
+    store = f"--blob-store=file://{directory}/storage"
+    return ("--vip", VIRTUAL, store, "--webhook-listen", "127.0.0.1:14304")
 
 
 async def _bare_mib(directory: Path) -> float:
@@ -117,6 +120,6 @@ if __name__ == "__main__":
         measure,
         seconds=(20.0, "how long to watch"),
         settle=(5.0, "seconds to wait before measuring"),
-        nodes=(1, "more than one: a cluster with elected roles"),
-        everything=(False, "three nodes with elected roles and all options"),
+        nodes=(1, "of one cluster"),
+        everything=(False, "three nodes with all options"),
     )

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange, joined
+from tests.bench.installed import cluster
 from tests.bench.report import Limit, Report, bench
 from tests.support import KIB, MIB, http
 from tests.support.node import Node
@@ -34,7 +35,8 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     async with scripted_site(directory) as here:
         digest = here.registry.add_random(size)
         for case, node_count in (("alone", 1), ("through_a_seeder", 2), ("beside_a_holder", 3)):
-            nodes = await here.nodes(*(f"{case}-{number}" for number in range(node_count)))
+            names = [f"{case}-{number}" for number in range(node_count)]
+            nodes = await cluster(here, *names, readers=node_count - 1)
             if case == "beside_a_holder":
                 await pull_blob(nodes[1], digest)
                 await nodes[0].until_holders(digest, 2)

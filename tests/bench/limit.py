@@ -14,6 +14,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+from tests.bench.installed import add_reader, first_node
 from tests.bench.report import Limit, Report, bench
 from tests.support import http
 from tests.support.pulls import blob_url, pull_blob
@@ -39,9 +40,9 @@ async def _download(
 ) -> dict[str, float]:
     async with scripted_site(directory, f"--transport={transport}") as here:
         digest = here.registry.add_random(options.limit * options.seconds)
-        holder = await here.node("holder")
+        holder = await first_node(here, "holder")
         await pull_blob(holder, digest)
-        reader = await here.node("reader", *holder.pins, f"--download-limit={options.limit}")
+        reader = await add_reader(here, holder, "reader", f"--download-limit={options.limit}")
         times = [time.monotonic()]
         async with http.client() as session, session.get(blob_url(reader, digest)) as response:
             response.raise_for_status()

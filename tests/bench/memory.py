@@ -13,6 +13,7 @@ import argparse
 import asyncio
 from pathlib import Path
 
+from tests.bench.installed import first_node
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import fetch, memory_mib, peak_rss_mib, reset_peak_rss
 from tests.support import MIB
@@ -30,7 +31,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     image = await asyncio.to_thread(random_image, directory / "image", [options.size * MIB])
     blob = image.layers[0]
     async with site(directory, image=image) as here, asyncio.TaskGroup() as group:
-        node = await here.node("node")
+        node = await first_node(here, "node")
         await asyncio.sleep(options.settle)
         reset_peak_rss(pid := node.process.pid)
         idle = memory_mib(pid)

@@ -2,8 +2,8 @@
 
     python -m tests.bench.models --nodes 8 --rate 100 --size 512 --files 12 --large 8192
 
-The first host is seeder and tracker too. Times are those of ``snapshot_download``, without the
-start of Python. Each node shares its client's cache. Last, one file of ``--large`` MiB passes
+The nodes have a key and elect their roles. Times are those of ``snapshot_download``, without
+the start of Python. Each node shares its client's cache. Last, one file of ``--large`` MiB passes
 through two nodes whose caches hold a quarter of it.
 """
 
@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from tests.bench.installed import READER, joining, until_elected
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import cpu_seconds, peak_rss_mib, reset_peak_rss, resident_mib
 from tests.support import MIB
@@ -23,7 +24,7 @@ from tests.support.hub import Hub, Repeated, running_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import HuggingFace, sha256_of
 from tests.support.netns import Network, network
-from tests.support.node import Node, eagle_node
+from tests.support.node import ELECTED, Node, cluster_key, eagle_node
 from tests.support.waiting import TimedOut, until
 
 MODEL = "team/model"
@@ -89,11 +90,13 @@ async def _wave(
 ) -> dict[str, Any]:
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
+        first = (*ELECTED, *cluster_key(directory / "key"))
         for name in names:
             cache = f"--model-cache={directory / name / 'hf'}"
-            flags = (*hub.flags, cache, *(nodes[0].pins if nodes else ()))
+            flags = (*hub.flags, cache, *(joining(nodes[0]) if nodes else first))
             node = eagle_node(directory / name, *flags, on=net[name])
             nodes.append(await stack.enter_async_context(node))
+        await until_elected(nodes)
         cpu_s = sum(cpu_seconds(each.process.pid) for each in nodes)
         seconds = await _download(hub, list(map(_client, nodes)))
         cpu_s = sum(cpu_seconds(each.process.pid) for each in nodes) - cpu_s
@@ -119,10 +122,12 @@ async def _large_file(directory: Path, size: int) -> dict[str, float]:
     async with running_hub() as hub:
         await asyncio.to_thread(hub.commit, MODEL, {"model.safetensors": Repeated(size)})
         flags = (*hub.flags, f"--cache-size={size // 4}")
+        key = cluster_key(directory.with_suffix(".key"))
         async with (
-            eagle_node(directory / "seeder", *flags) as seeder,
-            eagle_node(directory / "host", *flags, *seeder.pins) as host,
+            eagle_node(directory / "seeder", *flags, *ELECTED, *key) as seeder,
+            eagle_node(directory / "host", *flags, *joining(seeder), READER) as host,
         ):
+            await until_elected([seeder, host])
             idle = {each.process.pid: resident_mib(each.process.pid) for each in (seeder, host)}
             for pid in idle:
                 reset_peak_rss(pid)

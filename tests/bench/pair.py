@@ -32,6 +32,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from tests.bench.installed import add_reader, first_node
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import Fetched, fetch, touch_memory
 from tests.support import MIB, http
@@ -68,7 +69,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
             ready=lambda: http.answers(files_url, namespace=host.namespace),
         )
         servers = {registry.url: registry.process, files_url: await here.enter(file_server)}
-        holder, reader = await here.node("holder"), net["reader"].namespace
+        holder, reader = await first_node(here, "holder"), net["reader"].namespace
         await pull_blob(holder, blob.digest)
         for _ in range(options.rounds):
             await asyncio.to_thread(os.sync)
@@ -106,7 +107,7 @@ async def _through_nodes(
 
     The cached copy is verified outside the timing.
     """
-    node = await here.node("reader", *holder.pins)
+    node = await add_reader(here, holder, "reader")
     await asyncio.to_thread(touch_memory, here.directory / "touched", 2 * blob.size)
     url, digest = blob_url(node, blob.digest), blob.digest if hashed else None
     pids = {"holder": holder.process.pid, "reader": node.process.pid}
@@ -139,6 +140,6 @@ if __name__ == "__main__":
         size=(2048, "MiB of the blob"),
         rounds=(3, ""),
         rate=(RATE, "Mbit/s of the link; 0: unshaped"),
-        flags=("", "extra flags for both nodes, such as --cluster-key-file"),
+        flags=("", "extra flags for both nodes"),
         hash=(False, "our client hashes as well"),
     )

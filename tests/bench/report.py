@@ -16,6 +16,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+_FILE_WIDTH = 160
+"""Columns that a table may have in a file or a pipe."""
+
 
 @dataclass(frozen=True, slots=True)
 class Limit:
@@ -48,7 +51,7 @@ def bench(measure: Measure, **options: tuple[Any, str]) -> None:
     """Run ``measure`` with the command line's options, and print its report.
 
     Each of the ``options`` is a default and a help text. A list default accepts several values, and
-    False makes a switch.
+    a boolean makes a switch.
     """
     program = sys.modules["__main__"]
     name = Path(str(program.__file__)).stem
@@ -58,6 +61,11 @@ def bench(measure: Measure, **options: tuple[Any, str]) -> None:
         flag = f"--{option.replace('_', '-')}"
         if default is False:
             parser.add_argument(flag, action="store_true", help=text)
+            continue
+        if default is True:
+            parser.add_argument(
+                flag, action=argparse.BooleanOptionalAction, default=True, help=text
+            )
             continue
         first, several = (default[0], "+") if isinstance(default, list) else (default, None)
         help_text = f"{text} (default: {default})".strip()
@@ -69,7 +77,7 @@ def bench(measure: Measure, **options: tuple[Any, str]) -> None:
         print(f"interrupted by {report.name}; nothing was left behind", file=sys.stderr)
         raise SystemExit(128 + report)
     if not arguments.json:
-        Console().print(_table(name, report))
+        Console(width=None if sys.stdout.isatty() else _FILE_WIDTH).print(_table(name, report))
     document = {"bench": name, **asdict(report)}
     del document["table"]
     print(json.dumps(_rounded(document)))

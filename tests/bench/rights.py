@@ -17,6 +17,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.bench.installed import cluster, first_node
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import cpu_seconds
 from tests.support import KIB, http
@@ -54,7 +55,7 @@ async def _hits(directory: Path, count: int) -> dict[str, dict[str, float]]:
         registry, direct = here.registry, f"{here.registry.url}/v2/{REPOSITORY}/blobs/{blob}"
         found = {"registry": await _timed(registry, registry.process, direct, count)}
         for what, *flags in (["remembered"], ["asked each time", "--authorization-ttl=0.000001"]):
-            node = await here.node(what.replace(" ", "-"), *flags)
+            node = await first_node(here, what.replace(" ", "-"), *flags)
             await pull_blob(node, blob, headers=HEADERS)
             found[what] = await _timed(registry, node.process, blob_url(node, blob), count)
             await node.terminate()
@@ -83,7 +84,8 @@ async def _waves(directory: Path, sizes: Sequence[int]) -> dict[int, int]:
     """The registry's requests, by the number of nodes that pull at once."""
     counts = {}
     async with scripted_site(directory) as here:
-        origin, nodes = here.registry, await here.nodes(*(f"n{n}" for n in range(sizes[-1])))
+        origin = here.registry
+        nodes = await cluster(here, *(f"n{number}" for number in range(sizes[-1])))
         for size in sizes:
             image = ScriptedImage(origin, f"wave-{size}", SIZES)
             origin.always(image.tag, Behaviour(headers={"Docker-Content-Digest": image.digest}))

@@ -9,13 +9,15 @@ host. The ratio compares the median times. No peer holds the blob, so the node o
 from __future__ import annotations
 
 import argparse
+import asyncio
+import shutil
 from pathlib import Path
 from statistics import median
 
+from tests.bench.installed import first_node
 from tests.bench.report import Limit, Report, bench
 from tests.support import MIB, http
 from tests.support.images import files_image
-from tests.support.node import eagle_node
 from tests.support.pulls import REPOSITORY
 from tests.support.site import site
 
@@ -25,16 +27,19 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     image = files_image(directory / "image", [options.size * MIB], compression=0)
     blob, direct, through = image.layers[0], [], []
     async with site(directory, image=image, hosts=["node"], rate=options.rate * 10**6) as here:
-        host, flags = here.net["node"], ("--registry", f"docker.io={here.registry.url}")
+        host = here.net["node"]
+        here.flags = ["--registry", f"docker.io={here.registry.url}"]
 
         async def download(base: str) -> http.Download:
             url = f"{base}/v2/{REPOSITORY}/blobs/{blob.digest}"
             return await http.download(url, digest=blob.digest, namespace=host.namespace)
 
-        for number in range(options.rounds):
+        for _ in range(options.rounds):
             direct.append(await download(here.registry.url))
-            async with eagle_node(directory / f"node-{number}", *flags, on=host) as node:
-                through.append(await download(node.proxy_url))
+            node = await first_node(here, "node")
+            through.append(await download(node.proxy_url))
+            await node.aclose()
+            await asyncio.to_thread(shutil.rmtree, node.directory)
     baseline, ours = _medians(direct), _medians(through)
     return Report(
         parameters={"rate_mbit": options.rate, "blob_bytes": blob.size, "rounds": options.rounds},

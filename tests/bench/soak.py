@@ -12,6 +12,7 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from tests.bench.installed import cluster
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import memory_mib
 from tests.support.images import random_image
@@ -28,7 +29,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     image = await asyncio.to_thread(random_image, directory / "image", [SIZE] * options.blobs)
     cache_size = str(options.blobs * SIZE * 2 // 3)
     async with site(directory, "--cache-size", cache_size, image=image) as here:
-        nodes = await here.nodes("seeder", "one", "two")
+        nodes = await cluster(here, "one", "two", "three")
         pids = [node.process.pid for node in nodes]
         await asyncio.sleep(2)
         before = [memory_mib(pid)["RssAnon"] for pid in pids]

@@ -6,13 +6,14 @@ import asyncio
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 
+from eagle_node.common.tasks import background
 from tests.support import MIB
 from tests.support.http import BadAnswer
 from tests.support.process import command_in
@@ -20,6 +21,8 @@ from tests.support.process import command_in
 IDLE_CORES = 0.03
 """Processes that use less CPU than this are idle."""
 _IDLE_WINDOW_S = 0.25
+_SAMPLE_S = 0.25
+"""Seconds between samples of threads. A thread that ends loses its time since the last one."""
 
 
 def cpu_seconds(pid: int) -> float:
@@ -28,9 +31,81 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(clock)
 
 
-def main_thread_cpu_seconds(pid: int) -> float:
-    """CPU time of a process's first thread so far. In a node it runs the event loop."""
-    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cpu:
+    """CPU seconds that a process has used."""
+
+    total_s: float
+    user_s: float
+    """The part in user mode, which the kernel samples."""
+    loop_s: float
+    """The first thread's part. In a node it runs the event loop."""
+    busiest_thread_s: float
+
+
+class CpuMeter:
+    """Counts the CPU time of a process and of its threads from now on."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._total_before_s = cpu_seconds(pid)
+        self._user_before_s = _user_seconds(pid)
+        self._threads_before_s = _thread_seconds(pid)
+        self._threads_s = dict(self._threads_before_s)
+        self.used = Cpu(total_s=0.0, user_s=0.0, loop_s=0.0, busiest_thread_s=0.0)
+        """The time until the last sample."""
+
+    def sample(self) -> None:
+        """Update `used`, unless the process has ended."""
+        with suppress(OSError):
+            self._threads_s |= _thread_seconds(self._pid)
+            before = self._threads_before_s
+            threads = {tid: now - before.get(tid, 0.0) for tid, now in self._threads_s.items()}
+            self.used = Cpu(
+                total_s=cpu_seconds(self._pid) - self._total_before_s,
+                user_s=_user_seconds(self._pid) - self._user_before_s,
+                loop_s=threads[self._pid],
+                busiest_thread_s=max(threads.values()),
+            )
+
+
+@asynccontextmanager
+async def metered(pids: Sequence[int], *, settle_s: float = 20.0) -> AsyncIterator[list[CpuMeter]]:
+    """A meter for each process. They run during the block, and afterwards until all are idle.
+
+    So work that a node puts off counts too, for at most ``settle_s``.
+    """
+    meters = [CpuMeter(pid) for pid in pids]
+
+    async def keep_sampling() -> None:
+        while True:
+            await asyncio.sleep(_SAMPLE_S)
+            for meter in meters:
+                meter.sample()
+
+    async with background(keep_sampling(), name="CPU meters"):
+        yield meters
+        await until_idle(list(filter(_is_running, pids)), timeout_s=settle_s)
+    for meter in meters:
+        meter.sample()
+
+
+def _is_running(pid: int) -> bool:
+    return Path(f"/proc/{pid}").exists()
+
+
+def _user_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return int(fields[11]) / os.sysconf("SC_CLK_TCK")
+
+
+def _thread_seconds(pid: int) -> dict[int, float]:
+    """The CPU time of each thread so far, by its id."""
+    seconds = {}
+    for tid in os.listdir(f"/proc/{pid}/task"):
+        with suppress(OSError), open(f"/proc/{pid}/task/{tid}/schedstat", "rb", 0) as file:
+            seconds[int(tid)] = int(file.read().split()[0]) / 1e9
+    return seconds
 
 
 async def until_idle(pids: Sequence[int], *, timeout_s: float = 20.0) -> None:
@@ -50,6 +125,13 @@ def group_cpu_seconds(leader: int) -> float:
             fields = stat.read_text().rpartition(")")[2].split()
             ticks += sum(map(int, fields[11:15])) if int(fields[2]) == leader else 0
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def written_bytes(pid: int) -> int:
+    """Bytes that a process has written to disks, less those deleted before their write-back."""
+    lines = (line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    counters = {name: int(count) for name, count in lines}
+    return counters["write_bytes"] - counters["cancelled_write_bytes"]
 
 
 def memory_mib(pid: int) -> Mapping[str, float]:

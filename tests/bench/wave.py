@@ -105,6 +105,7 @@ def _report(scenario: Scenario, outcomes: Sequence[Outcome]) -> Report:
     outcome = sorted(outcomes, key=lambda each: (each.failed, each.ratio))[len(outcomes) // 2]
     took, origin_rate = outcome.finished, scenario.origin_rate or scenario.rate
     what = f"one direct download by the same client ({scenario.runtime}) on the idle network"
+    cpu_s = sum(each.total_s for each in outcome.cpu)
     rows = [
         [p.node, p.started, p.finished, p.took and p.took / outcome.direct_s, p.excluded or p.error]
         for p in outcome.pulls
@@ -129,7 +130,7 @@ def _report(scenario: Scenario, outcomes: Sequence[Outcome]) -> Report:
             "failed": outcome.failed,
             "errors": {p.node: p.error for p in outcome.pulls if p.error and not p.excluded},
             "peak_rss_mib": outcome.peak_rss_mib,
-            "cpu_s_per_gb": outcome.cpu_s / (scenario.size * max(1, len(took)) / 1e9),
+            "cpu_s_per_gb": cpu_s / (scenario.size * max(1, len(took)) / 1e9),
             "ratios_of_all_runs": [each.ratio for each in outcomes],
         },
         ratio=outcome.ratio,

@@ -1,7 +1,8 @@
 """Named scenarios of the wave benchmark, their figures, and the threshold of each figure.
 
-All nodes, their clients and the kernel's network share two cores. The rates are low enough that the
-links are the limit. D is one direct download by the same client on the idle network.
+The nodes have a cluster key and elect their roles. They, their clients and the kernel's network
+share two cores. The rates are low enough that the links are the limit.
+D is one direct download by the same client on the idle network.
 
 Measured elsewhere: 2 GiB through one node (`tests.bench.memory`), two nodes (`tests.bench.pair`),
 1,000 nodes (``tests/sim``).
@@ -63,7 +64,7 @@ CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
     "spread": (Scenario(spread=29), {Figure.ARRIVALS: 1.0}),
     "late": (Scenario(late=0.3), {Figure.ARRIVALS: 1.0}),
     "churn": (
-        Scenario(killed=0.5, kill_seeder=True, kill_tracker=True, freeze=True, elected=True),
+        Scenario(killed=0.5, kill_seeder=True, kill_tracker=True, freeze=True),
         {Figure.LAST: 1.4},
     ),
     "unequal": (
@@ -79,9 +80,7 @@ CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
         {Figure.LAST: 1.2, Figure.ORIGIN: 0.0},
     ),
     "busy-hosts": (
-        Scenario(
-            nodes=5, rate=1000, sizes=(200 * KIB,) * 3, images=50, cores=0.1, elected=True, key=True
-        ),
+        Scenario(nodes=5, rate=1000, sizes=(200 * KIB,) * 3, images=50, cores=0.1),
         {Figure.ORIGIN: 1.1, Figure.ELECTIONS: 0, Figure.MOVED: 0},
     ),
     "one-node": (Scenario(nodes=1), {Figure.LAST: 1.02, Figure.FIRST_BYTE: 50.0}),

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,23 +14,22 @@ from typing import Any, TypeVar
 
 from eagle_node.common.tasks import background
 from tests.bench import sink
-from tests.bench.usage import cpu_seconds, main_thread_cpu_seconds, peak_rss_mib, touch_memory
+from tests.bench.installed import until_elected
+from tests.bench.usage import metered, peak_rss_mib, touch_memory
 from tests.bench.wave_faults import NO_ANSWER, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
 from tests.support.cgroups import cpu_limit
 from tests.support.clients.containerd import Containerd, containerd
 from tests.support.clients.route import Route
-from tests.support.fleet import is_converged
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Host, network
 from tests.support.node import DEFAULT_PORT, Node, cluster_key
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
-from tests.support.pulls import REPOSITORY, traffic
+from tests.support.pulls import REPOSITORY
 from tests.support.registry import Registry, docker_registry
 from tests.support.site import Site
-from tests.support.waiting import until_value
 
 AT_ONCE = 4
 """Processes started at a time. More is no faster on two cores."""
@@ -37,6 +37,8 @@ ANNOUNCED_S = 2.5
 """Seconds after which a holder is known to the tracker."""
 MAX_DIRECT_TIMES = 5
 """A pull times out after this multiple of the direct download plus 30 seconds."""
+SETTLE_S = 2.0
+"""Seconds after a wave for which the CPU time of nodes that are not yet idle counts."""
 CORE_S_PER_IMAGE = 0.5
 """With a CPU limit it also gets the time in which its node has so much CPU time for each image."""
 
@@ -83,14 +85,13 @@ class Client:
             return []
         image = self.images[repository]
         base = f"http://{self.address}/v2/{repository}"
-        if len(self.images) > 1:
+        if len(self.images) > 1 or (self.is_discarding and len(image.layers) > 1):
             await self._get(f"{base}/manifests/latest", image.digest, Accept=MANIFEST_TYPE)
         urls = {blob.digest: f"{base}/blobs/{blob.digest}" for blob in image.layers}
+        if self.is_discarding:
+            await self._discard_all(list(urls.values()))
+            return []
         async with asyncio.TaskGroup() as group:
-            if self.is_discarding:
-                for url in urls.values():
-                    group.create_task(asyncio.to_thread(self._discard, url))
-                return []
             layers = [group.create_task(self._get(url, digest)) for digest, url in urls.items()]
         return [layer.result() for layer in layers]
 
@@ -112,6 +113,14 @@ class Client:
         )
         return begun + got.first_byte_s
 
+    async def _discard_all(self, urls: Sequence[str]) -> None:
+        """Each gets a thread, because asyncio's own pool has too few for all hosts."""
+        loop = asyncio.get_running_loop()
+        threads = ThreadPoolExecutor(len(urls))
+        downloads = [loop.run_in_executor(threads, self._discard, url) for url in urls]
+        threads.shutdown(wait=False)
+        await asyncio.gather(*downloads)
+
     def _discard(self, url: str) -> None:
         with http.entered(self.namespace):
             sink.get(url)
@@ -125,11 +134,8 @@ class _Counters:
     """Bytes of TCP's payload into each zone."""
     origin_bytes: int
     origin_requests: int
-    uploaded: int | None
-    """Bytes that the seeder sent to peers; None if it is dead or elected."""
-    cpu_s: float
-    loop_cpu_s: dict[int, float]
-    """CPU time of each live node's event loop, by process id."""
+    uploaded: dict[str, int]
+    """Bytes that each live seeder has sent to peers, by its address."""
     term: int
     """The highest term of raft that a node knows."""
     epoch: int
@@ -148,7 +154,6 @@ class Wave:
         self.registry, self._net = site.registry, site.net
         self.nodes: list[Node] = []
         self._clients: list[Client] = []
-        self._killed_cpu_s = 0.0
 
     async def start(self) -> None:
         """Shape the links, and then start the nodes, as in production."""
@@ -167,21 +172,25 @@ class Wave:
 
         self._clients = await _in_batches(start_client, range(scenario.nodes))
 
-    async def run(self) -> Outcome:
-        """The direct download, then the wave."""
-        scenario, size, direct = self.scenario, self.scenario.size, await self._direct()
+    async def run(self, direct: Pull | None = None) -> Outcome:
+        """The direct download, unless an earlier one is given, and then the wave."""
+        scenario = self.scenario
+        size = sum(layer.size for image in self._images.values() for layer in image.layers)
+        direct = direct or await self.pull_directly()
         assert direct.took is not None
         if scenario.warm:
             await self._warm_up()
         for index in range(scenario.slow_from, scenario.nodes) if scenario.sudden else ():
             await self._net.shape(f"n{index}", int(scenario.rate_of(index) * MBIT))
-        touched = self._site.directory / "touched"
-        await asyncio.to_thread(touch_memory, touched, scenario.nodes * size)
         before = await self._counters()
+        touched = self._site.directory / "touched"
+        copies = scenario.nodes * (2 if scenario.runtime == "containerd" else 1)
+        await asyncio.to_thread(touch_memory, touched, copies * size)
         async with AsyncExitStack() as limits:
             if scenario.cores:
                 for pid in self._live_pids():
                     await limits.enter_async_context(cpu_limit(scenario.cores, pid))
+            meters = await limits.enter_async_context(metered(self._live_pids(), settle_s=SETTLE_S))
             if scenario.watched:
                 await limits.enter_async_context(background(self._watch(), name="watch"))
             pulls = await self._pull_all(direct.took)
@@ -192,22 +201,18 @@ class Wave:
                     await client.verify()
             except PullFailed as error:
                 pull.finished, pull.error = None, str(error)
-        uploads = None
-        if after.uploaded is not None and before.uploaded is not None:
-            uploads = (after.uploaded - before.uploaded) / size
-        loops = [used - before.loop_cpu_s[pid] for pid, used in after.loop_cpu_s.items()]
+        uploads = [count - before.uploaded.get(host, 0) for host, count in after.uploaded.items()]
         return Outcome(
             direct_s=direct.took,
             direct_first_byte_s=direct.first_byte,
             pulls=pulls,
             origin_copies=(after.origin_bytes - before.origin_bytes) / size,
             origin_requests=after.origin_requests - before.origin_requests,
-            seeder_copies=uploads,
+            seeder_copies=max(uploads) / size if uploads else None,
             zone_copies={
                 zone: (n - before.received[zone]) / size for zone, n in after.received.items()
             },
-            cpu_s=after.cpu_s - before.cpu_s,
-            loop_cpu_s=max(loops, default=0.0),
+            cpu=[meter.used for meter in meters],
             peak_rss_mib=max(map(peak_rss_mib, self._live_pids()), default=0.0),
             elections=after.term - before.term if scenario.counts_elections else None,
             moved_leases=after.epoch - before.epoch if scenario.counts_elections else None,
@@ -246,12 +251,7 @@ class Wave:
         rest = range(len(self.nodes), scenario.nodes)
         self.nodes += await _in_batches(lambda index: start(index, *others), rest)
         if scenario.elected:
-            await until_value(
-                lambda: asyncio.gather(*map(Node.status, self.nodes)),
-                is_converged,
-                timeout=60,
-                interval=0.5,
-            )
+            await until_elected(self.nodes)
 
     async def _client(self, name: str, host: Host, address: str, stack: AsyncExitStack) -> Client:
         daemon = None
@@ -262,7 +262,7 @@ class Wave:
         is_discarding = self.scenario.runtime == "discard"
         return Client(self._images, address, host.namespace, daemon, is_discarding)
 
-    async def _direct(self) -> Pull:
+    async def pull_directly(self) -> Pull:
         """Download directly from the origin with the same client. A failure is a setup error."""
         pull = Pull(node="n1" if self.scenario.nodes > 1 else "n0")
         async with AsyncExitStack() as stack:
@@ -317,21 +317,26 @@ class Wave:
                 if fault is Fault.FREEZE:
                     process.signal(signal.SIGSTOP)
                 else:
-                    self._killed_cpu_s += cpu_seconds(process.pid)
                     await process.kill()
         return pulls
 
     async def _counters(self) -> _Counters:
-        links, sent, uploaded = await self._net.traffic(), await self.registry.blob_bytes(), None
+        links = await self._net.traffic()
+        sent = await self.registry.blob_bytes()
         requests = len(await self.registry.accesses())
-        if not self.scenario.elected:
-            with suppress(*NO_ANSWER):
-                uploaded = (await asyncio.wait_for(traffic(self.nodes[0]), 5))["peer_upload_bytes"]
         zones = {n: link.received_payload for n, link in links.items() if n.startswith("zone:z")}
-        cpu_s = self._killed_cpu_s + sum(map(cpu_seconds, self._live_pids()))
-        loops = {pid: main_thread_cpu_seconds(pid) for pid in self._live_pids()}
+        uploaded = await self._uploads_of_seeders()
         term, epoch = await self._term_and_epoch() if self.scenario.counts_elections else (0, 0)
-        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s, loops, term, epoch)
+        return _Counters(zones, sum(sent.values()), requests, uploaded, term, epoch)
+
+    async def _uploads_of_seeders(self) -> dict[str, int]:
+        uploaded = {}
+        for node in self.nodes:
+            with suppress(*NO_ANSWER):
+                status = await asyncio.wait_for(node.status(), 5)
+                if "seeder" in status["node"]["roles"]:
+                    uploaded[node.host] = status["traffic"]["peer_upload_bytes"]
+        return uploaded
 
     async def _term_and_epoch(self) -> tuple[int, int]:
         clusters = [(await node.status())["cluster"] for node in self.nodes]
@@ -343,8 +348,13 @@ class Wave:
 
 
 @asynccontextmanager
-async def prepared_wave(scenario: Scenario, directory: Path) -> AsyncIterator[Wave]:
-    """The network, the origin with the image, nodes and clients, all ready."""
+async def prepared_wave(
+    scenario: Scenario, directory: Path, given: Image | None = None
+) -> AsyncIterator[Wave]:
+    """The network, the origin with the image, nodes and clients, all ready.
+
+    A ``given`` image takes the place of one with the scenario's sizes.
+    """
     zones = {"origin": ["origin"]}
     for index in range(scenario.nodes):
         zones.setdefault(f"z{scenario.zone_of(index)}", []).append(f"n{index}")
@@ -358,7 +368,10 @@ async def prepared_wave(scenario: Scenario, directory: Path) -> AsyncIterator[Wa
             repository = f"{REPOSITORY}{number or ''}"
             layout = directory / f"image{number}"
             seed = f"a{number or ''}"
-            image = await asyncio.to_thread(random_image, layout, scenario.sizes, seed=seed)
+            if given is None:
+                image = await asyncio.to_thread(random_image, layout, scenario.sizes, seed=seed)
+            else:
+                image = given
             await push(image, registry, repository)
             images[repository] = image
         key = cluster_key(directory / "cluster.key") if scenario.key else ()

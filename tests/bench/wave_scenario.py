@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tests.bench.usage import Cpu
 from tests.support import MIB
 from tests.support.layers import SMALLEST_LAYER
 from tests.support.netns import CONGESTION_CONTROL
@@ -53,9 +54,9 @@ class Scenario:
     kill_tracker: bool = False
     freeze: bool = False
     """Stop one node (SIGSTOP) during the wave."""
-    elected: bool = False
+    elected: bool = True
     """Seeders and trackers are elected; else the first node is both, and no other is."""
-    key: bool = False
+    key: bool = True
     """The nodes have a cluster key."""
     warm: bool = False
     """The first node holds the image already."""
@@ -186,12 +187,11 @@ class Outcome:
     origin_copies: float
     origin_requests: int
     seeder_copies: float | None
-    """None when the seeder was killed, or was elected."""
+    """The uploads of the busiest seeder; None if no seeder has survived."""
     zone_copies: dict[str, float]
     """TCP payload (image, metainfo, plans, gossip) into each zone, divided by the image size."""
-    cpu_s: float
-    loop_cpu_s: float
-    """CPU time of the busiest event loop."""
+    cpu: list[Cpu]
+    """CPU time of each node."""
     peak_rss_mib: float
     elections: int | None = None
     """Terms of raft that began during the wave; None unless `Scenario.counts_elections`."""

@@ -101,10 +101,11 @@ async def until_converged_at(nodes: Mapping[str, Node], *, timeout: float = 60.0
     await until_converged(*nodes.values(), timeout=timeout)
 
 
-def is_converged(statuses: Sequence[dict[str, Any]]) -> bool:
+def is_converged(statuses: Sequence[dict[str, Any]], *, excluded: int = 0) -> bool:
     """Whether nodes see each other and no others, one leader among them, and enough holders.
 
     Each node must know the leases of these holders. Roles without a lease are about to move.
+    ``excluded`` counts the nodes that take neither role.
     """
     ids = {status["node"]["id"] for status in statuses}
     clusters = [status["cluster"] for status in statuses]
@@ -115,7 +116,7 @@ def is_converged(statuses: Sequence[dict[str, Any]]) -> bool:
         for role, count in (("tracker", TRACKERS), ("seeder", SEEDERS)):
             holders = {each["node"]["id"] for each in statuses if role in each["node"]["roles"]}
             leased = {each["holder"] for each in cluster["leases"] if role in each["name"]}
-            if len(holders) != min(count, len(ids)) or not holders <= leased:
+            if len(holders) != min(count, len(ids) - excluded) or not holders <= leased:
                 return False
     return len(leaders) == 1 and leaders <= ids
 

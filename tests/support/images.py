@@ -73,12 +73,17 @@ class Image:
 
 
 def files_image(
-    layout: Path, layer_sizes: Sequence[int], *, seed: str = "a", compression: int = 1
+    layout: Path,
+    layer_sizes: Sequence[int],
+    *,
+    seed: str = "a",
+    compression: int = 1,
+    cuts_files: bool = False,
 ) -> Image:
     """An image whose layers are at least ``layer_sizes`` bytes long, compressed, and little more.
 
     Layers differ from each other and from those of another ``seed``. ``compression`` is gzip's
-    level; 0 stores, which is quick.
+    level; 0 stores, which is quick. With ``cuts_files`` no layer exceeds its size by a whole file.
     """
     _blobs(layout).mkdir(parents=True, exist_ok=True)
     files = system_files()
@@ -88,6 +93,7 @@ def files_image(
             ((f"opt/{seed}/{number}{path}", path) for path in files),
             size=size,
             compression=compression,
+            cuts_files=cuts_files,
         )
         for number, size in enumerate(layer_sizes)
     ]

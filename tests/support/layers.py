@@ -27,6 +27,8 @@ END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 SMALLEST_LAYER = 4 * tarfile.BLOCKSIZE
 """Bytes: a header, a block of content, the end."""
+_EMPTY_FILE = 100
+"""Bytes of an archive of one empty file, compressed."""
 AT_ONCE = 64 << 20
 """Bytes of random content that are made at a time."""
 ROTATED_BLOCK, ROTATION = 1 << 16, 40_503
@@ -56,13 +58,22 @@ def write_layer(
     *,
     size: int | None = None,
     compression: int = 1,
+    cuts_files: bool = False,
 ) -> Layer:
-    """Pack files under the given names into ``blobs`` until ``size`` compressed bytes (or all)."""
+    """Pack files under the given names into ``blobs`` until ``size`` compressed bytes (or all).
+
+    With ``cuts_files`` the last files are cut short, so the layer ends close to ``size``.
+    """
     compressor, plain = zlib.compressobj(compression, zlib.DEFLATED, GZIP), hashlib.sha256()
     with (blobs / "partial").open("wb") as file:
         for name, path in entries:
-            plain.update(entry := _entry(name, path))
+            content = path.read_bytes()
+            if size is not None and cuts_files:
+                content = content[: max(0, size - file.tell() - _EMPTY_FILE)]
+            plain.update(entry := _entry(name, content, path.stat().st_mode))
             file.write(compressor.compress(entry))
+            if cuts_files:
+                file.write(compressor.flush(zlib.Z_SYNC_FLUSH))
             if size is not None and file.tell() >= size:
                 break
         plain.update(END_OF_ARCHIVE)
@@ -113,10 +124,9 @@ def _walk(directory: Path) -> Iterator[Path]:
             yield path
 
 
-def _entry(name: str, path: Path) -> bytes:
+def _entry(name: str, content: bytes, mode: int) -> bytes:
     """Header, content and padding of one regular file."""
-    content = path.read_bytes()
     header = tarfile.TarInfo(name.lstrip("/"))
     header.size = len(content)
-    header.mode = path.stat().st_mode & 0o755
+    header.mode = mode & 0o755
     return header.tobuf(tarfile.PAX_FORMAT) + content + bytes(-len(content) % tarfile.BLOCKSIZE)

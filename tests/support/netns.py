@@ -138,13 +138,15 @@ async def network(
     *,
     rate: int | None = None,
     rtt_ms: float = 0.0,
+    distant: Sequence[str] = (),
     congestion_control: str = CONGESTION_CONTROL,
 ) -> AsyncIterator[Network]:
     """Create hosts by zone, or by name in one zone. Each link is shaped to ``rate`` bits/s.
 
     Zone uplinks are unshaped until `Network.shape` is called. CAP_NET_ADMIN is required.
     ``congestion_control`` is the kernel's name of the algorithm for all connections between hosts.
-    ``rtt_ms`` is added to the round trip between any two hosts, over IPv4.
+    ``rtt_ms`` is added to the round trip between any two hosts, over IPv4. If ``distant``
+    names hosts, it is added only between these and the others.
     """
     by_zone = zones if isinstance(zones, Mapping) else {"": zones}
     prefix = f"eagle-{os.getpid()}-{next(_sequence)}"
@@ -163,7 +165,10 @@ async def network(
         if rate is not None:
             for host in hosts:
                 await made.shape(host.name, rate)
-        if rtt_ms:
+        if rtt_ms and distant:
+            for name in distant:
+                await stack.enter_async_context(_delayed(made[name], rtt_ms))
+        elif rtt_ms:
             for host in hosts:
                 await stack.enter_async_context(_delayed(host, rtt_ms / 2))
         yield made

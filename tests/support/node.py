@@ -92,6 +92,13 @@ class Node:
         roles = ("--role", "proxy,peer")
         return (*roles, "--seeder", self.seeder_address, "--tracker", self.tracker_url)
 
+    @property
+    def key_flags(self) -> tuple[str, ...]:
+        """The flags that give it its cluster key; none if it has no key."""
+        if _KEY not in self.argv:
+            return ()
+        return _KEY, self.argv[self.argv.index(_KEY) + 1]
+
     def log(self) -> str:
         """All output of all starts."""
         return self.process.log()
@@ -115,8 +122,8 @@ class Node:
     async def tracker(self, path: str) -> Any:
         """The document at a path of the node's tracker."""
         url, options = self.tracker_url + path, {}
-        if _KEY in self.argv:
-            keys = ClusterKeyFile(Path(self.argv[self.argv.index(_KEY) + 1])).keys
+        if self.key_flags:
+            keys = ClusterKeyFile(Path(self.key_flags[1])).keys
             url = url.replace("http:", "https:")
             options["ssl"] = NodeIdentity(keys).ssl_context(server=False)
         return await http.get_json(url, namespace=self.namespace, **options)

@@ -57,7 +57,7 @@ async def test_a_benchmark_prints_its_report_last(name: str) -> None:
 
 @pytest.mark.slow
 async def test_the_fast_benchmark_judges_figures_by_baselines_of_the_same_run() -> None:
-    report = await _report("fast", "--rows=limited", "--runs=1", "--scale=0.004", "--key=without")
+    report = await _report("fast", "--rows=limited", "--runs=1", "--scale=0.004")
     medians, limits = report["result"]["medians"], report["result"]["limits"]
     assert not report["result"]["broken"]
     assert medians["limited: direct, s"] > 0.15, "2 MiB at 10 MB/s"
@@ -68,11 +68,13 @@ async def test_the_fast_benchmark_judges_figures_by_baselines_of_the_same_run() 
 @pytest.mark.slow
 async def test_the_fast_benchmark_takes_relative_limits_from_another_version() -> None:
     other = Path(sys.executable).with_name("eagle-node")
-    flags = ("--rows=cpu,small", "--runs=1", "--scale=0.01", "--key=with", f"--baseline={other}")
+    flags = ("--rows=pair,image,disk", "--runs=1", "--scale=0.01", f"--baseline={other}")
     report = await _report("fast", *flags)
-    name = "small, key: both nodes, CPU ms"
+    limits, baseline = report["result"]["limits"], report["baseline"]
     assert not report["result"]["broken"]
-    assert report["result"]["limits"][name] == pytest.approx(0.4 * report["baseline"][name], 0.01)
+    for name, factor in {"pair: rate, MB/s": 2.5, "image: a node: CPU s/GB": 0.3}.items():
+        assert limits[name] == pytest.approx(factor * baseline[name], 0.01)
+    assert "pair: rate, MB/s" in report["result"]["missed"], "both are the same program"
 
 
 @pytest.mark.slow

@@ -17,8 +17,7 @@ def _outcome(*pulls: Pull) -> Outcome:
         origin_requests=1,
         seeder_copies=1.0,
         zone_copies={"zone:z0": 1.01, "zone:z1": 1.03},
-        cpu_s=1.0,
-        loop_cpu_s=0.1,
+        cpu=[],
         peak_rss_mib=90.0,
     )
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support import write
 from tests.support.clients.route import OFFLINE, Route, short_directory
-from tests.support.process import CommandFailed, run, running
+from tests.support.process import CommandFailed, Process, run, running
 
 CONFIG = """\
 version = 2
@@ -37,6 +37,9 @@ CONTENT = "io.containerd.content.v1.content"
 class Containerd:
     """A running containerd."""
 
+    process: Process
+    """The daemon."""
+
     def __init__(
         self, directory: Path, socket: Path, namespace: str | None, env: Mapping[str, str]
     ) -> None:
@@ -61,6 +64,10 @@ class Containerd:
         for line in (await self._ctr("images", "ls", f"name=={reference}")).splitlines()[1:]:
             return line.split()[2]
         raise CommandFailed(f"containerd does not list {reference} after pulling it")
+
+    async def pull_as_overlays(self, reference: str) -> None:
+        """Pull and unpack with containerd's default snapshotter, in one command."""
+        await self._ctr("images", "pull", "--hosts-dir", str(self._hosts), reference)
 
     async def fetch(self, reference: str, *, user: str = "", timeout: float = 300) -> None:
         """Pull manifest, config and layers into the content store, and unpack nothing."""
@@ -131,7 +138,8 @@ async def containerd(
             mirror = f'[host."http://{route.mirror}"]\ncapabilities = ["pull", "resolve"]\n'
             client.configure(route.name, server + (mirror if route.mirror else ""))
         argv, log = ["containerd", "--config", str(config)], directory / "containerd.log"
-        async with running(argv, log=log, namespace=namespace, env=env, ready=client.is_up):
+        daemon = running(argv, log=log, namespace=namespace, env=env, ready=client.is_up)
+        async with daemon as client.process:
             yield client
 
 
