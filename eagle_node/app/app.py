@@ -213,6 +213,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         scheduler=parts.scheduler,
         tracker=parts.tracker,
         announcer=parts.announcer,
+        traffic=parts.traffic,
         prefetcher=prefetcher,
     )
     server.add(FetchCall, roots.fetch)

@@ -250,6 +250,7 @@ class Parts:
             self.manifests.forget,
             self.files.forget,
             self.cache.drop_partial_blobs,
+            self.cache.revoke_verdicts,
             self.authorizations.forget_all,
             self._documents.forget_recent,
             self.gateway.documents.forget_recent,

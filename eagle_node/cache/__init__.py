@@ -1,4 +1,4 @@
-"""The bytes of blobs on this host. Nothing leaves it unverified, and damage is a miss.
+"""The bytes of blobs on this host. No client gets an unverified piece, and damage is a miss.
 
 ``cache``      which blobs are here; opens them, evicts them, scrubs them
 ``inventory``  counts stored blobs and space; the order of eviction

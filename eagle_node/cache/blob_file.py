@@ -4,7 +4,11 @@ Sources `claim` missing pieces, and fill them through a `Writer`. Readers `read`
 Bytes move in threads; tasks follow the state by `BlobFile.changed`.
 
 **A wrong piece is noticed** in `Writer.write` if a peer has sent it, and in `BlobFile.read` if the
-disk has changed it. The digest is computed once, while the pieces arrive.
+disk has changed it. Only fresh pieces go to a client without that second look (`send_fresh`).
+
+A blob is **verified** once its piece hashes are proved: by the digest, which is computed while the
+pieces arrive, or by the **verdict** of a node that has computed it. With only a verdict it is
+**vouched** for, until a scrub computes the digest.
 """
 
 from __future__ import annotations
@@ -17,8 +21,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
-from eagle_node.cache.hashes import PieceHashes, count_equal, hash_pieces, slots_of
+from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, SendFile
+from eagle_node.cache.hashes import HASH_SIZE, PieceHashes, count_equal, hash_pieces, slots_of
 from eagle_node.cache.pieces import Pieces
 from eagle_node.cache.window import MIN_WINDOW, Cursor, Window
 from eagle_node.common.errors import DigestMismatch, DiskFailure, EagleError, NoSpace, Unavailable
@@ -57,6 +61,7 @@ class BlobFile:
         hashes: PieceHashes,
         *,
         is_verified: bool,
+        is_vouched: bool = False,
         allotted: int,
         max_bytes: int,
         reserve: Callable[[int, bool], Awaitable[bool]],
@@ -74,7 +79,7 @@ class BlobFile:
         self.has_used_peers = False
         """Whether any of its pieces may rest on the roots of another node."""
         self.changed = Signal()
-        """Follows finished writers, cursors, damage and the outcome; in a window also each read."""
+        """Follows cursors, damage and the outcome; segments only if `Window.is_followed`."""
         self.pieces = Pieces(layout, hashes, is_verified=is_verified)
         self.window = Window(
             self.pieces, allotted=allotted, max_bytes=max_bytes, on_change=self.changed.notify
@@ -91,9 +96,13 @@ class BlobFile:
         self._sha256 = hashlib.sha256()
         self._digesting = threading.Lock()
         """A thread holds it while it feeds the digest."""
+        self._may_take_verdict = True
+        self._expects_verdict = False
+        self._is_vouched = is_vouched
 
         self._reserve = reserve
         self._making_room = asyncio.Lock()
+        self._grows_ahead = True
         self._peer_wait_s = peer_wait_s
         self._opened_at = monotonic()
         self._blocked_at: float | None = None
@@ -102,8 +111,13 @@ class BlobFile:
 
     @property
     def is_verified(self) -> bool:
-        """Whether the digest has proved the piece hashes. Pieces may be missing all the same."""
+        """Whether the piece hashes are proved. Pieces may be missing all the same."""
         return self.pieces.is_verified
+
+    @property
+    def is_vouched(self) -> bool:
+        """Whether only a verdict has proved them so far."""
+        return self._is_vouched
 
     @property
     def error(self) -> EagleError | None:
@@ -152,7 +166,7 @@ class BlobFile:
         with suppress(DiskFailure):
             if keeps_pieces:
                 for run in self.pieces.here():
-                    self._save_hashes(run)
+                    self._save_hashes(run, self.pieces.hashes(run))
         self._open_files = None
 
     @property
@@ -168,6 +182,23 @@ class BlobFile:
 
     # Reading
 
+    def wait_readable(self, cursor: Cursor, timeout_s: float | None, count: int = 1) -> ByteRange:
+        """The bytes that ``cursor`` may read, once there are ``count`` of them; blocks.
+
+        There are fewer at a timeout, and if no download runs. Raises the file's error.
+        """
+        window = self.window
+        wanted_end = min(cursor.offset + count, cursor.stop)
+
+        def has_answer() -> bool:
+            is_over = self._error is not None or not cursor.is_open or not window.is_downloading
+            return is_over or window.readable_end(cursor) >= wanted_end
+
+        self.pieces.wait(has_answer, timeout_s)
+        self._raise_error()
+        start = cursor.offset
+        return ByteRange(start, max(start, window.readable_end(cursor) if cursor.is_open else 0))
+
     def read(
         self, cursor: Cursor, buffer: memoryview, timeout_s: float | None = None
     ) -> memoryview:
@@ -177,18 +208,44 @@ class BlobFile:
         no download runs. Damaged pieces become missing. The caller moves the cursor.
         Raises the file's error.
         """
-        while (ready := self._wait_readable(cursor, timeout_s)).length:
+        while (ready := self.wait_readable(cursor, timeout_s)).length:
             run = self.layout.aligned(ready)
             good = self._read_verified(run, buffer)
             if data := buffer[ready.start - run.start : min(ready.stop - run.start, good)]:
                 return data
         return buffer[:0]
 
+    def read_unverified(self, cursor: Cursor, buffer: memoryview, timeout_s: float) -> memoryview:
+        """As `read`, for a peer that verifies the pieces itself. It reads whole pieces."""
+        ready = self.wait_readable(cursor, timeout_s)
+        data = buffer[: ready.length]
+        is_read = data and self._files.read(data, ready.start) == len(data)
+        if is_read and self.pieces.end_of(ready.start) >= ready.start + len(data):
+            return data
+        return self.read(cursor, buffer, 0.0)  # the file is cut, or the window has moved meanwhile
+
+    def send_fresh(self, cursor: Cursor, send_file: SendFile) -> int:
+        """Pass the bytes at ``cursor`` that were written just now to ``send_file``; blocks.
+
+        Returns their number, which may be 0. The caller moves the cursor.
+        """
+        run = self.window.lend(cursor, monotonic())
+        return self._files.send(run, send_file) if run.length else 0
+
     def scrub(self, run: ByteRange) -> None:
-        """Verify the pieces of ``run`` that are here, and drop the damaged ones; blocks."""
+        """Verify the pieces of ``run`` that are here, and drop the damaged ones; blocks.
+
+        A scrub from the blob's start on also computes the digest of a vouched blob. Raises
+        `DigestMismatch` if that is wrong.
+        """
+        start = run.start
+        if self._is_vouched and start <= self.pieces.digested:
+            with self._digesting:
+                self._catch_up(run.stop - self.pieces.digested)
+            start = max(start, self.pieces.digested)
         buffer = memoryview(bytearray(BUFFER_SIZE))
-        for start in range(run.start, run.stop, BUFFER_SIZE):
-            wanted = ByteRange(start, min(start + BUFFER_SIZE, run.stop))
+        for offset in range(start, run.stop, BUFFER_SIZE):
+            wanted = ByteRange(offset, min(offset + BUFFER_SIZE, run.stop))
             for part in self.pieces.here().within(wanted):
                 self._read_verified(part, buffer)
 
@@ -204,20 +261,6 @@ class BlobFile:
         self.changed.notify()
         if dropped and is_new:
             self._on_damage(self, sum(-(-run.length // self.layout.piece_size) for run in dropped))
-
-    def _wait_readable(self, cursor: Cursor, timeout_s: float | None) -> ByteRange:
-        """The bytes that ``cursor`` may read, once there are any or none will come."""
-        window = self.window
-
-        def has_answer() -> bool:
-            is_over = self._error is not None or not cursor.is_open or cursor.offset >= cursor.stop
-            has_bytes = window.readable_end(cursor) > cursor.offset
-            return has_bytes or is_over or not window.is_downloading
-
-        self.pieces.wait(has_answer, timeout_s)
-        self._raise_error()
-        start = cursor.offset
-        return ByteRange(start, max(start, window.readable_end(cursor) if cursor.is_open else 0))
 
     def _read_verified(self, run: ByteRange, buffer: memoryview) -> int:
         """Read the start of ``run``. Returns the number of right bytes, and drops wrong pieces."""
@@ -240,40 +283,52 @@ class BlobFile:
         """Record piece hashes that match a root. `DigestMismatch` if final ones differ."""
         if not self.pieces.expect(span, hashes):
             raise DigestMismatch(f"two sources of {self.digest} differ after {span.start}")
-        if self.window.has_fetch_cursors:
+        if self.window.is_followed:
             self.changed.notify()
 
     async def claim(self, wanted: ByteRange) -> Writer | None:
-        """A writer for the missing pieces at the start of ``wanted``, within one segment.
+        """A writer for the missing pieces at the start of ``wanted``.
 
         None if the first piece is here or claimed, or if the window has no room yet: try again
         after a change. Space is taken from other blobs now. Raises `DiskFailure`.
         """
         async with self._making_room:  # or several would take space for the same bytes
-            while (run := self.window.claimable(wanted)) is not None:
-                self._raise_error()
-                with self.pieces.lock:
-                    if (shortfall := self.window.shortfall(run.length)) <= 0:
-                        self.pieces.claim(run)
-                        self._blocked_at = None
-                        return Writer(self, run)
+            while (writer := self.claim_now(wanted)) is None:
+                if (run := self.window.claimable(wanted)) is None:
+                    break
+                if (shortfall := self.window.shortfall(run.length)) <= 0:
+                    continue  # a thread has given up its claim meanwhile
                 if self.window.max_growth:
-                    await self._grow(min(shortfall, self.window.max_growth))
+                    await self._grow(shortfall)
                 elif not await self._punch(shortfall):
                     break
-        return None
+        return writer
 
-    def write(self, writer: Writer, data: memoryview, *, is_from_origin: bool) -> None:
+    def claim_now(self, wanted: ByteRange) -> Writer | None:
+        """As `claim`, for any thread; also None if the space has to be made first."""
+        with self.pieces.lock:
+            if (run := self.window.claimable(wanted)) is None:
+                return None
+            self._raise_error()
+            if self.window.shortfall(run.length) > 0:
+                return None
+            self.pieces.claim(run)
+            self._blocked_at = None
+        return Writer(self, run)
+
+    def write(
+        self, writer: Writer, data: memoryview, expected: bytes | None, *, is_from_origin: bool
+    ) -> None:
         """`Writer.write`."""
         run = ByteRange(writer.offset, writer.offset + len(data))
         piece_size = self.layout.piece_size
-        with self._digest_beside(data, run.start):
+        with self._digest_beside(data, run.start, is_from_origin=is_from_origin):
             found = hash_pieces(data, piece_size)
-            defines_hashes = is_from_origin and not self.is_verified
-            expected = found if defines_hashes else self.pieces.hashes(run)
-            good = data[: count_equal(found, expected or b"") * piece_size]
-            if good:
-                self._store(writer, good, found[slots_of(ByteRange(0, len(good)), piece_size)])
+            if is_from_origin and not self.is_verified:
+                expected = found
+            count = count_equal(found, expected or self.pieces.hashes(run) or b"")
+            if good := data[: count * piece_size]:
+                self._store(writer, good, found[: count * HASH_SIZE])
             if len(good) < len(data):
                 raise WrongPiece(f"the piece at {writer.offset} of {self.digest} is wrong")
 
@@ -290,13 +345,14 @@ class BlobFile:
             self._files.write(data, run.start)
             with self.pieces.lock:
                 self._raise_error()
-                if not self.pieces.add(run, hashes):
+                if not self.pieces.add(run, hashes, monotonic()):
                     raise WrongPiece(f"the bytes of {self.digest} after {run.start} have changed")
                 self._received += run.length
                 writer.offset = run.stop
-        if not writer.left:
+        self._save_hashes(run, hashes)
+        is_at_border = not writer.left or run.stop >= self.layout.at(run.start).stop
+        if is_at_border and self.window.is_followed:
             self.changed.notify()
-            self._save_hashes(writer.run)
 
     @contextmanager
     def _changing(self, writer: Writer) -> Iterator[None]:
@@ -314,23 +370,27 @@ class BlobFile:
                 self._unclaim_if_closed(writer)
 
     def _unclaim_if_closed(self, writer: Writer) -> None:
-        if not writer.is_open and not writer.is_busy:
+        if writer.left and not writer.is_open and not writer.is_busy:
             self.pieces.unclaim(ByteRange(writer.offset, writer.run.stop))
             self.changed.notify()
 
-    def _save_hashes(self, run: ByteRange) -> None:
-        pieces = self.pieces
-        if pieces.is_trusted and not pieces.is_verified and (hashes := pieces.hashes(run)):
+    def _save_hashes(self, run: ByteRange, hashes: bytes | None) -> None:
+        if hashes and self.pieces.is_trusted and not self.is_verified:
             self._files.save_hashes(hashes, slots_of(run, self.layout.piece_size).start)
 
     # Space
 
+    async def make_room(self, count: int) -> None:
+        """Get space for ``count`` more bytes, or have the window slide. Raises `DiskFailure`."""
+        async with self._making_room:
+            if (shortfall := self.window.shortfall(count)) > 0 and self.window.max_growth:
+                await self._grow(shortfall)
+
     async def shrink(self, count: int) -> None:
         """Give up to ``count`` bytes back to the cache. Its window slides from then on."""
         window = self.window
-        if (size := window.size_without(count)) >= window.allotted:
+        if not window.shrink(count):
             return
-        window.limit(size)
         with suppress(EagleError):  # its own readers and writers get the error
             while (excess := window.shortfall()) > 0 and await self._punch(excess):
                 pass
@@ -339,6 +399,12 @@ class BlobFile:
     async def _grow(self, count: int) -> None:
         """Get more space. If the cache has none, the window slides with the space so far."""
         window = self.window
+        count = min(count, window.max_growth)
+        if self._grows_ahead and (ahead := window.growth_ahead) > count:
+            self._grows_ahead = await self._reserve(ahead, False)
+            if self._grows_ahead:
+                window.grow(ahead)
+                return
         if await self._reserve(count, window.allotted < window.segments_size):
             window.grow(count)
         elif window.allotted >= MIN_WINDOW and self.pieces.is_trusted:
@@ -367,23 +433,48 @@ class BlobFile:
         with self._changing(writer):
             self._files.punch(writer.run)
 
-    # The digest
+    # The digest and the verdict
+
+    def expect_verdict(self) -> None:
+        """Another node computes the digest, so the pieces of peers are not digested on arrival."""
+        self._expects_verdict = self._may_take_verdict
+
+    def refuse_verdict(self) -> None:
+        """Only the digest counts from now on, whatever was expected or will be."""
+        self._may_take_verdict = False
+        self._expects_verdict = False
+
+    def accept_verdict(self, root: bytes) -> None:
+        """The blob is verified if ``root`` is that of all its pieces; blocks.
+
+        Otherwise only the digest can tell who is wrong: see `verify`. A verdict that was not
+        expected does not count.
+        """
+        with self._digesting:
+            is_awaited = self._expects_verdict and not self.is_verified
+            if is_awaited and self.pieces.root(self.range) == root:
+                self._mark_verified(is_vouched=True)
 
     def verify(self) -> None:
         """Hash what the digest has not taken in yet, as far as it is here; blocks.
 
-        Raises `DigestMismatch` or `DiskFailure`.
+        It does nothing for a verified blob. Raises `DigestMismatch` or `DiskFailure`.
         """
         with self._digesting:
-            self._catch_up(self.size)
+            if not self.is_verified:
+                self._catch_up(self.size)
 
     @contextmanager
-    def _digest_beside(self, data: memoryview, offset: int) -> Iterator[None]:
+    def _digest_beside(
+        self, data: memoryview, offset: int, *, is_from_origin: bool
+    ) -> Iterator[None]:
         """The block stores ``data``, and the digest takes it in meanwhile.
 
-        A thread that is hashing already is left alone.
+        A thread that is hashing already is left alone. A window that slides keeps no bytes for
+        later, so it does without a verdict.
         """
-        if self.is_verified or not self._digesting.acquire(blocking=False):
+        is_deferred = self._expects_verdict and not is_from_origin and not self.window.is_sliding
+        if is_deferred or self.is_verified or not self._digesting.acquire(blocking=False):
             yield
             return
         try:
@@ -402,7 +493,7 @@ class BlobFile:
     def _catch_up(self, budget: int) -> None:
         pieces = self.pieces
         buffer = None
-        while budget > 0 and not self.is_verified and self._error is None:
+        while budget > 0 and self._error is None:
             run = ByteRange(pieces.digested, pieces.end_of(pieces.digested))
             if not run.length:
                 break
@@ -411,7 +502,7 @@ class BlobFile:
             self._sha256.update(buffer[:count])
             pieces.note_digested(count)
             budget -= count
-        if pieces.digested == self.size and not self.is_verified:
+        if pieces.digested == self.size and (self._is_vouched or not self.is_verified):
             self._finish()
 
     def _finish(self) -> None:
@@ -420,11 +511,15 @@ class BlobFile:
             self.fail(
                 DigestMismatch(f"asked for {self.digest} but the bytes are {found}; discarded")
             )
+        self._mark_verified(is_vouched=False)
+
+    def _mark_verified(self, *, is_vouched: bool) -> None:
         self._raise_error()
         if not self.window.is_sliding:
+            hashes = self.pieces.hashes(self.range) or b""
             with suppress(DiskFailure):  # the next `files.load` computes them again
-                hashes = self.pieces.hashes(self.range) or b""
-                self._files.save_verified(self.size, self.origin, hashes)
+                self._files.save_verified(self.size, self.origin, hashes, is_vouched=is_vouched)
+        self._is_vouched = is_vouched
         self.pieces.mark_verified()
         self.changed.notify()
 
@@ -452,15 +547,17 @@ class Writer:
         """Bytes that are not written yet."""
         return self.run.stop - self.offset
 
-    def write(self, data: memoryview, *, is_from_origin: bool = False) -> None:
+    def write(
+        self, data: memoryview, hashes: bytes | None = None, *, is_from_origin: bool = False
+    ) -> None:
         """Verify and write whole pieces; blocks. Readers get them at once.
 
-        A peer's pieces must have the hashes of `BlobFile.expect`. The origin's define the hashes,
-        unless these are final. Raises `WrongPiece` at the first wrong piece, the file's error,
-        `DiskFailure`, or `Unavailable` after `close`.
+        A peer's pieces must have these ``hashes``, or else those of `BlobFile.expect`. The origin's
+        define the hashes, unless these are final. Raises `WrongPiece` at the first wrong piece, the
+        file's error, `DiskFailure`, or `Unavailable` after `close`.
         """
         assert len(data) <= self.left
-        self.file.write(self, data, is_from_origin=is_from_origin)
+        self.file.write(self, data, hashes, is_from_origin=is_from_origin)
 
     def close(self) -> None:
         """Give up what is not written. It may be called from any thread, and again."""

@@ -27,7 +27,14 @@ from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common.budget import Claim, Pace, current_budget
-from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, StartError, Unavailable
+from eagle_node.common.errors import (
+    DigestMismatch,
+    DiskFailure,
+    EagleError,
+    NoSpace,
+    StartError,
+    Unavailable,
+)
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
@@ -149,6 +156,8 @@ class BlobCache:
         """Open files that get no new client until their digest is right."""
         self._damaged: dict[Digest, list[ByteRange]] = {}
         """What verified blobs are known to lack."""
+        self._vouched: set[Digest] = set()
+        """The verified blobs whose digest this node has not computed."""
         self._external: dict[Digest, ExternalBlob] = {}
         self._store: ExternalStore | None = None
         self._closed_at: dict[Digest, float] = {}
@@ -185,6 +194,7 @@ class BlobCache:
             self._inventory.restore(stored, await self._index.pins())
             self._origins.update(dict.fromkeys(await self._index.origins()))
             self._stack = stack.pop_all()
+        self._vouched.update(each.digest for each in stored if each.is_vouched)
         known = (each for each in stored if each.is_verified and each.origin)
         self._origins.update({(each.digest, each.origin): None for each in known})
         with suppress(DiskFailure):
@@ -402,12 +412,14 @@ class BlobCache:
             self._close(file)
 
     async def commit(self, file: BlobFile) -> None:
-        """Record a file whose digest was verified: its origin, and the blob if it is kept."""
+        """Record a verified file: its origin, and the blob if it is kept."""
         digest = file.digest
         is_new = self.is_kept(file) and digest not in self._blobs
         if is_new:
             self._inventory.add_verified(digest, file.size)
             self.note_use(digest)
+        if is_new and file.is_vouched:
+            self._vouched.add(digest)
         if self.is_kept(file):
             self._note_damage(file)
         is_new_origin = bool(file.origin) and not self.came_from(digest, [file.origin])
@@ -444,7 +456,7 @@ class BlobCache:
             return None
         load = partial(files.load, is_verified=stored.is_verified)
         try:
-            opened, hashes, was_damaged = await self._disk.run(
+            loaded = await self._disk.run(
                 load, self._disk, self.directory(digest), digest, stored.size
             )
         except OSError as error:
@@ -452,11 +464,21 @@ class BlobCache:
             return None
         if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
-        if was_damaged:
+        if not loaded.is_vouched:
+            self._vouched.discard(digest)
+        if loaded.was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
         handle = self._add(
-            *(digest, stored.size, stored.origin, opened, Location.CACHE, stored.stored_bytes),
-            hashes=hashes,
+            *(
+                digest,
+                stored.size,
+                stored.origin,
+                loaded.files,
+                Location.CACHE,
+                stored.stored_bytes,
+            ),
+            hashes=loaded.hashes,
+            is_vouched=loaded.is_vouched,
             is_verified=stored.is_verified,
         )
         handle.file.drop_damaged(self._damaged.get(digest, []), is_new=False)
@@ -519,12 +541,14 @@ class BlobCache:
         max_bytes: int | None = None,
         hashes: PieceHashes | None = None,
         is_verified: bool = False,
+        is_vouched: bool = False,
     ) -> BlobHandle:
         """The first handle of a new open file."""
         layout = layout_of(size)
         file = BlobFile(
             *(digest, layout, origin, opened, hashes or PieceHashes(layout)),
             is_verified=is_verified,
+            is_vouched=is_vouched,
             allotted=allotted,
             max_bytes=size if max_bytes is None else max_bytes,
             reserve=self._make_room,
@@ -562,7 +586,9 @@ class BlobCache:
             self._closed_at[digest] = monotonic()
         close = partial(file.close, keeps_pieces=False)
         if is_partial and is_resumable and file.pieces.here():
-            stored = StoredBlob(digest, file.size, file.origin, False, file.window.allotted)
+            stored_bytes = file.pieces.stored_bytes
+            self._inventory.free(file.window.allotted - stored_bytes)
+            stored = StoredBlob(digest, file.size, file.origin, False, stored_bytes)
             self._inventory.suspend(stored)
             self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
         elif is_partial:
@@ -593,7 +619,8 @@ class BlobCache:
         """Check each piece of a blob, at ``rate`` bytes/s if that is not 0. False: it is damaged.
 
         Damaged pieces are fetched again when somebody wants them. This does not count as a use,
-        and it ends with False if the blob is evicted meanwhile.
+        and it ends with False if the blob is evicted meanwhile. A vouched blob is removed if it
+        does not have its digest.
         """
         with ExitStack() as handles:
             opened = await self.open_for_upload(digest, self.size(digest))
@@ -603,6 +630,24 @@ class BlobCache:
                     return await self._scrub(file, rate)
         self._disk.check()
         return False
+
+    async def prove(self, digest: Digest) -> None:
+        """Compute the digest of a blob that is only vouched for, and remove it if that is wrong."""
+        if digest in self._vouched:
+            with suppress(DiskFailure):
+                await self.verify(digest)
+
+    async def revoke_verdicts(self) -> None:
+        """Have each vouched blob hashed before its next use; at once if it is open.
+
+        Running downloads compute their digests themselves. Raises `DiskFailure`.
+        """
+        for location in Location:
+            for file in self._open.at(location):
+                file.refuse_verdict()
+        await self._disk.run(files.revoke_verdicts, self._disk, self._root, list(self._vouched))
+        for digest in [each for each in self._vouched if each in self._open]:
+            await self.prove(digest)
 
     async def _scrub(self, file: BlobFile, rate: int) -> bool:
         """Whether each piece is right. Raises `DiskFailure` at a stall."""
@@ -617,6 +662,12 @@ class BlobCache:
         except EagleError:
             if file.error is None:
                 raise
+        if isinstance(file.error, DigestMismatch) and self.is_kept(file):
+            self._remove(file.digest)
+            why = "another node has vouched for wrong bytes; it is fetched again when needed"
+            self._report_damage(file.digest, 1, why)
+        elif not file.is_vouched:
+            self._vouched.discard(file.digest)
         return file.error is None and not file.missing(file.range)
 
     async def _scrub_for_ever(self) -> None:
@@ -736,6 +787,7 @@ class BlobCache:
         """Forget and delete a verified blob. If uploads read it, its space is free after them."""
         size = self._inventory.remove_verified(digest)
         self._damaged.pop(digest, None)
+        self._vouched.discard(digest)
         self.version += 1
         _notify(self.on_drop, digest)
         file = self._open.cache_file(digest)

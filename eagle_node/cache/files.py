@@ -22,13 +22,14 @@ import shutil
 import sqlite3
 import tempfile
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from eagle_node.cache.disk import Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
@@ -44,6 +45,8 @@ log = logging.getLogger(__name__)
 FORMAT = 7
 """It changes with the files, the layout or the hash function. A whole blob of another format is
 hashed again at its first use, so ``data`` and the header must stay as they are."""
+_REVOKED = 0
+"""The format of a blob whose verdict no longer counts."""
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
 BUFFER_SIZE = 1 << 20
@@ -55,6 +58,8 @@ _PUNCH_HOLE = 3
 """``FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`` (fallocate(2))."""
 _PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that say nothing about a file."""
+SendFile = Callable[[int, ByteRange], int]
+"""Sends these bytes of this descriptor, and returns their number: fewer if it cannot read them."""
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -63,7 +68,9 @@ class Header(Struct, frozen=True, kw_only=True):
     size: Annotated[int, Meta(ge=0, le=MAX_SIZE)]
     origin: Origin = UNKNOWN
     checksum: bytes | None = None
-    """None until the digest is verified."""
+    """None until the blob is verified."""
+    is_vouched: bool = False
+    """Whether it is verified only by another node's verdict."""
     format: int = FORMAT
 
     def encode(self) -> bytes:
@@ -106,6 +113,10 @@ class BlobFiles(Struct, frozen=True):
             return os.preadv(self.data.number, [buffer], offset)
         return 0
 
+    def send(self, run: ByteRange, send_file: SendFile) -> int:
+        """Pass ``run`` to ``send_file``, and return its result."""
+        return send_file(self.data.number, run)
+
     def length(self) -> int:
         """Bytes of the file; 0 after an error."""
         with suppress(OSError), self.disk.reading():
@@ -131,10 +142,13 @@ class BlobFiles(Struct, frozen=True):
             with self.disk.writing():
                 _write(self.hashes, memoryview(hashes), _HEADER_SIZE + at)
 
-    def save_verified(self, size: int, origin: Origin, hashes: bytes) -> None:
-        """Record that the blob with these hashes has its digest."""
+    def save_verified(
+        self, size: int, origin: Origin, hashes: bytes, *, is_vouched: bool = False
+    ) -> None:
+        """Record that these are the hashes of the blob."""
         self.save_hashes(hashes, 0)
-        self.save_header(Header(size=size, origin=origin, checksum=root_of(hashes)))
+        checksum = root_of(hashes)
+        self.save_header(Header(size=size, origin=origin, checksum=checksum, is_vouched=is_vouched))
 
     def save_header(self, header: Header) -> None:
         """Replace the header."""
@@ -180,10 +194,20 @@ def create_in_memory() -> BlobFiles:
         return BlobFiles(memory, Descriptor(memory_file("blob")))
 
 
+class LoadedBlob(Struct, frozen=True):
+    """The open files of a stored blob, and its hashes."""
+
+    files: BlobFiles
+    hashes: PieceHashes
+    is_vouched: bool = False
+    was_damaged: bool = False
+    """Whether the hashes were damaged, and are computed again."""
+
+
 def load(
     disk: Disk, directory: Path, digest: Digest, size: int, *, is_verified: bool
-) -> tuple[BlobFiles, PieceHashes, bool]:
-    """A stored blob's files, its hashes, and whether these were damaged and are computed again.
+) -> LoadedBlob:
+    """Open a stored blob.
 
     Raises `OSError` if the blob is lost, and `DiskFailure` if it cannot be opened now.
     """
@@ -201,15 +225,28 @@ def load(
     is_other_format = header is not None and header.format != FORMAT
     is_intact = header is not None and header.checksum == root_of(hashes)
     if not is_verified or (is_intact and not is_other_format):
-        return files, PieceHashes(layout_of(size), hashes, is_complete=is_verified), False
+        stored = PieceHashes(layout_of(size), hashes, is_complete=is_verified)
+        return LoadedBlob(files, stored, is_vouched=header is not None and header.is_vouched)
     hasher = FileHasher(files, size)
     while hasher.step():
         pass
     if hasher.digest != digest:
-        raise OSError(0, "its bytes and its hashes are damaged")
+        raise OSError(0, "its bytes do not have its digest")
     with suppress(DiskFailure):
         files.save_verified(size, header.origin if header else UNKNOWN, hasher.hashes)
-    return files, PieceHashes(layout_of(size), hasher.hashes, is_complete=True), not is_other_format
+    computed = PieceHashes(layout_of(size), hasher.hashes, is_complete=True)
+    return LoadedBlob(files, computed, was_damaged=not is_other_format)
+
+
+def revoke_verdicts(disk: Disk, root: Path, digests: Iterable[Digest]) -> None:
+    """Have `load` compute the digests of these blobs. Raises `DiskFailure`."""
+    for digest in digests:
+        directory = blob_directory(root, digest)
+        with disk.writing(), suppress(FileNotFoundError):
+            header, _ = _read_hashes(directory, 0)
+            if header is not None and header.is_vouched:
+                line = replace(header, format=_REVOKED).encode()
+                _write(_open(directory / _HASHES, os.O_WRONLY), memoryview(line), 0)
 
 
 class FileHasher:
@@ -296,6 +333,7 @@ class StoredBlob(Struct, frozen=True):
     origin: Origin
     is_verified: bool
     stored_bytes: int
+    is_vouched: bool = False
 
 
 def recover(root: Path) -> list[StoredBlob]:
@@ -332,7 +370,9 @@ def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
         raise ValueError("a partial blob of another format")
     stored = header.size if is_verified else min(header.size, data.st_blocks * 512)
     used_ns = (directory / _HASHES).stat().st_mtime_ns
-    return used_ns, StoredBlob(digest, header.size, header.origin, is_verified, stored)
+    return used_ns, StoredBlob(
+        digest, header.size, header.origin, is_verified, stored, header.is_vouched
+    )
 
 
 def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:

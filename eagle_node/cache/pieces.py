@@ -15,6 +15,10 @@ from eagle_node.cache.hashes import PieceHashes, root_of
 from eagle_node.common.layout import Layout
 from eagle_node.common.ranges import ByteRange, IntervalSet
 
+FRESH_S = 5.0
+"""A piece is fresh for so long after its write, or up to twice as long. Linux keeps written pages
+in memory for 30 s (``dirty_expire_centisecs``), so no disk has had a chance to change them."""
+
 
 class Pieces:
     """Which pieces are here, claimed and final, and their hashes. All runs are whole pieces.
@@ -32,6 +36,10 @@ class Pieces:
         self._final = hashes.known.copy() if is_verified else IntervalSet()
         """The hashes of an earlier download are not final: they may be damaged."""
         self._claimed = IntervalSet()
+        self._fresh = IntervalSet()
+        self._fresh_before = IntervalSet()
+        """What was written in the period of `FRESH_S` before that of ``_fresh``."""
+        self._fresh_period = 0
         self._waiters: dict[threading.Lock, Callable[[], bool]] = {}
         self._is_verified = is_verified
         self._is_trusted = True
@@ -53,6 +61,13 @@ class Pieces:
         """The first missing byte from ``offset`` on."""
         with self.lock:
             return self._here.end_of(offset)
+
+    def fresh_end_of(self, offset: int, now: float) -> int:
+        """The first byte from ``offset`` on that is missing, or was not written just now."""
+        with self.lock:
+            self._expire_fresh(now)
+            end = self._fresh.end_of(self._fresh_before.end_of(offset))
+            return min(end, self._here.end_of(offset))
 
     def missing(self, run: ByteRange) -> list[ByteRange]:
         """The parts of ``run`` that are not here, claimed or not."""
@@ -81,7 +96,7 @@ class Pieces:
         with self.lock:
             self._claimed.discard(run)
 
-    def add(self, run: ByteRange, hashes: bytes) -> bool:
+    def add(self, run: ByteRange, hashes: bytes, now: float) -> bool:
         """The claimed ``run`` was written. It is not added, and False, if a final hash differs."""
         with self.lock:
             if self._differs(run, hashes):
@@ -90,6 +105,8 @@ class Pieces:
             self._final.add(run)
             self._claimed.discard(run)
             self._here.add(run)
+            self._expire_fresh(now)
+            self._fresh.add(run)
             self.wake()
             return True
 
@@ -102,6 +119,13 @@ class Pieces:
                 for part in self._final.gaps(run):
                     self._hashes.known.discard(part)
             return dropped
+
+    def _expire_fresh(self, now: float) -> None:
+        period = int(now / FRESH_S)
+        if period > self._fresh_period:
+            self._fresh_before = self._fresh if period == self._fresh_period + 1 else IntervalSet()
+            self._fresh = IntervalSet()
+            self._fresh_period = period
 
     # Their hashes
 

@@ -17,6 +17,15 @@ from eagle_node.common.ranges import ByteRange, IntervalSet
 
 MIN_WINDOW = 2 << 20
 """Bytes of the smallest window."""
+MAX_LENT = 4 << 20
+"""Bytes that a cursor gives to ``sendfile`` at a time."""
+MIN_LENDING_WINDOW = 4 * MAX_LENT
+"""Bytes of the smallest window of a file from which ``sendfile`` has read."""
+_FOLIO = 2 << 20
+"""Bytes of the largest unit of the page cache. A socket refers to the pages that ``sendfile`` has
+given it, and a hole in a part of such a unit is filled with zeros, also for that socket."""
+_MAX_GROWTH = 256 << 20
+"""Bytes that a window takes at most before they arrive."""
 
 
 class Reading(enum.Enum):
@@ -25,7 +34,7 @@ class Reading(enum.Enum):
     CLIENT = enum.auto()
     """A client of this node reads. Its bytes are fetched."""
     FETCH = enum.auto()
-    """Another node waits for roots. Its bytes are fetched; in a window, uploads advance it."""
+    """Another node waits for the bytes, so they are fetched. In a window, uploads advance it."""
     UPLOAD = enum.auto()
     """A peer reads. It gets what is here or on its way, and causes no fetch."""
 
@@ -41,6 +50,10 @@ class Cursor:
         self.is_whole = is_whole
         """Whether it wants the whole blob. A client then gets the last byte once it is verified."""
         self.is_open = True
+        self.lent_stop = wanted.start
+        """Up to where ``sendfile`` may be reading for it."""
+        self.wants_roots = False
+        """Whether a task follows it segment by segment."""
 
     def __enter__(self) -> Self:
         return self
@@ -75,6 +88,8 @@ class Window:
         self._allotted = allotted
         self._max_bytes = max_bytes
         self._uploaded = IntervalSet()
+        self._lent_stop = 0
+        """Sockets may refer to the pages before this offset."""
 
     # Cursors
 
@@ -124,11 +139,31 @@ class Window:
         is_incomplete = self._pieces.end_of(cursor.offset) < cursor.stop
         return is_incomplete or (cursor.is_whole and not self._pieces.is_verified)
 
-    @property
-    def has_fetch_cursors(self) -> bool:
-        """Whether another node waits for roots."""
+    def lend(self, cursor: Cursor, now: float) -> ByteRange:
+        """The fresh bytes at a client's ``cursor`` that ``sendfile`` may read; often none.
+
+        They are not punched before the cursor has passed them. Its last byte is never lent.
+        """
+        start = cursor.offset
         with self._lock:
-            return any(each.kind is Reading.FETCH for each in self._cursors)
+            has_room = self._allotted >= min(self._size, MIN_LENDING_WINDOW)
+            if self.is_sliding or not (has_room and cursor.is_whole and cursor.is_open):
+                return ByteRange(start, start)
+            fresh_end = self._pieces.fresh_end_of(start, now)
+            stop = min(fresh_end, self.readable_end(cursor), cursor.stop - 1, start + MAX_LENT)
+            if stop > start:
+                cursor.lent_stop = stop
+                self._lent_stop = max(self._lent_stop, stop)
+            return ByteRange(start, max(start, stop))
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether a task waits for single segments. Otherwise tasks hear only of the outcome."""
+        with self._lock:
+            return self.is_sliding or any(
+                each.kind is not Reading.UPLOAD and (each.wants_roots or not each.is_whole)
+                for each in self._cursors
+            )
 
     # What is wanted
 
@@ -266,6 +301,13 @@ class Window:
         return max(0, self._max_bytes - self._allotted)
 
     @property
+    def growth_ahead(self) -> int:
+        """Bytes to take at once for a blob that is wanted whole: a stated size may be a lie."""
+        if self.is_sliding or not self._is_all_wanted:
+            return 0
+        return min(self.max_growth, max(self._allotted, MIN_LENDING_WINDOW), _MAX_GROWTH)
+
+    @property
     def can_hold_segments(self) -> bool:
         """Whether it may have room for the segments that peers wait for."""
         return not self.is_sliding or self._max_bytes >= self.segments_size
@@ -284,12 +326,18 @@ class Window:
             return found
 
     def claimable(self, wanted: ByteRange) -> ByteRange | None:
-        """The start of ``wanted``, as far as it is missing, unclaimed, and near a cursor."""
+        """The start of ``wanted``, as far as it is missing, unclaimed, and near a cursor.
+
+        It goes beyond its first segment only as far as there is space already.
+        """
         with self._lock:
-            stop = min(wanted.stop, self._layout.at(wanted.start).stop)
+            stop = self._layout.at(wanted.start).stop
             if self.is_sliding:
                 stop = min(stop, self._zones().end_of(wanted.start))
-            runs = self._pieces.unclaimed(ByteRange(wanted.start, stop))
+            else:
+                room = -self.shortfall()
+                stop = max(stop, wanted.start + room - room % self._layout.piece_size)
+            runs = self._pieces.unclaimed(ByteRange(wanted.start, min(wanted.stop, stop)))
         return runs[0] if runs and runs[0].start == wanted.start else None
 
     def shortfall(self, count: int = 0) -> int:
@@ -300,12 +348,17 @@ class Window:
         """The cache has given it ``count`` more bytes."""
         self._allotted += count
 
-    def size_without(self, count: int) -> int:
-        """Its size once it has given back as many of ``count`` bytes as it can spare."""
+    def shrink(self, count: int) -> bool:
+        """Lower its limit by as many of ``count`` bytes as it can spare. False if none."""
         pieces = self._pieces
-        if not pieces.is_trusted or (pieces.is_verified and not self.is_sliding):
-            return self._allotted
-        return min(self._allotted, max(self._allotted - count, self.segments_size, MIN_WINDOW))
+        with self._lock:
+            smallest = MIN_LENDING_WINDOW if self._lent_stop else MIN_WINDOW
+            size = max(self._allotted - count, self.segments_size, smallest)
+            is_complete = pieces.is_verified and not self.is_sliding
+            if size >= self._allotted or is_complete or not pieces.is_trusted:
+                return False
+            self.limit(size)
+            return True
 
     def limit(self, max_bytes: int) -> None:
         """It slides from now on, with at most ``max_bytes``."""
@@ -325,7 +378,8 @@ class Window:
             run = next((gap for here in self._pieces.here() for gap in kept.gaps(here)), None)
             if run is None:
                 return None
-            run = self._layout.aligned(ByteRange(run.start, min(run.stop, run.start + count)))
+            stop = self._with_lent_folios(ByteRange(run.start, run.start + count)).stop
+            run = self._layout.aligned(ByteRange(run.start, min(run.stop, stop)))
             self._pieces.claim(run)
             self._uploaded.discard(run)
             return run
@@ -368,7 +422,19 @@ class Window:
             for each in self._cursors:
                 if each.kind is Reading.UPLOAD and pieces.end_of(each.offset) > each.offset:
                     kept.add(self._layout.aligned(ByteRange(each.offset, self._size)))
-        return kept
+        for each in self._cursors:
+            kept.add(ByteRange(each.offset, each.lent_stop))
+        return IntervalSet(map(self._with_lent_folios, kept)) if self._lent_stop else kept
+
+    def _with_lent_folios(self, run: ByteRange) -> ByteRange:
+        """``run``, widened so that neither end lies within a folio that a socket may refer to."""
+        start = run.start - run.start % _FOLIO
+        last = run.stop - run.stop % _FOLIO
+        stop = run.stop + -run.stop % _FOLIO
+        return ByteRange(
+            start if start < self._lent_stop else run.start,
+            stop if last < self._lent_stop else run.stop,
+        )
 
     def _follow_uploads(self) -> None:
         if not self.is_sliding:

@@ -37,6 +37,7 @@ from eagle_node.common.accepted import (
 from eagle_node.common.budget import THREAD_BYTES, UNKNOWN_PACE, Claim, Pace, current_budget
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.net import parse_ip
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.thread_socket import ThreadSocket
 
@@ -468,6 +469,15 @@ class BodyWriter:
         else:
             with self._socket.in_use():
                 self._socket.write(data)
+
+    def send_file(self, descriptor: int, run: ByteRange) -> int:
+        """As `ThreadSocket.send_file`, for bytes before the last one. With TLS it sends none."""
+        if self._socket is None:
+            return 0
+        with self._socket.in_use():
+            count = self._socket.send_file(descriptor, run)
+        self._left -= count
+        return count
 
     def _write_encrypted(self, data: bytes) -> None:
         self._writing = asyncio.run_coroutine_threadsafe(self._response.write(data), self._loop)

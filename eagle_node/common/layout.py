@@ -87,10 +87,13 @@ class Layout:
                 each for each in touched if run.start <= each.start and each.stop <= run.stop
             )
 
+    def is_run(self, run: ByteRange) -> bool:
+        """Whether ``run`` is one or more whole pieces."""
+        return 0 <= run.start < run.stop <= self.size and self.aligned(run) == run
+
     def is_span(self, run: ByteRange) -> bool:
         """Whether ``run`` is whole pieces of one segment. Only a span has a root."""
-        is_inside = 0 <= run.start < run.stop <= self.size
-        return is_inside and self.aligned(run) == run and run.stop <= self.at(run.start).stop
+        return self.is_run(run) and run.stop <= self.at(run.start).stop
 
     def at(self, offset: int) -> Segment:
         """The segment that holds byte ``offset`` (``0 <= offset < size``)."""

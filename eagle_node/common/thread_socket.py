@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import select
 import socket
 import ssl
@@ -11,8 +12,11 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Generic, Self, TypeVar
 
+from eagle_node.common.ranges import ByteRange
+
 T = TypeVar("T")
 K = TypeVar("K", bound=Hashable)
+S = TypeVar("S", bound="ThreadSocket")
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
 _TLS_RECORD = 17 << 10
@@ -68,6 +72,11 @@ class ThreadSocket:
         return self._is_in_use
 
     @property
+    def is_closed(self) -> bool:
+        """Whether this node has closed it."""
+        return self._is_closed
+
+    @property
     def peer(self) -> tuple[object, ...] | None:
         """The socket address of the other end; None once that has reset the connection."""
         with suppress(OSError):
@@ -109,6 +118,11 @@ class ThreadSocket:
         )
         self.socket = secure
         await self._when_ready(secure.do_handshake)
+
+    def leave_tls(self) -> None:
+        """Go on with the bare TCP connection. OpenSSL reads no byte beyond a record."""
+        self.socket = socket.socket(fileno=self.socket.detach())
+        self.socket.setblocking(False)
 
     async def read(self, count: int) -> bytes:
         """Read exactly ``count`` bytes."""
@@ -188,6 +202,25 @@ class ThreadSocket:
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                 self._poll(select.POLLOUT, _POLL_S)
 
+    def send_file(self, descriptor: int, run: ByteRange) -> int:
+        """As `write` without TLS, for bytes of a file; the kernel does not copy them.
+
+        Returns their number, which is lower if the file cannot be read that way.
+        """
+        offset = run.start
+        while offset < run.stop:
+            try:
+                count = os.sendfile(self.socket.fileno(), descriptor, offset, run.stop - offset)
+            except BlockingIOError:
+                self._poll(select.POLLOUT, _POLL_S)
+                continue
+            except OSError:  # if it is the socket's, the next write fails too
+                break
+            if not count:
+                break
+            offset += count
+        return offset - run.start
+
     def _set_low_water(self, count: int) -> None:
         if count != self._low_water:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
@@ -204,13 +237,13 @@ class ThreadSocket:
             raise ConnectionAbortedError("the connection was closed")
 
 
-class IdleConnections(Generic[K]):
+class IdleConnections(Generic[K, S]):
     """Unused connections, by what they lead to. It belongs to the event loop."""
 
     def __init__(self) -> None:
-        self._idle: dict[ThreadSocket, tuple[K, asyncio.TimerHandle]] = {}
+        self._idle: dict[S, tuple[K, asyncio.TimerHandle]] = {}
 
-    def keep(self, key: K, connection: ThreadSocket) -> None:
+    def keep(self, key: K, connection: S) -> None:
         """Keep ``connection`` for a while, or close it if there are too many."""
         if len(self._idle) >= _MAX_IDLE:
             connection.abort()
@@ -218,7 +251,7 @@ class IdleConnections(Generic[K]):
         timer = asyncio.get_running_loop().call_later(_IDLE_S, self._close, connection)
         self._idle[connection] = key, timer
 
-    def take(self, key: K) -> ThreadSocket | None:
+    def take(self, key: K) -> S | None:
         """The latest connection that the other end has not closed."""
         for connection, (kept_for, timer) in reversed(list(self._idle.items())):
             if kept_for == key:
@@ -234,7 +267,7 @@ class IdleConnections(Generic[K]):
         for connection in list(self._idle):
             self._close(connection)
 
-    def _close(self, connection: ThreadSocket) -> None:
+    def _close(self, connection: S) -> None:
         _, timer = self._idle.pop(connection)
         timer.cancel()
         connection.close()

@@ -45,7 +45,7 @@ class Versions(Struct, frozen=True, array_like=True, gc=False):
         return highest if highest >= max(self.lowest, other.lowest) else None
 
 
-SPOKEN = Versions(1, 1)
+SPOKEN = Versions(1, 2)
 """Those of this node. A release speaks its own version and that of the release before it."""
 FIRST = Versions(1, 1)
 """The default in gossip. It never changes."""

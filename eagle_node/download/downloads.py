@@ -140,7 +140,7 @@ class Downloads:
         """Fetch what is wanted now. Returns whether the blob is verified, and so committed."""
         await sources.fetch()
         file = download.file
-        if file.window.wants_all or not file.missing(file.range):
+        if not file.is_verified and (file.window.wants_all or not file.missing(file.range)):
             await file.run(file.verify)
         if not file.is_verified:
             return False

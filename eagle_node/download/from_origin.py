@@ -33,6 +33,8 @@ _MAX_FOR_READERS = 8
 """Connections for the ranges of readers: as many as a client uses."""
 _MAX_CLAIM = 4 << 20
 """A reader that wants bytes of a claim waits for its connection."""
+_CLAIM_S = 0.25
+"""A fast connection claims what it gets in this time: each claim is a turn of the event loop."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
 _WINDOW_TICK_S = 0.25
@@ -236,12 +238,19 @@ class OriginFetch:
         async for _ in file.changed.changes(_WINDOW_TICK_S):
             if stream.offset >= stream.stop or not file.window.is_needed(stream.offset):
                 break
-            wanted = ByteRange(stream.offset, min(stream.stop, stream.offset + _MAX_CLAIM))
-            if (writer := await file.claim(wanted)) is not None:
+            if (writer := await file.claim(self._next_claim(file, stream))) is not None:
                 return writer
             if monotonic() > blocked_until and file.window.is_waited_for:
                 break
         return None
+
+    def _next_claim(self, file: BlobFile, stream: ResumingStream) -> ByteRange:
+        """Up to the end of a segment; further only if the blob is surely fetched to its end."""
+        start = stream.offset
+        stop = min(file.layout.at(start).stop, start + _MAX_CLAIM)
+        if self._download.requested.done() and file.window.wants_all:
+            stop = max(stop, start + stream.bytes_in(_CLAIM_S))
+        return ByteRange(start, min(stream.stop, file.layout.aligned(ByteRange(start, stop)).stop))
 
     async def _fill(self, writer: Writer, stream: ResumingStream) -> None:
         file = writer.file

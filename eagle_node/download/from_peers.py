@@ -4,6 +4,9 @@ A seeder checks the permission, and sends **roots** as it gets the blob (`roots`
 come from parents: those of the tracker's plan for a whole blob, and holders or earlier readers for
 a range. The seeder is the last parent of all.
 
+With a cluster key, each parent sends its part of a whole blob as one **stream**, with the piece
+hashes. The seeder then sends no roots, only its **verdict** at the end.
+
 A parent that fails is skipped. If the seeder fails, the next one is asked for the rest. If none is
 left, what has roots is fetched first; then the caller turns to the origin.
 """
@@ -14,7 +17,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from itertools import filterfalse
 
@@ -22,7 +25,7 @@ from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile, WrongPiece
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unreachable
-from eagle_node.common.ranges import ByteRange
+from eagle_node.common.ranges import ByteRange, joined
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.download.download import Download
 from eagle_node.download.plan import PlanFollower
@@ -30,8 +33,15 @@ from eagle_node.download.roots import RootFetch
 from eagle_node.download.seeders import MAX_HOLDERS, Peers, Torrents, find_holders
 from eagle_node.download.swarm import Swarm
 from eagle_node.download.trace import SourceUse
-from eagle_node.peer.protocol import Child, Header
-from eagle_node.peer.receiver import Disconnected, Missing, Transfer
+from eagle_node.peer.protocol import HEARTBEAT_S, MAX_RUNS, Child, Header
+from eagle_node.peer.receiver import (
+    DamagedPiece,
+    Disconnected,
+    Missing,
+    NeedsRoots,
+    Transfer,
+    TransferTerms,
+)
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
 log = logging.getLogger(__name__)
@@ -121,6 +131,7 @@ class PeerSource:
             file = self._download.file
             if len(file.layout.segments) <= 1:  # a small blob needs no plan
                 await _Stripes(self._swarm, tasks, roots).fetch()
+                await roots.wait_verdict()
                 return
             torrents = self._torrents_for(header)
             if torrents is not None:
@@ -133,6 +144,8 @@ class PeerSource:
             if torrents is not None:
                 await self._fetch_torrent(torrents, roots, plan)
             await _Stripes(self._swarm, tasks, roots, plan=plan).fetch()
+            if not file.missing(file.range) and (verdict := await roots.wait_verdict()):
+                await file.run(file.accept_verdict, verdict)
 
     def _torrents_for(self, header: Header) -> Torrents | None:
         """BitTorrent fills only an empty file, from a seeder that runs it too."""
@@ -217,10 +230,12 @@ class _Stripes:
         self._holders = holders
         self._receiving: dict[_Stripe, asyncio.Task[None]] = {}
         self._reconnected: set[PeerAddress] = set()
+        self._verifying: set[PeerAddress] = set()
+        """The parents that have sent a wrong piece, and now verify each one before it leaves."""
 
     async def fetch(self) -> None:
         """Fetch until nothing of it is wanted and missing. Raises as `PeerSource.fetch` does."""
-        async for _ in self._file.changed.changes():
+        async for _ in self._file.changed.changes(HEARTBEAT_S):
             if self._swarm.next_wanted(self._run) is not None:
                 if self._plan is not None and self._roots.answer is not None:
                     self._plan.seeder = self._roots.answer.header.node.node_id
@@ -271,9 +286,12 @@ class _Stripes:
         is_unreachable = isinstance(error, Unreachable)
         log.log(logging.WARNING if is_wrong else logging.INFO, "%s: %s", self._file.digest, error)
         self._trace.note_change(str(error))
-        peers.metrics.fallbacks.labels("parent").inc()
         if is_wrong:
             peers.metrics.piece_hash_failures.inc()
+        if isinstance(error, DamagedPiece):
+            self._verifying.add(parent)
+            return
+        peers.metrics.fallbacks.labels("parent").inc()
         if is_unreachable:
             peers.tracker.report_unreachable(parent.node_id)
         if self._plan is not None and not isinstance(error, Missing):
@@ -284,25 +302,51 @@ class _Stripes:
     # One stripe
 
     async def _receive(self, stripe: _Stripe) -> None:
-        file = self._file
-        child = None
-        if self._plan is not None:
-            child = Child(self._peers.own_node.node_id, stripe.index, stripe.count)
-        is_alive = partial(self._roots.is_living_seeder, stripe.parent)
+        parent = stripe.parent
+        is_alive = partial(self._roots.is_living_seeder, parent)
         transfer = self._peers.receiver.transfer(
-            stripe.parent.address, file, child, is_alive=is_alive
+            parent.address, self._file, self._terms(stripe), is_alive=is_alive
         )
         try:
-            with self._trace.receiving(stripe.parent, transfer, stripe.index):
+            with self._trace.receiving(parent, transfer, stripe.index):
                 async with transfer:
-                    async for _ in file.changed.changes(_WINDOW_TICK_S):
-                        await self._request_more(transfer, stripe)
-                        if not transfer.pending() and self._swarm.next_wanted(self._run) is None:
-                            return
+                    await self._stream(transfer, stripe)
+                    await self._request_spans(transfer, stripe)
         except DiskFailure:
             raise
         except (Unavailable, WrongPiece) as error:
-            self._parent_failed(stripe.parent, error)
+            self._parent_failed(parent, error)
+
+    def _terms(self, stripe: _Stripe) -> TransferTerms:
+        accepts_unverified = stripe.parent not in self._verifying
+        if self._plan is None:
+            return TransferTerms(accepts_unverified=accepts_unverified)
+        return TransferTerms(
+            child=Child(self._peers.own_node.node_id, stripe.index, stripe.count),
+            batch_ms=self._plan.batch_ms,
+            accepts_unverified=accepts_unverified,
+        )
+
+    async def _stream(self, transfer: Transfer, stripe: _Stripe) -> None:
+        """Receive the stripe by streams, until the blob is here or that is not possible."""
+        file = self._file
+        roots = self._roots
+        with suppress(NeedsRoots):
+            while roots.is_streaming and not file.window.is_sliding:
+                seen = file.changed.version
+                if self._swarm.next_wanted(None) is None:
+                    return
+                if runs := joined(self._needed(stripe))[:MAX_RUNS]:
+                    await transfer.stream(runs, self._swarm.request.origins, roots.is_at_seeder)
+                else:
+                    await file.changed.wait(seen, _WINDOW_TICK_S)
+        roots.stop_streaming()
+
+    async def _request_spans(self, transfer: Transfer, stripe: _Stripe) -> None:
+        async for _ in self._file.changed.changes(_WINDOW_TICK_S):
+            await self._request_more(transfer, stripe)
+            if not transfer.pending() and self._swarm.next_wanted(self._run) is None:
+                return
 
     async def _request_more(self, transfer: Transfer, stripe: _Stripe) -> None:
         if transfer.pending() >= self._peers.window:

@@ -89,6 +89,8 @@ class DownloadManager:
         """The blob's file, as soon as the permission and the size are known."""
         digest = request.blob.digest
         await self.cache.look_outside(digest)
+        if request.blob.url_path:  # the clients of hubs and web servers check no digest
+            await self.cache.prove(digest)
         is_new = not (self.cache.has_any(digest) or digest in self.downloads)
         needs_size = request.may_use_peers and not self._trust.believes_nodes
         if is_new and request.is_whole and not needs_size:

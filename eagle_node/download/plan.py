@@ -32,9 +32,11 @@ class PlanFollower:
         self._own_node = own_node
         self._file = file
         self.seeder = ""
-        """The id of the node that sends the roots."""
+        """The id of the node that has answered the call for the blob."""
         self.stripes: Sequence[Sequence[PeerAddress]] = ()
         """By stripe: the parent, then fallbacks. Empty while the first plan is waited for."""
+        self.batch_ms = 0
+        """That of the latest `Plan`."""
         self._revision = ""
         self._stalled: dict[NodeId, float] = {}
         self._unreachable: dict[NodeId, float] = {}
@@ -83,6 +85,7 @@ class PlanFollower:
             parents = sorted({str(peers[0].address) for peers in self.stripes if peers})
             log.debug("%s: parents: %s", self._file.digest, ", ".join(parents) or "nobody")
         self._revision = plan.revision
+        self.batch_ms = plan.batch_ms
         self._file.changed.notify()
 
     def _apply_none(self) -> None:

@@ -1,5 +1,7 @@
 """Sends a blob to a client. A thread reads, verifies and writes; the task starts downloads.
 
+Pieces that were verified and written just now go by ``sendfile``, if the caller offers that.
+
 Runtimes do not fall back after a 200. So the response goes on if a piece is damaged, if the disk
 fails, or if untrusted nodes have sent wrong bytes.
 
@@ -17,8 +19,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Self
 
+from msgspec import Struct
+
 from eagle_node.cache.blob_file import BlobFile
-from eagle_node.cache.window import Cursor, Reading
+from eagle_node.cache.window import MAX_LENT, Cursor, Reading
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
@@ -30,11 +34,20 @@ from eagle_node.registry.responses import RequestedRange, chunks_of
 log = logging.getLogger(__name__)
 KEEPALIVE_S = 20.0
 _KEEPALIVE_BYTES = 4096
-"""They last for 22 hours."""
+"""Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
+_COLLECT_S = 0.1
+"""Pieces collect so long for a client that has all the earlier ones. No other host waits for it."""
 _MAX_FRUITLESS = 8
 """Downloads that may end in a row without a byte for the client."""
 Write = Callable[[memoryview, Source], None]
 """Sends bytes that came from this source to the client. It blocks, and may raise `OSError`."""
+SendFile = Callable[[int, ByteRange, Source], int]
+"""As `Write`, for bytes of a file descriptor. It returns how many it could read."""
+
+
+class _Client(Struct, frozen=True):
+    write: Write
+    send_file: SendFile | None
 
 
 class BlobReader:
@@ -118,12 +131,15 @@ class BlobReader:
                 download.finished.result()
                 return
 
-    async def send(self, wanted: ByteRange, write: Write) -> None:
-        """Send a range. Of the whole blob, the last byte is sent after the digest is verified.
+    async def send(
+        self, wanted: ByteRange, write: Write, send_file: SendFile | None = None
+    ) -> None:
+        """Send a range. Of the whole blob, the last byte is sent once the blob is verified.
 
         If the file has to be replaced by a window in the middle, the rest is sent as a range.
         Raises `EagleError`, or what ``write`` raises.
         """
+        client = _Client(write, send_file)
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file
@@ -136,7 +152,7 @@ class BlobReader:
             )
             try:
                 with cursor:
-                    await self._send_from(file, cursor, write)
+                    await self._send_from(file, cursor, client)
                 return
             except EagleError as error:
                 offset = await start_thread(self._final_offset, cursor)
@@ -144,7 +160,7 @@ class BlobReader:
                 await self._blob.reopen(error, has_served=has_served)
                 self._is_hit = False
 
-    async def _send_from(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
+    async def _send_from(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         fruitless = 0
         while cursor.unread.length:
             needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
@@ -152,30 +168,46 @@ class BlobReader:
             if needs_download:
                 download = self._blob.download(is_for_this_host=cursor.is_whole)
             before = cursor.offset
-            await file.run(self._copy, file, cursor, write)
+            await file.run(self._copy, file, cursor, client)
             if not cursor.unread.length:
                 return
             if download is not None and download.finished.done():
                 download.finished.result()
                 fruitless = 0 if cursor.offset > before else fruitless + 1
             elif not file.pieces.is_trusted and file.window.is_downloading:
-                await self._keep_alive(file, cursor, write)
+                await self._keep_alive(file, cursor, client.write)
             if fruitless > _MAX_FRUITLESS:
                 raise Unavailable(
                     f"the piece at {cursor.offset} of {file.digest} cannot be repaired"
                 )
 
-    def _copy(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
+    def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         """Send what is here or arrives in time; blocks."""
-        buffer = memoryview(bytearray(file.buffer_size(cursor.unread)))
-        while data := file.read(cursor, buffer, self._keepalive_s):
-            self._write(file, cursor, write, data, "cache" if self._is_hit else file.source)
+        buffer = memoryview(b"")
+        while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
+            if not self._send_fresh(file, cursor, client.send_file):
+                if len(buffer) < (size := file.buffer_size(ready)):
+                    buffer = memoryview(bytearray(size))
+                data = file.read(cursor, buffer, 0.0)
+                source = "cache" if self._is_hit else file.source
+                self._write(file, cursor, client.write, data, source)
+            if cursor.offset >= ready.stop and not file.window.is_sliding:
+                file.wait_readable(cursor, _COLLECT_S, min(MAX_LENT, cursor.unread.length - 1))
+
+    def _send_fresh(self, file: BlobFile, cursor: Cursor, send_file: SendFile | None) -> bool:
+        """Returns whether it has sent any bytes. A cache hit is always verified."""
+        if send_file is None or self._is_hit:
+            return False
+        with self._writing:
+            count = file.send_fresh(cursor, lambda number, run: send_file(number, run, file.source))
+            file.window.advance(cursor, count)
+        return count > 0
 
     def _write(
         self, file: BlobFile, cursor: Cursor, write: Write, data: memoryview, source: Source
     ) -> None:
         with self._writing:
-            if cursor.is_open:
+            if data and cursor.is_open:
                 write(data, source)
                 file.window.advance(cursor, len(data))
 

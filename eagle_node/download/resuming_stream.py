@@ -95,6 +95,11 @@ class ResumingStream:
             return self.stop
         return min(self.stop, self.offset + int(self._received / age_s * seconds))
 
+    def bytes_in(self, seconds: float) -> int:
+        """What it gets in that time at its rate so far; at most twice what it has got."""
+        age_s = monotonic() - self._made_at
+        return int(self._received * seconds / max(age_s, seconds / 2))
+
     async def copy(
         self,
         count: int,

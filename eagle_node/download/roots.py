@@ -1,5 +1,8 @@
 """Gets the roots for one fetch: calls a seeder, and the next one if that fails or stalls.
 
+With a cluster key, a whole blob comes as a stream and needs no roots. The seeder then tells how far
+it has come, and ends with its verdict.
+
 The node that answers is also the last parent of the fetch. If it fails as that, it is called
 again, which makes a seeder fetch what it has lost.
 """
@@ -35,6 +38,7 @@ from eagle_node.peer.protocol import (
     Heartbeat,
     Referral,
     Roots,
+    Verdict,
 )
 from eagle_node.peer.receiver import MIN_PROGRESS, Missing
 from eagle_node.tracker.messages import PeerAddress
@@ -47,6 +51,10 @@ _UNTRUSTED_TIMEOUTS = 5
 _FORMER_SEEDER_S = 2.0
 """How long a former seeder may send nothing new. It may be waiting for its successor."""
 _TICK_S = 0.25
+_MIN_VOUCHED = 1 << 20
+"""A smaller blob is hashed in less time than the wait for a verdict takes."""
+_DIGEST_RATE = 500_000_000
+"""Bytes/s at which a node can compute the digest itself. It waits no longer for a verdict."""
 
 
 class Answer(Struct, frozen=True):
@@ -78,6 +86,12 @@ class RootFetch:
         """Why no node is left to ask."""
         self._strikes = 0
         self._received_at_strike = 0
+        self._may_stream = run is None and swarm.peers.can_stream
+        self.is_streaming = False
+        """Whether the bytes come by streams, so that no roots are asked for."""
+        self._available = 0
+        """While it is streaming: a seeder has had the bytes before this offset."""
+        self._verdict: bytes | None = None
 
     async def first_answer(self) -> Answer:
         """Ask, and wait until a header has opened the file. Raises `Unavailable` if none comes."""
@@ -96,6 +110,28 @@ class RootFetch:
         """Wait until a node has sent all roots and has all bytes, or none is left to ask."""
         if self._asking is not None:
             await asyncio.wait([self._asking])
+
+    async def wait_verdict(self) -> bytes | None:
+        """The seeder's verdict on a blob that has arrived; None if it does not come soon.
+
+        It also lets the call end, so that its connection serves the next one.
+        """
+        if self._asking is not None and not self._asking.done():
+            timeout_s = _TICK_S + self._download.file.size / _DIGEST_RATE
+            await asyncio.wait([self._asking], timeout=timeout_s)
+        return self._verdict
+
+    def is_at_seeder(self, offset: int) -> bool:
+        """Whether a seeder has had the byte at ``offset``. Threads may call it."""
+        piece = ByteRange(offset, self._download.file.size)
+        return offset < self._available or self._swarm.root_at(piece) is not None
+
+    def stop_streaming(self) -> None:
+        """Ask for the roots of the rest."""
+        self._may_stream = False
+        if self.is_streaming:
+            self.is_streaming = False
+            self._ask()
 
     def ask_if_stuck(self, *, lacks_parent: bool) -> None:
         """Ask if a parent or the next root is missing. Raises `Unavailable` if no node is left."""
@@ -131,7 +167,11 @@ class RootFetch:
 
     def _lacks_root(self) -> bool:
         wanted = self._swarm.next_wanted(self._run)
-        return wanted is not None and self._swarm.root_at(wanted) is None
+        if wanted is None:
+            return False
+        if self.is_streaming:
+            return wanted.start >= self._available
+        return self._swarm.root_at(wanted) is None
 
     def _ask(self) -> asyncio.Task[None]:
         if self._asking is not None:
@@ -143,7 +183,7 @@ class RootFetch:
     async def _ask_in_turn(self) -> None:
         """Ask one node after the other, until one has sent all roots."""
         swarm = self._swarm
-        while True:
+        while not self._has_arrived():
             try:
                 source = await swarm.seeders.next(may_use_holders=swarm.may_use_holders)
             except Unavailable as error:
@@ -158,6 +198,12 @@ class RootFetch:
                 self.answer = None
                 self._raise_if_final(source, error)
                 self._give_up(source, error)
+
+    def _has_arrived(self) -> bool:
+        """Whether only a verdict is missing. No other seeder should fetch the blob for that."""
+        download = self._download
+        is_whole = self._run is None and download.has_begun and download.received > 0
+        return is_whole and not download.file.missing(download.file.range)
 
     def _raise_if_final(self, source: RootSource, error: EagleError) -> None:
         """Raise if no other node would help."""
@@ -213,20 +259,32 @@ class RootFetch:
                         return False
                     case Header() if not has_header:
                         has_header = True
-                        swarm.peers.client.refusals.served(swarm.request.question, reply.age_s)
-                        await swarm.begin(source, reply)
-                        self.answer = Answer(source, reply)
-                        self._download.trace.seeder = reply.node
-                        self._download.notify()
+                        await self._begin(source, reply)
                         patience.renew()
                     case Roots() if has_header:
                         if swarm.add_roots(reply.roots):
                             patience.renew()
+                    case Verdict() if has_header and self.is_streaming:
+                        self._verdict = reply.root
+                        self._available = self._download.file.size
                     case Heartbeat():
+                        self._available = max(self._available, reply.available)
                         patience.note_heartbeat(reply)
         if not has_header or self._lacks_root():
             raise Unavailable("it has not sent all roots")
         return True
+
+    async def _begin(self, source: RootSource, header: Header) -> None:
+        swarm = self._swarm
+        swarm.peers.client.refusals.served(swarm.request.question, header.age_s)
+        await swarm.begin(source, header)
+        self.is_streaming = header.is_streamed and self._may_stream
+        checks_digest = not swarm.request.blob.url_path  # as runtimes do, unlike clients of hubs
+        if self.is_streaming and checks_digest and header.size >= _MIN_VOUCHED:
+            self._download.file.expect_verdict()
+        self.answer = Answer(source, header)
+        self._download.trace.seeder = header.node
+        self._download.notify()
 
     def _call(self, source: RootSource) -> FetchCall:
         swarm = self._swarm
@@ -239,6 +297,8 @@ class RootFetch:
             accepts_referral=swarm.may_use_holders and swarm.seeders.accepts_referral,
             accepts_untrusted=not swarm.trusts(source),
             only_cached=source.is_holder,
+            accepts_stream=self._may_stream,
+            accepts_body=self._run is None,
         )
 
     def _start(self) -> int:

@@ -87,6 +87,11 @@ class Peers(Struct, frozen=True, kw_only=True):
     election_s: float = ELECTION_S
     admission: Admission = field(default_factory=Admission)
 
+    @property
+    def can_stream(self) -> bool:
+        """Whether whole blobs can come without roots. BitTorrent needs them."""
+        return self.receiver.can_stream and self.torrents is None
+
     def owners(self, blob: BlobRef) -> list[Address]:
         """All seeders that may fetch ``blob`` for this node, in the order to ask them."""
         owners = self.own_node.owners(blob.owner_key or blob.digest)

@@ -7,6 +7,7 @@ get its bytes only once the digest is right. So untrusted nodes serve only clien
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec import Struct
 
@@ -15,6 +16,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import is_signed
+from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.seeders import NotShared, Peers, RootSource, Seeders
 from eagle_node.peer.protocol import Header, Root
@@ -111,15 +113,33 @@ class Swarm:
         )
 
     async def begin(self, source: RootSource, header: Header) -> None:
-        """Open the file for the roots of ``source``. Raises `Unavailable` if they are of no use."""
+        """Open the file for the answer of ``source``. Raises `Unavailable` if that is of no use."""
+        body = header.body
+        if body and (len(body) != header.size or digest_of(body) != self.download.digest):
+            raise Unavailable(f"{source} has sent bytes with another digest")
         if self.trusts(source):
             await self.download.begin(header.size, header.age_s)
         else:
             await self._begin_untrusted(source, header.size)
         self.download.file.source = "peers"
         self.download.file.has_used_peers = True
+        if body:
+            await self._store_body(header)
         skipped = self._skipped.items()
         self._skipped = {peer: each for peer, each in skipped if not each.has_only_lacked_pieces}
+
+    async def _store_body(self, header: Header) -> None:
+        """Write the bytes that have come with the header. Their digest is right."""
+        file = self.download.file
+        traffic = self.peers.receiver.traffic
+        traffic.count_received(file.digest, header.node.address, file.size)
+        self.download.trace.note_peer_bytes(header.node, file.size)
+        await traffic.download.take(file.size)
+        for run in file.missing(file.range):
+            if (writer := await file.claim(run)) is not None:
+                with writer:
+                    data = memoryview(header.body)[run.start : writer.run.stop]
+                    await file.run(partial(writer.write, data, is_from_origin=True))
 
     async def _begin_untrusted(self, source: RootSource, size: int) -> None:
         """Size and permission come from the origin."""

@@ -55,7 +55,7 @@ class Trace:
         self.is_for_this_host = False
         """Whether a client or a preheat job here wants the whole blob, not only other nodes."""
         self.seeder: PeerAddress | None = None
-        """The node that has sent roots last."""
+        """The node that has answered the call for the blob last."""
         self.parent: PeerAddress | None = None
         """The latest parent of the first stripe; None if the origin is the source."""
         self.uses_origin = False
@@ -90,9 +90,16 @@ class Trace:
             yield
         finally:
             del self._transfers[transfer]
-            if transfer.received and (parent in self._ended or len(self._ended) < _MAX_PEERS):
-                use = SourceUse(transfer.received, started_at, monotonic())
-                self._ended[parent] = use.plus(self._ended.get(parent))
+            self._note_use(parent, SourceUse(transfer.received, started_at, monotonic()))
+
+    def note_peer_bytes(self, peer: PeerAddress, count: int) -> None:
+        """``peer`` has sent the whole blob with its answer, without a transfer."""
+        self.parent = peer
+        self._note_use(peer, SourceUse(count, self.started_at, monotonic()))
+
+    def _note_use(self, peer: PeerAddress, use: SourceUse) -> None:
+        if use.bytes and (peer in self._ended or len(self._ended) < _MAX_PEERS):
+            self._ended[peer] = use.plus(self._ended.get(peer))
 
     def transfers(self) -> list[tuple[PeerAddress, Transfer]]:
         """The transfers at this moment, with their parents."""

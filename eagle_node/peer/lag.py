@@ -20,7 +20,7 @@ from eagle_node.common.layout import segment_runs
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import NodeId
-from eagle_node.peer.protocol import Child, TransferRequest
+from eagle_node.peer.protocol import Child, Request
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import LagReport
 
@@ -93,7 +93,7 @@ class UploadWatch:
         self._watched: tuple[BlobFile, Child] | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def follow(self, request: TransferRequest, files: Sequence[BlobFile]) -> None:
+    def follow(self, request: Request, files: Sequence[BlobFile]) -> None:
         """An upload begins or continues. It is watched if the blob is still arriving here."""
         file = next((each for each in files if each.window.is_downloading), None)
         if self._watched == (file, request.child):
@@ -121,10 +121,7 @@ class UploadWatch:
             parent=reporter.node_id, child=child.node_id, digest=file.digest, size=file.size
         )
         detector = None
-        async for _ in file.changed.changes():
-            if not file.window.is_downloading:
-                self._watched = None
-                return
+        while file.window.is_downloading:
             position = self._position
             arrived = position.sent + _backlog(file, child, position.offset)
             if detector is None:
@@ -133,6 +130,8 @@ class UploadWatch:
                 log.debug("%s: node %s falls behind", file.digest, child.node_id)
                 with suppress(Unavailable):  # the client logs it, and a later report follows
                     await reporter.tracker.report_lag(report)
+            await asyncio.sleep(_MIN_INTERVAL_S)
+        self._watched = None
 
 
 def _backlog(file: BlobFile, child: Child, offset: int) -> int:

@@ -8,7 +8,7 @@ tracker have their own messages. This file has the two protocols of the data pat
 and one `Reply` per line. A second without a reply is filled with a `Heartbeat`. An `Error` is the
 last line. Unknown fields and unknown replies are skipped.
 
-    FetchCall     Header, then Roots until all are sent; or a Referral
+    FetchCall     Header, Roots unless it is streamed, and at last a Verdict; or a Referral
     PrefetchCall  nothing, so that it does not reveal what is cached
     ManifestCall  ManifestReply
     HubCall       ManifestReply
@@ -19,13 +19,21 @@ last line. Unknown fields and unknown replies are skipped.
 Every node answers a `FetchCall` for the blobs that it has whole, and a `SeedCall` if it runs
 BitTorrent.
 
-**Transfers** carry the bytes, from any node to any other. They need no permission: as with an
-info-hash, who knows the root of a span gets it (`cache.hashes`). After the preface the receiver
-sends `TransferRequest`s, several at a time. The sender answers each in order with frames: a `Frame`
-byte, a length of 32 bits, and so many bytes. Short frames of unknown kinds are skipped.
+**Transfers** carry the bytes, from any node to any other. After the preface the receiver sends
+requests. The sender answers each in order with frames: a `Frame` byte, a length of 32 bits, and so
+many bytes. Short frames of unknown kinds are skipped. A reply ends with the last wanted byte, or
+with ``MISSING``. With a cluster key, version 2 sends each frame as a large record (`records`).
 
-    WAITING*  HASHES  (WAITING | DATA)*     the reply ends with the last wanted byte
-    ...       MISSING                       or here
+A `StreamRequest` asks for all that a parent is to send of a blob. It needs records, so both ends
+are members. The hashes are the seeder's, passed on unchanged; its `Verdict` proves them at the end.
+
+    (WAITING | PIECES)*     or NEEDS_ROOT
+
+A `TransferRequest` asks for one span, and several are sent at a time. It serves ranges, windows,
+clusters without a key, and version 1. It needs no permission: as with an info-hash, who knows the
+root of a span gets it (`cache.hashes`). The receiver checks the hashes against that root.
+
+    WAITING*  HASHES  (WAITING | DATA)*
 
 Not goals: compression, and choking. The tracker's plan decides who sends to whom.
 """
@@ -61,7 +69,9 @@ from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
 from eagle_node.tracker.messages import (
     MAX_PEERS,
+    BatchTime,
     CheckedDigest,
+    CheckedNodeId,
     NodeInfo,
     OptionalPort,
     PeerAddress,
@@ -76,6 +86,8 @@ MAX_REPLY = 2 * MAX_MANIFEST
 """Bytes of a reply's line."""
 MAX_ROOTS = 256
 """Roots in one reply."""
+MAX_BODY = 64 << 10
+"""Bytes of the largest blob that a `Header` carries. JSON makes them a third more."""
 MAX_PREFETCHED = 256
 """Blobs in one `PrefetchCall`."""
 MAX_REPORTED = 8
@@ -146,6 +158,10 @@ class FetchCall(Call, frozen=True, kw_only=True):
     """The caller serves no byte before the digest. So it takes roots of untrusted bytes too."""
     only_cached: bool = False
     """The node is asked as a holder: it answers only if it has the whole blob."""
+    accepts_stream: bool = False
+    """The caller can do without roots, because it sends a `StreamRequest`."""
+    accepts_body: bool = False
+    """The caller takes a small blob from the `Header`."""
 
 
 class PrefetchBlob(Struct, frozen=True):
@@ -227,9 +243,11 @@ class Heartbeat(Reply, frozen=True, kw_only=True):
     """It waits for a slow origin, or behind other downloads that make progress."""
     is_late: bool = False
     """The seeder is short of CPU, so all that it does takes longer."""
+    available: Size = 0
+    """In place of roots: the seeder has had the wanted bytes before this offset."""
 
 
-@from_anybody("size", "node", "grpc_port", "peers")
+@from_anybody("size", "node", "grpc_port", "peers", "body")
 class Header(Reply, frozen=True, kw_only=True):
     """The client may read the blob."""
 
@@ -242,6 +260,10 @@ class Header(Reply, frozen=True, kw_only=True):
     """Where it answers ``GetMetaInfo``; 0 unless it runs BitTorrent."""
     peers: Peers = ()
     """For a range: nodes that have asked for it before, and should be asked first."""
+    is_streamed: bool = False
+    """No roots follow."""
+    body: Annotated[bytes, Meta(max_length=MAX_BODY)] = b""
+    """The whole blob, if it is small. The caller checks its digest."""
 
 
 @from_anybody("start", "stop", "hash")
@@ -263,6 +285,12 @@ class Roots(Reply, frozen=True, kw_only=True):
     """More spans can be transferred."""
 
     roots: Annotated[tuple[Root, ...], Meta(max_length=MAX_ROOTS)]
+
+
+class Verdict(Reply, frozen=True, kw_only=True):
+    """The blob whose piece hashes have this root has the digest. It ends a streamed call."""
+
+    root: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 @from_anybody("holders")
@@ -357,7 +385,17 @@ class _Kind(Struct):
 
 _REPLIES: dict[str, type[Reply]] = {
     each.__name__: each
-    for each in (Heartbeat, Header, Roots, Referral, Permission, ManifestReply, Resolved, Error)
+    for each in (
+        Heartbeat,
+        Header,
+        Roots,
+        Verdict,
+        Referral,
+        Permission,
+        ManifestReply,
+        Resolved,
+        Error,
+    )
 }
 
 
@@ -398,26 +436,62 @@ class Frame(enum.IntEnum):
     """Empty. The next piece is on its way to the sender."""
     MISSING = ord("M")
     """The sender does not send the rest; a short text says why."""
+    PIECES = ord("P")
+    """In a stream: the next wanted pieces, whole, and then their hashes."""
+    NEEDS_ROOT = ord("N")
+    """Empty. The sender has the blob from another origin, so it answers only `TransferRequest`s."""
+    REQUEST = ord("R")
+    """A `TransferRequest`, on a connection with records. On others it has no frame."""
+    STREAM = ord("S")
+    """A `StreamRequest`, as JSON."""
 
 
 FRAME_HEAD = struct.Struct("!BI")
 """Kind and length."""
 WAITING_S = 0.5
 """A sender that waits says so at this interval."""
+MAX_FRAME = (1 << 20) + (2 << 10)
+"""Bytes of a frame's payload: a MiB of the smallest pieces, and their hashes."""
+MAX_REQUEST = 64 << 10
+"""The same for a request."""
+MAX_RUNS = 256
+"""Runs in one `StreamRequest`."""
+MAX_ORIGIN_NAMES = 8
 
 
 class Child(Struct, frozen=True):
     """A receiver that follows a plan. It wants every ``stripes``-th segment from ``stripe`` on."""
 
-    node_id: NodeId
-    stripe: int
-    stripes: int
+    node_id: CheckedNodeId
+    stripe: Annotated[int, Meta(ge=0, le=255)]
+    stripes: Annotated[int, Meta(ge=1, le=255)]
+
+
+class StreamRequest(Struct, frozen=True, kw_only=True):
+    """Asks for ``runs`` of whole pieces, each a start and a stop, as they arrive at the sender."""
+
+    digest: CheckedDigest
+    size: Size
+    origins: Annotated[tuple[str, ...], Meta(max_length=MAX_ORIGIN_NAMES)]
+    """Names of the origin that has permitted the read. Only bytes from there are sent."""
+    runs: Annotated[tuple[tuple[Size, Size], ...], Meta(min_length=1, max_length=MAX_RUNS)]
+    child: Child | None = None
+    """The sender reports a child that falls behind (`peer.lag`)."""
+    batch_ms: BatchTime = 0
+    """A frame should have no more pieces than pass in this time; 0: the sender chooses."""
+    accepts_unverified: bool = False
+    """The sender does not verify what it reads. After a wrong piece the receiver asks without."""
+
+    @property
+    def wanted(self) -> ByteRange:
+        """The first run."""
+        return ByteRange(*self.runs[0])
 
 
 class TransferRequest(Struct, frozen=True, kw_only=True):
     """Asks for the ``wanted`` pieces of a span."""
 
-    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBB16x")
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBBB?14x")
     """The last bytes are for new fields, whose default is zero. Its size never changes."""
     digest: Digest
     size: int
@@ -426,7 +500,9 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     wanted: ByteRange
     has_hashes: bool = False
     child: Child | None = None
-    """The sender reports a child that falls behind (`peer.lag`). None has 0 stripes on the wire."""
+    """With the next two as in `StreamRequest`. None has 0 stripes on the wire."""
+    batch_ms: int = 0
+    accepts_unverified: bool = False
     versions: Versions = SPOKEN
 
     def encode(self) -> bytes:
@@ -438,12 +514,13 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
         if self.child is not None:
             child = bytes.fromhex(self.child.node_id), self.child.stripe, self.child.stripes
         versions = self.versions.lowest, self.versions.highest
-        return self.LAYOUT.pack(*versions, self.has_hashes, *blob, *span, *wanted, *child)
+        options = self.batch_ms, self.accepts_unverified
+        return self.LAYOUT.pack(*versions, self.has_hashes, *blob, *span, *wanted, *child, *options)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
-        *fields, node_id, stripe, stripes = cls.LAYOUT.unpack(data)
+        *fields, node_id, stripe, stripes, batch_ms, accepts_unverified = cls.LAYOUT.unpack(data)
         lowest, highest, has_hashes, digest, size, *span, start, stop = fields
         return cls(
             digest=Digest(f"sha256:{digest.hex()}"),
@@ -452,5 +529,22 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
             wanted=ByteRange(start, stop),
             has_hashes=has_hashes,
             child=Child(NodeId(node_id.hex()), stripe, stripes) if stripes else None,
+            batch_ms=batch_ms,
+            accepts_unverified=accepts_unverified,
             versions=Versions(lowest, highest),
         )
+
+
+Request = StreamRequest | TransferRequest
+
+
+def decode_request(kind: int, payload: bytes) -> Request:
+    """The request in a frame. Raises `Malformed`."""
+    if kind == Frame.REQUEST and len(payload) == TransferRequest.LAYOUT.size:
+        return TransferRequest.decode(payload)
+    if kind != Frame.STREAM:
+        raise Malformed("the frame is no request")
+    try:
+        return json.decode(payload, StreamRequest)
+    except ValueError as error:
+        raise Malformed(str(error)) from error

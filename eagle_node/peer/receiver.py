@@ -1,8 +1,10 @@
 """Fetches pieces from a peer. One thread receives, verifies and writes the same buffer.
 
-Requests are pipelined, so segments follow each other without a gap. The thread also judges the
-peer. Only the time in which it waits for the network counts, so a slow disk, a download limit or a
-busy event loop is never the peer's fault.
+A stream is one request, and its thread returns to the event loop only for more space in the cache.
+Requests for spans are pipelined, so they follow each other without a gap.
+
+The thread also judges the peer. Only the time in which it waits for the network counts, so a slow
+disk, a download limit or a busy event loop is never the peer's fault.
 """
 
 from __future__ import annotations
@@ -10,13 +12,15 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Self
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
-from eagle_node.cache.hashes import root_of, slots_of
+from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
 from eagle_node.common import patience
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
@@ -24,11 +28,23 @@ from eagle_node.common.net import Address, error_text, limit_receive_buffer
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.text import printable
-from eagle_node.common.thread_socket import IdleConnections, ThreadSocket
+from eagle_node.common.thread_socket import IdleConnections
 from eagle_node.common.threads import start_thread
+from eagle_node.common.values import Origin
 from eagle_node.peer.liveness import MAX_SILENCE_S
 from eagle_node.peer.paths import Paths
-from eagle_node.peer.protocol import FRAME_HEAD, Child, Frame, Root, TransferRequest
+from eagle_node.peer.protocol import (
+    FRAME_HEAD,
+    MAX_FRAME,
+    MAX_ORIGIN_NAMES,
+    Child,
+    Frame,
+    Request,
+    Root,
+    StreamRequest,
+    TransferRequest,
+)
+from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
@@ -47,10 +63,8 @@ _MAX_TEXT = 1000
 _KNOWN_FRAMES = frozenset(Frame)
 _MAX_SKIPPED = 16
 """Frames of unknown kinds in one reply."""
-_BATCHES = 256
-"""A batch is 1/N of the blob: each hop of a chain waits for one batch, but each costs CPU time."""
-_BATCH_S = (0.01, 0.045)
-"""Bounds of the time in which a batch arrives, unless one piece takes longer."""
+_LONG_FRAMES = frozenset({Frame.HASHES, Frame.DATA, Frame.PIECES})
+"""Others have at most `_MAX_TEXT` bytes."""
 
 
 class Missing(Unavailable):
@@ -61,8 +75,28 @@ class Disconnected(Unavailable):
     """The peer is alive, but has ended the connection."""
 
 
+class NeedsRoots(Exception):
+    """A stream is not possible, but requests for spans are. That is nobody's fault."""
+
+
+class DamagedPiece(WrongPiece):
+    """The peer has sent a wrong piece that it has not verified. Its disk may have changed it."""
+
+
+class TransferTerms(Struct, frozen=True, kw_only=True):
+    """What all requests of one transfer say. `StreamRequest` explains the fields."""
+
+    child: Child | None = None
+    batch_ms: int = 0
+    accepts_unverified: bool = True
+
+
 def _never() -> bool:
     return False
+
+
+def _always() -> bool:
+    return True
 
 
 class Receiver:
@@ -83,7 +117,7 @@ class Receiver:
         self.traffic = traffic
         self.timeout_s = timeout_s
         self._identity = identity
-        self._idle = IdleConnections[Address]()
+        self._idle = IdleConnections[Address, TransferSocket]()
         self.active = 0
         """Connections that share this node's link at this moment."""
 
@@ -95,21 +129,26 @@ class Receiver:
     async def __aexit__(self, *_: object) -> None:
         self._idle.close()
 
+    @property
+    def can_stream(self) -> bool:
+        """Whether this node has the cluster key, which a stream needs."""
+        return self._identity is not None
+
     def transfer(
         self,
         peer: Address,
         file: BlobFile,
-        child: Child | None = None,
+        terms: TransferTerms | None = None,
         *,
         is_alive: Callable[[], bool] = _never,
     ) -> Transfer:
-        """A transfer of pieces of ``file`` from the IP address ``peer`` to its ``child``.
+        """A transfer of pieces of ``file`` from the IP address ``peer``.
 
         A peer that is slow to answer pings is waited for while ``is_alive()``; threads call that.
         """
-        return Transfer(self, peer, file, child, is_alive)
+        return Transfer(self, peer, file, terms or TransferTerms(), is_alive)
 
-    async def connect(self, peer: Address, is_alive: Callable[[], bool] = _never) -> ThreadSocket:
+    async def connect(self, peer: Address, is_alive: Callable[[], bool] = _never) -> TransferSocket:
         """An idle connection, or a new one, until `release`.
 
         Raises `Unreachable`, or `Unavailable` if the path is known to be broken.
@@ -119,7 +158,7 @@ class Receiver:
         self.active += 1
         return connection
 
-    def release(self, peer: Address, connection: ThreadSocket, *, is_reusable: bool) -> None:
+    def release(self, peer: Address, connection: TransferSocket, *, is_reusable: bool) -> None:
         """End the use of a connection."""
         self.active -= 1
         if is_reusable:
@@ -127,18 +166,17 @@ class Receiver:
         else:
             connection.abort()
 
-    async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> ThreadSocket:
+    async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> TransferSocket:
         try:
             async with patience.timeout(_CONNECT_S):
-                connection = ThreadSocket(await connect(peer, Preface.TRANSFER))
+                connection = TransferSocket(await connect(peer, Preface.TRANSFER))
             try:
                 limit_receive_buffer(connection.socket, self.traffic.download.rate)
                 if self._identity is not None:
-                    context = self._identity.current_context(server=False)
                     async with patience.timeout(
                         self.timeout_s, unless=is_alive, max_s=MAX_SILENCE_S
                     ):
-                        await connection.start_tls(context, server=False)
+                        await connection.secure(self._identity, server=False)
             except BaseException:
                 connection.close()
                 raise
@@ -156,9 +194,11 @@ class _Meter(Struct):
 
 
 class Transfer:
-    """Fills writers from one peer, in the order of `request`; an async context manager.
+    """Fills a file from one peer, by `stream` or by `request`; an async context manager.
 
-    Leaving it closes the writers that are left. The file's ``changed`` signal follows it.
+    Leaving it closes the writers that are left. The file's ``changed`` signal follows requests.
+    The peer is at fault for `Unreachable`, `Missing`, `Disconnected`, `WrongPiece` and
+    `Unavailable`; not for `DiskFailure` and other kinds of `DigestMismatch`.
     """
 
     def __init__(
@@ -166,19 +206,18 @@ class Transfer:
         receiver: Receiver,
         peer: Address,
         file: BlobFile,
-        child: Child | None,
+        terms: TransferTerms,
         is_alive: Callable[[], bool],
     ) -> None:
         self._is_alive = is_alive
         self._receiver = receiver
-        self._child = child
+        self._terms = terms
         self._peer = peer
         self._file = file
         self._queue: deque[tuple[Writer, Root]] = deque()
         """The loop appends; the thread removes a request when it is complete."""
         self._running: asyncio.Task[None] | None = None
-        self._batches: deque[tuple[int, float]] = deque(maxlen=8)
-        """Bytes and seconds of the latest ones."""
+        self._is_streaming = False
         self._meter = _Meter()
 
     @property
@@ -189,7 +228,7 @@ class Transfer:
     @property
     def has_requests(self) -> bool:
         """Whether pieces are on their way."""
-        return bool(self._queue)
+        return self._is_streaming or bool(self._queue)
 
     @property
     def is_working(self) -> bool:
@@ -206,6 +245,34 @@ class Transfer:
             self._running.cancel()
             await asyncio.wait([self._running])
 
+    async def stream(
+        self, runs: Sequence[ByteRange], origins: Sequence[Origin], is_due: Callable[[int], bool]
+    ) -> None:
+        """Receive up to `MAX_RUNS` runs of pieces that one of ``origins`` has sent.
+
+        Pieces that others claim meanwhile are skipped. The peer may wait without a limit for a
+        piece at an offset that is not ``is_due``; a thread calls that. Raises `NeedsRoots`, or what
+        has ended the transfer.
+        """
+        file = self._file
+        request = StreamRequest(
+            digest=file.digest,
+            size=file.size,
+            origins=tuple(origins[:MAX_ORIGIN_NAMES]),
+            runs=tuple((each.start, each.stop) for each in runs),
+            **asdict(self._terms),
+        )
+        self._is_streaming = True
+        try:
+            async with self._connected() as replies:
+                stream = _Stream(replies, file, request, is_due)
+                while count := await start_thread(stream.receive):
+                    await file.make_room(count)
+                    if file.window.is_sliding:
+                        raise NeedsRoots
+        finally:
+            self._is_streaming = False
+
     def request(self, writer: Writer, root: Root) -> None:
         """Have ``writer`` filled. Its pieces must lie in the span of ``root``."""
         self._queue.append((writer, root))
@@ -217,8 +284,7 @@ class Transfer:
     def pending(self) -> int:
         """The number of unfinished requests; 0 once the connection is idle.
 
-        Raises what has ended the transfer. The peer is at fault for `Unreachable`, `Missing`,
-        `Disconnected`, `WrongPiece` and `Unavailable`; not for `DiskFailure` and `DigestMismatch`.
+        Raises what has ended the transfer.
         """
         if self._running is None:
             return 0
@@ -228,52 +294,189 @@ class Transfer:
 
     async def _run(self) -> None:
         while self._queue:
-            connection = await self._receiver.connect(self._peer, self._is_alive)
-            download = _Download(
-                self._receiver,
-                connection,
-                self._peer,
-                self._file,
-                self._batches,
-                self._child,
-                self._is_alive,
-                self._meter,
-            )
-            is_reusable = False
-            try:
-                await start_thread(download.run, self._queue)
-                is_reusable = True
-            finally:
-                self._meter.is_working = False
-                self._receiver.release(self._peer, connection, is_reusable=is_reusable)
+            async with self._connected() as replies:
+                await start_thread(_Spans(replies, self._file, self._terms, self._queue).receive)
         self._running = None
 
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[_Replies]:
+        """The connection is used again if the block ends without an error."""
+        receiver = self._receiver
+        connection = await receiver.connect(self._peer, self._is_alive)
+        is_reusable = False
+        try:
+            yield _Replies(
+                *(receiver, connection, self._peer, self._file, self._is_alive, self._meter),
+                accepts_unverified=self._terms.accepts_unverified,
+            )
+            is_reusable = True
+        finally:
+            self._meter.is_working = False
+            receiver.release(self._peer, connection, is_reusable=is_reusable)
 
-class _Download:
-    """One connection's side of the protocol. Its methods block."""
+
+class _Batch(Struct, frozen=True):
+    """The pieces of one frame of a stream."""
+
+    run: ByteRange
+    data: memoryview
+    hashes: bytes
+
+
+class _Stream:
+    """The reply to one `StreamRequest`."""
+
+    def __init__(
+        self,
+        replies: _Replies,
+        file: BlobFile,
+        request: StreamRequest,
+        is_due: Callable[[int], bool],
+    ) -> None:
+        self._replies = replies
+        self._file = file
+        self._is_due = is_due
+        self._request = request
+        self._runs = deque(ByteRange(*each) for each in request.runs)
+        """What has not arrived yet."""
+        self._batch: _Batch | None = None
+        """The latest one; None before the request is sent."""
+
+    def receive(self) -> int:
+        """Receive the rest, and return 0; or return the bytes that lack space so far. It blocks."""
+        if not self._replies.has_records:
+            raise NeedsRoots
+        with self._replies.in_use():
+            if self._batch is None:
+                self._replies.send(self._request)
+                self._batch = self._next_batch()
+            while not (lacking := self._store(self._batch)) and self._runs:
+                self._batch = self._next_batch()
+        return lacking
+
+    def _next_batch(self) -> _Batch:
+        wanted = self._runs.popleft()
+        kind, payload = self._replies.next_frame(lambda: self._is_due(wanted.start))
+        if kind == Frame.NEEDS_ROOT:
+            raise NeedsRoots
+        piece_size = self._file.layout.piece_size
+        pieces = -(-len(payload) // (piece_size + HASH_SIZE))
+        run = ByteRange(wanted.start, min(wanted.stop, wanted.start + pieces * piece_size))
+        size = run.length + -(-run.length // piece_size) * HASH_SIZE
+        if kind != Frame.PIECES or not payload or len(payload) != size:
+            raise self._replies.unexpected()
+        if run.stop < wanted.stop:
+            self._runs.appendleft(ByteRange(run.stop, wanted.stop))
+        self._replies.count(run.length)
+        return _Batch(run, payload[: run.length], bytes(payload[run.length :]))
+
+    def _store(self, batch: _Batch) -> int:
+        """Write what nobody else has claimed. Returns the bytes that lack space."""
+        file = self._file
+        while parts := file.pieces.unclaimed(batch.run):
+            if (writer := file.claim_now(parts[0])) is None:
+                return parts[0].length
+            with writer:
+                start = writer.run.start - batch.run.start
+                part = ByteRange(start, start + writer.left)
+                hashes = batch.hashes[slots_of(part, file.layout.piece_size)]
+                self._replies.write(writer, batch.data[part.start : part.stop], hashes)
+        return 0
+
+
+class _Spans:
+    """The replies to the `TransferRequest`s for the writers in ``queue``."""
+
+    def __init__(
+        self,
+        replies: _Replies,
+        file: BlobFile,
+        terms: TransferTerms,
+        queue: deque[tuple[Writer, Root]],
+    ) -> None:
+        self._replies = replies
+        self._file = file
+        self._terms = terms
+        self._queue = queue
+        self._sent: deque[TransferRequest] = deque()
+
+    def receive(self) -> None:
+        """Fill the writers until the queue is empty; blocks."""
+        with self._replies.in_use():
+            while self._queue:
+                self._send_requests()
+                self._receive_reply(*self._queue[0])
+                self._sent.popleft()
+                self._queue.popleft()
+                self._file.changed.notify()
+
+    def _send_requests(self) -> None:
+        while len(self._sent) < len(self._queue):
+            writer, root = self._queue[len(self._sent)]
+            request = TransferRequest(
+                digest=self._file.digest,
+                size=self._file.size,
+                root=root,
+                wanted=writer.run,
+                has_hashes=self._file.pieces.root(root.span) == root.hash,
+                **asdict(self._terms),
+            )
+            self._replies.send(request)
+            self._sent.append(request)
+
+    def _receive_reply(self, writer: Writer, root: Root) -> None:
+        has_hashes = self._sent[0].has_hashes
+        while writer.left:
+            kind, payload = self._replies.next_frame()
+            if kind == Frame.HASHES and not has_hashes:
+                self._expect(root, bytes(payload))
+                has_hashes = True
+            elif kind == Frame.DATA and has_hashes and self._are_pieces(writer, len(payload)):
+                self._replies.count(len(payload))
+                self._replies.write(writer, payload)
+            else:
+                raise self._replies.unexpected()
+            self._send_requests()
+
+    def _expect(self, root: Root, hashes: bytes) -> None:
+        size = slots_of(ByteRange(0, root.span.length), self._file.layout.piece_size).stop
+        if len(hashes) != size or root_of(hashes) != root.hash:
+            raise WrongPiece(
+                f"node {self._replies.peer} sent wrong hashes for byte {root.start} on"
+            )
+        self._file.expect(root.span, hashes)
+
+    def _are_pieces(self, writer: Writer, length: int) -> bool:
+        is_whole = length == writer.left or length % self._file.layout.piece_size == 0
+        return 0 < length <= writer.left and is_whole
+
+
+class _Replies:
+    """The frames of one connection, and the judge of its peer. Its methods block."""
 
     def __init__(
         self,
         receiver: Receiver,
-        connection: ThreadSocket,
+        connection: TransferSocket,
         peer: Address,
         file: BlobFile,
-        batches: deque[tuple[int, float]],
-        child: Child | None,
         is_alive: Callable[[], bool],
         meter: _Meter,
+        *,
+        accepts_unverified: bool,
     ) -> None:
+        self.peer = peer
+        self.has_records = connection.codec.has_records
         self._meter = meter
-        self._child = child
         self._is_alive = is_alive
         self._receiver = receiver
         self._traffic = receiver.traffic
         self._connection = connection
-        self._peer = peer
         self._file = file
-        self._batches = batches
-        self._buffer = memoryview(b"")
-        self._sent: deque[TransferRequest] = deque()
+        self._wrong_piece = DamagedPiece if accepts_unverified else WrongPiece
+        self._head = bytearray(FRAME_HEAD.size)
+        self._body = Buffer()
+        self._payload = Buffer()
         self._silent_s = 0.0
         """Seconds since the last byte or ping."""
         self._slow_s = 0.0
@@ -284,99 +487,64 @@ class _Download:
         self._late_s = 0.0
         """Seconds for which a living peer has not answered pings."""
 
-    def run(self, queue: deque[tuple[Writer, Root]]) -> None:
-        """Fill the writers in ``queue`` until it is empty."""
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """A thread uses the connection. Its failure becomes `Unreachable` or `Disconnected`."""
         try:
             with self._connection.in_use():
-                while queue:
-                    self._send_requests(queue)
-                    self._receive_reply(queue)
-                    self._sent.popleft()
-                    queue.popleft()
-                    self._file.changed.notify()
+                yield
         except OSError as error:
-            if queue and queue[0][0].is_open:
+            if not self._connection.is_closed:
                 self._ping()
-            raise Disconnected(f"node {self._peer}: {error_text(error)}") from error
+            raise Disconnected(f"node {self.peer}: {error_text(error)}") from error
 
-    def _send_requests(self, queue: deque[tuple[Writer, Root]]) -> None:
-        while len(self._sent) < len(queue):
-            writer, root = queue[len(self._sent)]
-            request = TransferRequest(
-                digest=self._file.digest,
-                size=self._file.size,
-                root=root,
-                wanted=writer.run,
-                has_hashes=self._file.pieces.root(root.span) == root.hash,
-                child=self._child,
-            )
-            self._connection.write(request.encode())
-            self._sent.append(request)
+    def send(self, request: Request) -> None:
+        """Send a request."""
+        self._connection.write(self._connection.codec.encode_request(request))
 
-    def _receive_reply(self, queue: deque[tuple[Writer, Root]]) -> None:
-        writer, root = queue[0]
-        has_hashes = self._sent[0].has_hashes
+    def next_frame(self, is_due: Callable[[], bool] = _always) -> tuple[int, memoryview]:
+        """The kind and payload of the next frame that is part of an answer, until the next call.
+
+        Raises `Missing` if the peer says so, or waits too long for a piece that ``is_due()``.
+        """
         skipped = 0
-        while writer.left:
-            kind, length = FRAME_HEAD.unpack(self._read(FRAME_HEAD.size))
-            if kind == Frame.WAITING and not length:
-                self._note_waiting()
-            elif kind == Frame.HASHES and not has_hashes:
-                self._receive_hashes(root, length)
-                has_hashes = True
-            elif kind == Frame.DATA and has_hashes and self._are_pieces(writer, length):
-                self._receive_pieces(writer, length)
-            elif kind == Frame.MISSING and length <= _MAX_TEXT:
-                reason = printable(self._read(length).decode(errors="replace"))
-                raise Missing(f"node {self._peer}: {reason}")
-            elif kind not in _KNOWN_FRAMES and length <= _MAX_TEXT and skipped < _MAX_SKIPPED:
-                self._read(length)
+        while True:
+            kind, payload = self._read_frame()
+            if kind == Frame.MISSING:
+                reason = printable(bytes(payload).decode(errors="replace"))
+                raise Missing(f"node {self.peer}: {reason}")
+            if kind == Frame.WAITING and not payload:
+                self._note_waiting(is_due=is_due())
+            elif kind not in _KNOWN_FRAMES and skipped < _MAX_SKIPPED:
                 skipped += 1
             else:
-                raise Unavailable(f"node {self._peer} sent an unexpected frame")
-            self._send_requests(queue)
+                return kind, payload
 
-    def _receive_hashes(self, root: Root, length: int) -> None:
-        expected = slots_of(ByteRange(0, root.span.length), self._file.layout.piece_size).stop
-        hashes = self._read(length) if length == expected else b""
-        if not hashes or root_of(hashes) != root.hash:
-            raise WrongPiece(f"node {self._peer} sent wrong hashes for byte {root.start} on")
-        self._file.expect(root.span, hashes)
+    def unexpected(self) -> Unavailable:
+        """The error for a frame that does not fit."""
+        return Unavailable(f"node {self.peer} sent an unexpected frame")
 
-    def _are_pieces(self, writer: Writer, length: int) -> bool:
-        is_whole = length == writer.left or length % self._file.layout.piece_size == 0
-        return 0 < length <= writer.left and is_whole
+    def count(self, size: int) -> None:
+        """So many bytes of pieces have arrived."""
+        self._traffic.count_received(self._file.digest, self.peer, size)
+        self._meter.received += size
 
-    def _receive_pieces(self, writer: Writer, length: int) -> None:
-        piece_size = self._file.layout.piece_size
-        if len(self._buffer) < (size := self._file.buffer_size(writer.run)):
-            self._buffer = memoryview(bytearray(size))
-        while length:
-            began = monotonic()
-            pieces = max(1, self._batch_size() // piece_size)
-            batch = self._buffer[: min(length, pieces * piece_size)]
-            self._fill(batch)
-            self._traffic.count_received(self._file.digest, self._peer, len(batch))
-            self._meter.received += len(batch)
-            try:
-                writer.write(batch)
-            except WrongPiece as error:
-                raise WrongPiece(f"node {self._peer}: {error}") from error
-            length -= len(batch)
-            self._batches.append((len(batch), monotonic() - began))
+    def write(self, writer: Writer, data: memoryview, hashes: bytes | None = None) -> None:
+        """`Writer.write`, whose `WrongPiece` names the peer."""
+        try:
+            writer.write(data, hashes)
+        except WrongPiece as error:
+            raise self._wrong_piece(f"node {self.peer}: {error}") from error
 
-    def _batch_size(self) -> int:
-        """At most half of the latest batches together, because a burst overstates the rate."""
-        count = sum(size for size, _ in self._batches)
-        rate = count / max(1e-6, sum(seconds for _, seconds in self._batches))
-        shortest_s, longest_s = _BATCH_S
-        wanted = max(rate * shortest_s, self._file.size / _BATCHES)
-        return int(min(wanted, rate * longest_s, count / 2))
-
-    def _read(self, count: int) -> bytes:
-        buffer = memoryview(bytearray(count))
-        self._fill(buffer)
-        return bytes(buffer)
+    def _read_frame(self) -> tuple[int, memoryview]:
+        self._fill(memoryview(self._head))
+        head = bytes(self._head)
+        kind, length = FRAME_HEAD.unpack(head)
+        if length > (MAX_FRAME if kind in _LONG_FRAMES else _MAX_TEXT):
+            raise self.unexpected()
+        body = self._body.take(self._connection.codec.body_size(length))
+        self._fill(body)
+        return kind, self._connection.codec.decode(head, body, self._payload)
 
     def _fill(self, buffer: memoryview) -> None:
         limit = self._traffic.download
@@ -403,7 +571,7 @@ class _Download:
             self._ping()
         if self._slow_s >= max(self._receiver.timeout_s, _PING_AFTER_S):
             what = f"only {self._slow_bytes} bytes" if self._slow_bytes else "nothing"
-            raise Unavailable(f"node {self._peer} sent {what} in {self._slow_s:.0f} s")
+            raise Unavailable(f"node {self.peer} sent {what} in {self._slow_s:.0f} s")
 
     def _note_bytes(self, count: int) -> None:
         self._meter.is_working = True
@@ -415,12 +583,12 @@ class _Download:
             self._waited_s = 0.0
             self._late_s = 0.0
 
-    def _note_waiting(self) -> None:
-        self._waited_s += max(self._slow_s, _POLL_S)
+    def _note_waiting(self, *, is_due: bool) -> None:
+        self._waited_s = self._waited_s + max(self._slow_s, _POLL_S) if is_due else 0.0
         self._slow_s = 0.0
         allowed = _WAITS if self._file.received else _FIRST_WAITS
         if self._waited_s >= allowed * self._receiver.timeout_s:
-            raise Missing(f"node {self._peer} has waited {self._waited_s:.0f} s for a piece")
+            raise Missing(f"node {self.peer} has waited {self._waited_s:.0f} s for a piece")
 
     def _ping(self) -> None:
         """Raise `Unreachable` unless the peer's process ends a connection that says nothing.
@@ -428,13 +596,13 @@ class _Download:
         To connect proves nothing: the kernel also accepts for a stopped process. A peer that is
         known to be alive is only short of CPU, so its time starts anew.
         """
-        self._receiver.paths.suspect(self._peer)
+        self._receiver.paths.suspect(self.peer)
         try:
-            with socket.create_connection((self._peer.host, self._peer.port), _CONNECT_S) as probe:
+            with socket.create_connection((self.peer.host, self.peer.port), _CONNECT_S) as probe:
                 probe.shutdown(socket.SHUT_WR)
                 self._wait_for_end(probe)
         except OSError as error:
-            raise Unreachable(f"node {self._peer} does not answer: {error_text(error)}") from error
+            raise Unreachable(f"node {self.peer} does not answer: {error_text(error)}") from error
 
     def _wait_for_end(self, probe: socket.socket) -> None:
         began = monotonic()

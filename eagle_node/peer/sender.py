@@ -1,4 +1,7 @@
-"""Sends pieces to peers, also while they arrive here. Each piece is verified before it leaves.
+"""Sends pieces to peers, also while they arrive here.
+
+The receiver verifies them. So the sender does that only if a request asks for it: after a wrong
+piece, which is then found and fetched again here.
 
 An idle connection waits in the event loop. It gets a thread for as long as it has requests.
 """
@@ -14,7 +17,8 @@ from contextlib import ExitStack
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.hashes import root_of
+from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.cache.hashes import HASH_SIZE, root_of
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
 from eagle_node.common.budget import THREAD_BYTES, current_budget
@@ -22,18 +26,26 @@ from eagle_node.common.errors import EagleError, Overloaded, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.thread_socket import ThreadSocket
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
+from eagle_node.common.values import Origin
 from eagle_node.common.wire import common_version
 from eagle_node.peer.lag import LagReporter, UploadWatch
-from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest
+from eagle_node.peer.protocol import WAITING_S, Frame, Request, StreamRequest, TransferRequest
+from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
 _NEXT_REQUEST_S = 0.3
 """A thread waits so long for the next request."""
+_WHOLE_REQUEST_S = 10.0
+"""The rest of a request may take so long."""
 _MAX_TEXT = 200
+_BATCH_MS = 40
+"""The time for a batch, if no plan has told the receiver one."""
+_FIRST_BATCH = 32 << 10
+"""Bytes. They take 26 ms at 10 Mbit/s."""
 
 
 class Sender:
@@ -61,17 +73,18 @@ class Sender:
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         limit_unread_time(accepted)
         host = host_of(accepted)
-        connection = ThreadSocket(accepted)
+        connection = TransferSocket(accepted)
         upload = _Upload(connection, peer, self._traffic, UploadWatch(self._reporter))
         self._connections.opened(task, host, task.cancel)
         try:
             if self._identity is not None:
                 async with unproven(accepted):
-                    context = self._identity.current_context(server=True)
-                    await connection.start_tls(context, server=True)
+                    await connection.secure(self._identity, server=True)
             while True:
-                data = await connection.read(TransferRequest.LAYOUT.size)
-                request: TransferRequest | None = TransferRequest.decode(data)
+                codec = connection.codec
+                head = await connection.read(codec.request_head_size)
+                body = await connection.read(codec.request_body_size(head))
+                request: Request | None = codec.decode_request(head, body)
                 self._connections.mark_active(task)
                 while request is not None:
                     pace = TcpPace(connection.socket)
@@ -85,7 +98,7 @@ class Sender:
             self._connections.closed(task)
             connection.abort()
 
-    async def _answer(self, upload: _Upload, request: TransferRequest) -> TransferRequest | None:
+    async def _answer(self, upload: _Upload, request: Request) -> Request | None:
         """Answer requests for one blob. Returns the first one for another."""
         handles = await self._cache.open_for_upload(request.digest, request.size)
         files = [each.file for each in handles]
@@ -94,48 +107,119 @@ class Sender:
             if request.child is not None:
                 upload.state.child = request.child.node_id
                 self._traffic.uploads.add(upload.state)
-            return await start_thread(upload.run, request, files)
+            if isinstance(request, TransferRequest):
+                return await start_thread(upload.send_spans, request, files)
+            await start_thread(upload.send_stream, request, files, self._copy_for(request, files))
+            return None
         finally:
+            upload.free_buffers()
             self._traffic.uploads.discard(upload.state)
             for handle in handles:
                 handle.close()
+
+    def _copy_for(self, request: StreamRequest, files: Sequence[BlobFile]) -> BlobFile | None:
+        """The file whose bytes the request's origin has sent, or is sending.
+
+        No root shows that the origin has this blob at all. Anybody can run one that says so.
+        """
+        origins = [Origin(each) for each in request.origins]
+        has_sent_it = self._cache.came_from(request.digest, origins)
+        usable = [file for file in files if file.error is None]
+        whole = (file for file in usable if has_sent_it and file.is_verified)
+        return next(whole, None) or next((f for f in usable if f.origin in origins), None)
+
+
+class BatchSize:
+    """The bytes for one frame: what the connection carries in the time for a batch. No I/O.
+
+    A receiver passes nothing on before the frame is whole, so each hop costs that time.
+    """
+
+    _PERIODS = 4
+    """The rate is measured over at most so many batch times."""
+
+    def __init__(self) -> None:
+        self._size = _FIRST_BATCH
+        self._measured_at = 0.0
+        self._acked = 0
+
+    def restart(self, now: float, acked: int) -> None:
+        """The connection was idle. That says nothing about its rate."""
+        self._measured_at = now
+        self._acked = acked
+
+    def next(self, now: float, acked: int, batch_s: float) -> int:
+        """The size, given the connection's acknowledged bytes. It at most doubles."""
+        elapsed_s = now - self._measured_at
+        count = acked - self._acked
+        if elapsed_s > 0 and (count >= self._size or elapsed_s >= self._PERIODS * batch_s):
+            fitting = int(count / elapsed_s * batch_s)
+            self._size = min(max(fitting, self._size // 2, 1 << 10), 2 * self._size, BUFFER_SIZE)
+            self.restart(now, acked)
+        return self._size
 
 
 class _Upload:
     """One connection's side of the protocol. Its methods block, and raise `OSError`."""
 
     def __init__(
-        self,
-        connection: ThreadSocket,
-        peer: Address,
-        traffic: PeerTraffic,
-        watch: UploadWatch,
+        self, connection: TransferSocket, peer: Address, traffic: PeerTraffic, watch: UploadWatch
     ) -> None:
         self.watch = watch
         self.state = UploadState()
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
+        self._batch_size = BatchSize()
+        self.free_buffers()
 
-    def run(self, first: TransferRequest, files: Sequence[BlobFile]) -> TransferRequest | None:
-        """Answer requests while they follow each other. Returns one for another blob or stripe."""
-        request: TransferRequest | None = first
-        buffer = memoryview(b"")
+    def free_buffers(self) -> None:
+        """The connection is idle."""
+        self._payload = Buffer()
+        self._frame = Buffer()
+
+    def send_stream(
+        self, request: StreamRequest, files: Sequence[BlobFile], file: BlobFile | None
+    ) -> None:
+        """Answer ``request`` from ``file``, which is the one of ``files`` that it may read."""
+        runs = [ByteRange(*each) for each in request.runs]
         with self._connection.in_use(), ExitStack() as position:
-            while request and _is_same_transfer(request, first):
+            self._restart_batches()
+            if file is None and any(each.error is None for each in files):
+                self._send_frame(Frame.NEEDS_ROOT)
+                return
+            try:
+                if file is None or not all(map(file.layout.is_run, runs)):
+                    raise Unavailable("it does not have these pieces")
+                for run in runs:
+                    self._send_pieces(file, _move(position, file, run), request)
+            except EagleError as error:
+                self._refuse(request, error)
+
+    def send_spans(self, first: TransferRequest, files: Sequence[BlobFile]) -> Request | None:
+        """Answer requests while they follow each other. Returns one for another blob or stripe."""
+        request: Request | None = first
+        with self._connection.in_use(), ExitStack() as position:
+            self._restart_batches()
+            while isinstance(request, TransferRequest) and _is_same_transfer(request, first):
                 try:
                     file = self._find(request, files)
-                    if len(buffer) < (size := FRAME_HEAD.size + file.buffer_size(request.wanted)):
-                        buffer = memoryview(bytearray(size))
-                    cursor = file.window.cursor(Reading.UPLOAD, request.wanted)
-                    position.close()  # only now, or a window would move on between two requests
-                    self._send(file, position.enter_context(cursor), request, buffer)
+                    cursor = _move(position, file, request.wanted)
+                    if not request.has_hashes:
+                        self._send_hashes(file, request)
+                    self._send_pieces(file, cursor, request)
                 except EagleError as error:
-                    log.debug("%s: not sent to %s: %s", request.digest, self.peer.host, error)
-                    self._send_frame(Frame.MISSING, str(error).encode(errors="replace")[:_MAX_TEXT])
+                    self._refuse(request, error)
                     return None
                 request = self._next_request()
         return request
+
+    def _restart_batches(self) -> None:
+        self._batch_size.restart(monotonic(), TcpPace(self._connection.socket).moved())
+
+    def _refuse(self, request: Request, error: EagleError) -> None:
+        log.debug("%s: not sent to %s: %s", request.digest, self.peer.host, error)
+        self._send_frame(Frame.MISSING, str(error).encode(errors="replace")[:_MAX_TEXT])
 
     def _find(self, request: TransferRequest, files: Sequence[BlobFile]) -> BlobFile:
         """The file whose span has the request's root. It may still be on its way."""
@@ -144,7 +228,7 @@ class _Upload:
         files = [file for file in files if _is_valid(request, file)]
         while True:
             files = [file for file in files if file.error is None]
-            unknown = (file for file in files if file.pieces.hashes(span) is None)
+            unknown = (file for file in files if not file.pieces.has_hashes(span))
             coming = next((file for file in unknown if file.window.is_coming(span)), None)
             for file in files:
                 if _has_root(file, request):
@@ -155,33 +239,54 @@ class _Upload:
             if not _wait_for_hashes(coming, span):
                 self._send_frame(Frame.WAITING)
 
-    def _send(
-        self, file: BlobFile, cursor: Cursor, request: TransferRequest, buffer: memoryview
-    ) -> None:
-        if not request.has_hashes:
-            hashes = file.pieces.hashes(request.root.span)
-            if hashes is None or root_of(hashes) != request.root.hash:
-                raise Unavailable("its pieces were replaced")
-            self._send_frame(Frame.HASHES, hashes)
-        while cursor.unread.length:
+    def _send_hashes(self, file: BlobFile, request: TransferRequest) -> None:
+        hashes = file.pieces.hashes(request.root.span)
+        if hashes is None or root_of(hashes) != request.root.hash:
+            raise Unavailable("its pieces were replaced")
+        self._send_frame(Frame.HASHES, hashes)
+
+    def _send_pieces(self, file: BlobFile, cursor: Cursor, request: Request) -> None:
+        """Send all that ``cursor`` has not read, a batch at a time."""
+        read = file.read_unverified if request.accepts_unverified else file.read
+        piece_size = file.layout.piece_size
+        batch_s = (request.batch_ms or _BATCH_MS) / 1000
+        pace = TcpPace(self._connection.socket)
+        while left := cursor.unread.length:
+            wanted = self._batch_size.next(monotonic(), pace.moved(), batch_s)
+            pieces = max(1, min(wanted, left + piece_size - 1) // piece_size)
+            payload = self._payload.take(pieces * (piece_size + HASH_SIZE))
             self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
-            if data := file.read(cursor, buffer[FRAME_HEAD.size :], WAITING_S):
-                if not file.is_verified and not _has_root(file, request):
-                    raise Unavailable("its pieces were replaced")
-                FRAME_HEAD.pack_into(buffer, 0, Frame.DATA, len(data))
-                self._write_limited(buffer[: FRAME_HEAD.size + len(data)])
-                self._traffic.count_sent(file.digest, self.peer, len(data))
-                self.watch.note_sent(cursor.offset, len(data))
-                file.window.advance(cursor, len(data))
+            if count := len(read(cursor, payload[: pieces * piece_size], WAITING_S)):
+                run = ByteRange(cursor.offset, cursor.offset + count)
+                self._send_batch(file, run, payload, request)
+                self._traffic.count_sent(file.digest, self.peer, count)
+                self.watch.note_sent(run.start, count)
+                file.window.advance(cursor, count)
             elif file.window.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
 
-    def _send_frame(self, kind: Frame, payload: bytes = b"") -> None:
-        self._connection.write(FRAME_HEAD.pack(kind, len(payload)) + payload)
+    def _send_batch(
+        self, file: BlobFile, run: ByteRange, payload: memoryview, request: Request
+    ) -> None:
+        """``payload`` begins with the bytes of ``run``, and has room for their hashes."""
+        if isinstance(request, TransferRequest):
+            if not file.is_verified and not _has_root(file, request):
+                raise Unavailable("its pieces were replaced")
+            self._send_limited(Frame.DATA, payload[: run.length])
+            return
+        if (hashes := file.pieces.hashes(run)) is None:
+            raise Unavailable("its pieces were replaced")
+        payload = payload[: run.length + len(hashes)]
+        payload[run.length :] = hashes
+        self._send_limited(Frame.PIECES, payload)
 
-    def _write_limited(self, data: memoryview) -> None:
+    def _send_frame(self, kind: Frame, payload: bytes = b"") -> None:
+        self._connection.write(self._connection.codec.encode(kind, payload, self._frame))
+
+    def _send_limited(self, kind: Frame, payload: memoryview) -> None:
+        data = self._connection.codec.encode(kind, payload, self._frame)
         limit = self._traffic.upload
         while data:
             step = data[: limit.step(len(data))]
@@ -191,18 +296,30 @@ class _Upload:
             self._connection.write(step)
             data = data[len(step) :]
 
-    def _next_request(self) -> TransferRequest | None:
+    def _next_request(self) -> Request | None:
         """None if no request has begun to arrive soon."""
-        buffer = memoryview(bytearray(TransferRequest.LAYOUT.size))
-        filled = 0
-        while filled < len(buffer):
-            if count := self._connection.read_into(buffer[filled:]):
-                filled += count
-            elif not self._connection.wait_readable(1, 10.0 if filled else _NEXT_REQUEST_S):
-                if filled:
-                    raise TimeoutError("its request is incomplete")
-                return None
-        return TransferRequest.decode(bytes(buffer))
+        if not self._connection.wait_readable(1, _NEXT_REQUEST_S):
+            return None
+        codec = self._connection.codec
+        head = self._read(codec.request_head_size)
+        return codec.decode_request(head, self._read(codec.request_body_size(head)))
+
+    def _read(self, count: int) -> bytes:
+        buffer = bytearray(count)
+        free = memoryview(buffer)
+        while free:
+            if received := self._connection.read_into(free):
+                free = free[received:]
+            elif not self._connection.wait_readable(1, _WHOLE_REQUEST_S):
+                raise TimeoutError("its request is incomplete")
+        return bytes(buffer)
+
+
+def _move(position: ExitStack, file: BlobFile, wanted: ByteRange) -> Cursor:
+    """A cursor in place of the one in ``position``. A window would move on without any."""
+    cursor = file.window.cursor(Reading.UPLOAD, wanted)
+    position.close()
+    return position.enter_context(cursor)
 
 
 def _is_same_transfer(a: TransferRequest, b: TransferRequest) -> bool:

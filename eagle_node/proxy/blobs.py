@@ -165,11 +165,18 @@ async def _send_blob(
                 progress.is_writing = False
                 progress.served(source, len(data))
 
+            def send_file(descriptor: int, run: ByteRange, source: Source) -> int:
+                progress.is_writing = True
+                count = client.send_file(descriptor, run)
+                progress.is_writing = False
+                progress.served(source, count)
+                return count
+
             for part in body:
                 if isinstance(part, bytes):
                     await start_thread(client.write, memoryview(part))
                 else:
-                    await reader.send(part, write)
+                    await reader.send(part, write, send_file)
     except EagleError as error:
         break_off(request, reader, progress, error)
     return response

@@ -80,7 +80,7 @@ class Connections:
     def __init__(self, dial: Dial, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._dial = dial
-        self._idle = IdleConnections[Route]()
+        self._idle = IdleConnections[Route, ThreadSocket]()
 
     def close(self) -> None:
         """Close the idle connections."""

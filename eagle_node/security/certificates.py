@@ -208,7 +208,7 @@ class NodeIdentity:
         self.trusted = b"".join(each.pem for each in authorities)
         self.certificate = own.pem
         self.key = own.key_pem
-        self._contexts: dict[bool, ssl.SSLContext] = {}
+        self._contexts: dict[tuple[bool, str], ssl.SSLContext] = {}
         issuers = {each.certificate.subject.public_bytes() for each in authorities}
         self.connections.accept_only(issuers)
         for callback in self.on_change:
@@ -249,16 +249,18 @@ class NodeIdentity:
 
         return grpc.ssl_channel_credentials(self.trusted, self.key, self.certificate)
 
-    def current_context(self, *, server: bool) -> ssl.SSLContext:
-        """As `ssl_context`, but with the keys of this moment."""
-        if server not in self._contexts:
+    def current_context(self, *, server: bool, alpn: str = "") -> ssl.SSLContext:
+        """As `ssl_context`, but with the keys of this moment. It offers ``alpn`` (RFC 7301)."""
+        if (server, alpn) not in self._contexts:
             protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
             context = MemberContext(protocol)
             context.connections = self.connections
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=self.trusted.decode())
-            self._contexts[server] = self._configured(context)
-        return self._contexts[server]
+            if alpn:
+                context.set_alpn_protocols([alpn])
+            self._contexts[server, alpn] = self._configured(context)
+        return self._contexts[server, alpn]
 
     def _configured(self, context: ssl.SSLContext) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3

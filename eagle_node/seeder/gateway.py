@@ -18,6 +18,7 @@ from typing import Self
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobFiles
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
@@ -320,17 +321,18 @@ class _Spool:
 
     async def _fill(self, blob: BlobFile) -> None:
         """A client's download may fill parts of the blob meanwhile."""
-        async for _ in blob.changed.changes():
-            if blob.window.is_sliding:
-                raise NoSpace("the cache has no room for it")
-            if not (missing := blob.missing(blob.range)):
-                await blob.run(blob.verify)
-                return
-            start = missing[0].start
-            run, part = next(each for each in self._parts if start < each[0].stop)
-            if (writer := await blob.claim(ByteRange(start, run.stop))) is not None:
-                with writer:
-                    await blob.run(_copy, part, run.start, writer)
+        with blob.window.cursor(Reading.FETCH, blob.range):  # so each write is a change
+            async for _ in blob.changed.changes():
+                if blob.window.is_sliding:
+                    raise NoSpace("the cache has no room for it")
+                if not (missing := blob.missing(blob.range)):
+                    break
+                start = missing[0].start
+                run, part = next(each for each in self._parts if start < each[0].stop)
+                if (writer := await blob.claim(ByteRange(start, run.stop))) is not None:
+                    with writer:
+                        await blob.run(_copy, part, run.start, writer)
+        await blob.run(blob.verify)
 
 
 def _copy(part: BlobFiles, start: int, writer: Writer) -> None:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import replace
 from itertools import islice
 
+import msgspec
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
@@ -29,6 +30,7 @@ from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import MAX_HOLDERS, find_holders
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
+    MAX_BODY,
     MAX_ROOTS,
     CheckCall,
     FetchCall,
@@ -45,10 +47,12 @@ from eagle_node.peer.protocol import (
     Resolved,
     Root,
     Roots,
+    Verdict,
     age_on_wire,
 )
 from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.peer.server import Caller, CallServer, Replies
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
@@ -145,6 +149,7 @@ class RootService:
         scheduler: OriginScheduler,
         tracker: TrackerClient,
         announcer: Announcer,
+        traffic: PeerTraffic,
         prefetcher: Prefetcher | None,
     ) -> None:
         self._manager = manager
@@ -153,11 +158,15 @@ class RootService:
         self._scheduler = scheduler
         self._tracker = tracker
         self._announcer = announcer
+        self._traffic = traffic
         self._prefetcher = prefetcher
         self._readers = RangeReaders()
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
-        """The header, then each root when its span is here. It ends when all bytes are here."""
+        """The header, then each root when its span is here. It ends when all bytes are here.
+
+        A streamed call gets a verdict instead of the roots. A small blob comes with the header.
+        """
         blob = caller.blob(call.blob)
         is_whole = call.start == 0 and call.stop is None
         request = await self._manager.request(
@@ -176,6 +185,12 @@ class RootService:
             if self._prefetcher is not None:
                 self._prefetcher.requested(blob.digest)
             wanted = _wanted(call, opened.file)
+            if call.accepts_body and is_whole and (body := await _small_body(opened)):
+                header = msgspec.structs.replace(self._header(call, opened, wanted), body=body)
+                await self._traffic.upload.take(len(body))
+                self._traffic.count_sent(blob.digest, address_of(call.node).address, len(body))
+                yield header
+                return
             if call.stop is None and len(opened.file.layout.segments) > 1:
                 await self._announcer.report_soon(blob.digest)
             header = self._header(call, opened, wanted)
@@ -202,6 +217,7 @@ class RootService:
             age_s=age_on_wire(monotonic() - opened.authorized_at),
             grpc_port=self._own_node.ports["grpc"],
             peers=() if call.stop is None else self._readers.add(call, opened.file, wanted),
+            is_streamed=call.accepts_stream,
         )
 
 
@@ -215,7 +231,8 @@ class _RootStream:
         self._opened = opened
         self._scheduler = scheduler
         self._spans = deque(opened.file.layout.split(wanted))
-        """Those whose roots are not sent yet."""
+        """Those whose hashes have not been here yet."""
+        self._stop = wanted.stop
 
     async def replies(self, header: Header) -> Replies:
         """``header``, then roots and heartbeats. A file that fails is replaced, if that helps."""
@@ -236,6 +253,8 @@ class _RootStream:
                 await self._opened.reopen(error, has_served=False)
             else:
                 _check_room(file)
+                if self._call.accepts_stream:
+                    yield self._last_reply(file)
                 return
 
     @contextmanager
@@ -248,6 +267,7 @@ class _RootStream:
             file.window.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor,
             ExitStack() as stack,
         ):
+            cursor.wants_roots = not self._call.accepts_stream
             if file.window.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
                 self._opened.download()
@@ -255,7 +275,7 @@ class _RootStream:
 
     async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:
         if self._call.wants_all_roots and self._may_vouch(file):
-            for reply in _in_replies(_known_roots(file)):
+            for reply in _in_replies(_roots(file, file.layout.split(file.range))):
                 yield reply
         download = None
         heartbeat_at = monotonic() + _TICK_S
@@ -265,9 +285,12 @@ class _RootStream:
             file.check_disk()
             if not file.window.can_hold_segments:  # the cache has filled up meanwhile
                 return
-            download = self._opened.download() if file.window.lacks(cursor) else None
+            awaits_verdict = self._call.accepts_stream and file.window.wants_all
+            is_incomplete = awaits_verdict or file.window.lacks(cursor)
+            download = self._opened.download() if is_incomplete else None
             if self._may_vouch(file):
-                for reply in _in_replies(self._take_ready(file)):
+                ready = self._take_ready(file)
+                for reply in _in_replies([] if self._call.accepts_stream else _roots(file, ready)):
                     yield reply
             elif not self._opened.request.is_whole:
                 raise Unavailable("its bytes come from nodes that it does not trust")
@@ -276,18 +299,35 @@ class _RootStream:
             if monotonic() >= heartbeat_at:
                 heartbeat_at = monotonic() + _TICK_S
                 is_queued = download in self._scheduler.queued
-                yield Heartbeat(received=file.progress, is_queued=is_queued)
+                available = self._spans[0].start if self._spans else self._stop
+                yield Heartbeat(received=file.progress, is_queued=is_queued, available=available)
 
     def _may_vouch(self, file: BlobFile) -> bool:
         return file.pieces.is_trusted or self._call.accepts_untrusted
 
-    def _take_ready(self, file: BlobFile) -> list[Root]:
-        """The next roots, as far as they are known."""
-        roots = []
-        while self._spans and (root := file.pieces.root(self._spans[0])) is not None:
-            span = self._spans.popleft()
-            roots.append(Root(span.start, span.stop, root))
-        return roots
+    def _take_ready(self, file: BlobFile) -> list[ByteRange]:
+        """The next spans, as far as their hashes are known."""
+        ready = []
+        while self._spans and file.pieces.has_hashes(self._spans[0]):
+            ready.append(self._spans.popleft())
+        return ready
+
+    def _last_reply(self, file: BlobFile) -> Verdict | Heartbeat:
+        """A seeder that has fetched only the rest of a blob has no verdict."""
+        root = file.pieces.root(file.range) if file.is_verified else None
+        return Heartbeat(available=self._stop) if root is None else Verdict(root=root)
+
+
+async def _small_body(opened: OpenBlob) -> bytes:
+    """The verified bytes of a blob that fits into a header; empty for others."""
+    if opened.file.size > MAX_BODY:
+        return b""
+    await opened.wait_whole()
+    file = opened.file
+    buffer = memoryview(bytearray(file.size))
+    with file.window.cursor(Reading.UPLOAD, file.range) as cursor:
+        data = await file.run(file.read, cursor, buffer, 0.0)
+    return bytes(data) if len(data) == file.size else b""
 
 
 def _check_room(file: BlobFile) -> None:
@@ -302,8 +342,9 @@ def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
     return file.layout.aligned(ByteRange(call.start, stop))
 
 
-def _known_roots(file: BlobFile) -> list[Root]:
-    found = ((each, file.pieces.root(each.range)) for each in file.layout.segments)
+def _roots(file: BlobFile, spans: Iterable[ByteRange]) -> list[Root]:
+    """The roots of ``spans``, as far as they are known."""
+    found = ((each, file.pieces.root(each)) for each in spans)
     return [Root(each.start, each.stop, root) for each, root in found if root is not None]
 
 

@@ -45,6 +45,8 @@ CheckedNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 CheckedDigest = Annotated[Digest, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 OptionalPort = Annotated[int, Meta(ge=0, le=65535)]
+BatchTime = Annotated[int, Meta(ge=0, le=255)]
+"""Milliseconds."""
 Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 """Bytes of a blob, or a number of its segments: bounds the layout that the tracker computes."""
 Rate = Annotated[int, Meta(ge=0, le=1 << 60)]
@@ -150,7 +152,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Answer once the plan has another revision than this, or after a while."""
 
 
-@from_anybody("stripes", "interval_s", "revision")
+@from_anybody("stripes", "interval_s", "revision", "batch_ms")
 class Plan(Struct, frozen=True, kw_only=True):
     """The peers from which a node downloads a blob."""
 
@@ -160,6 +162,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """The announce interval. A node that misses two is removed."""
     revision: Text = ""
     """Changes when the parents change."""
+    batch_ms: BatchTime = 0
+    """How long one batch of pieces may take on the hop to this node; 0: unknown."""
 
 
 class LagReport(Struct, frozen=True, kw_only=True):

@@ -237,10 +237,14 @@ class TrackerState:
 
     def _plan_of(self, request: PlanRequest) -> Plan:
         """The revision is a checksum of the parents and their addresses."""
-        stripes = self.swarms[key_of(request)].stripes(request.node.node_id)
+        swarm = self.swarms[key_of(request)]
+        stripes = swarm.stripes(request.node.node_id)
         parents = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
         revision = f"{zlib.crc32(parents.encode()):08x}"
-        return Plan(stripes=stripes, interval_s=self.interval_s, revision=revision)
+        batch_ms = swarm.batch_ms(request.node.node_id)
+        return Plan(
+            stripes=stripes, interval_s=self.interval_s, revision=revision, batch_ms=batch_ms
+        )
 
     def _register(self, node: NodeInfo, now: float) -> NodeRecord:
         """Record a call of a node. It stays in its swarms if only its rate or role has changed."""

@@ -31,6 +31,10 @@ FAST_HOP_S = 0.01
 """A hop on fast links: the shortest batch of a receiver, or 1 MiB at about 1 Gbit/s."""
 FAST_LEVEL_S = 0.02
 """A level on fast links. Two children share an uplink, so a batch takes twice as long."""
+_BATCH_MS = (10, 50)
+"""Bounds of the time for one batch. Shorter ones cost CPU time, and longer ones save little."""
+_BATCH_SHARE = 0.03
+"""All hops to a node together may add this share to the time of its download."""
 
 
 class TreeShape(Struct, frozen=True):
@@ -55,6 +59,13 @@ def shape_for(nodes: int, size: int, median_rate: int) -> TreeShape:
         TREE: levels + size / median_rate,
     }
     return min(costs, key=costs.__getitem__)
+
+
+def batch_ms_for(hops: int, size: int, median_rate: int) -> int:
+    """The time for one batch of pieces to a node that is ``hops`` below the top of its tree."""
+    shortest, longest = _BATCH_MS
+    affordable = 1000 * _BATCH_SHARE * size / median_rate / max(1, hops)
+    return int(min(longest, max(shortest, affordable)))
 
 
 class _Tree:

@@ -43,6 +43,7 @@ from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.common.wire import VERSIONS_HEADER, versions_in
 from eagle_node.peer import protocol
+from eagle_node.peer.records import SECRET_SIZE, BadFrame, FrameCodec, RecordCipher
 from eagle_node.peer.server import Caller
 from eagle_node.preheat import webhooks
 from eagle_node.preheat.jobs import parse_selection
@@ -415,14 +416,45 @@ def _transfer_request(data: bytes) -> object:
     return [layout_of(_SIZE).is_span(each) for each in (request.root.span, request.wanted)]
 
 
+def _stream_request(data: bytes) -> object:
+    request = protocol.decode_request(protocol.Frame.STREAM, data)
+    assert isinstance(request, protocol.StreamRequest)
+    return [layout_of(_SIZE).is_run(ByteRange(*each)) for each in request.runs]
+
+
+def _record_codec() -> FrameCodec:
+    return FrameCodec(RecordCipher(bytes(SECRET_SIZE)), RecordCipher(bytes(SECRET_SIZE)))
+
+
+def _request_records(data: bytes) -> object:
+    """What a sender reads from a connection with records, up to the first incomplete one."""
+    codec = _record_codec()
+    requests = []
+    while len(data) >= (start := codec.request_head_size):
+        stop = start + codec.request_body_size(data[:start])
+        if len(data) < stop:
+            break
+        requests.append(codec.decode_request(data[:start], data[start:stop]))
+        data = data[stop:]
+    return requests
+
+
 _TRANSFER = protocol.TransferRequest(
     digest=_DIGEST, size=_SIZE, root=protocol.Root(0, _SIZE, bytes(32)), wanted=ByteRange(0, _SIZE)
 )
+_STREAM = protocol.StreamRequest(digest=_DIGEST, size=_SIZE, origins=("r",), runs=((0, _SIZE),))
+_REQUESTS: tuple[protocol.Request, ...] = (_STREAM, _TRANSFER)
 _REPLIES = (*protocol.Reply.__subclasses__(), *protocol.Permission.__subclasses__())
 _PEER: Mapping[str, Parser] = {
     **{kind.__name__: _call(kind) for kind in protocol.Call.__subclasses__()},
     **{f"reply-{kind.__name__}": _reply(kind) for kind in _REPLIES},
     "transfer-request": Parser(read=_transfer_request, seeds=(_TRANSFER.encode(),), refuses=()),
+    "stream-request": Parser(read=_stream_request, seeds=(msgspec.json.encode(_STREAM),)),
+    "records": Parser(
+        read=_request_records,
+        seeds=(b"".join(map(_record_codec().encode_request, _REQUESTS)),),
+        refuses=(BadFrame,),
+    ),
 }
 
 

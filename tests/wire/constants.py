@@ -18,7 +18,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import NodeId, digest_of, rendezvous
 from eagle_node.common.wire import FIRST, SPOKEN, VERSIONS_HEADER
 from eagle_node.config.config import OPTIONS
-from eagle_node.peer import protocol
+from eagle_node.peer import protocol, records
 from eagle_node.security.cluster_key import KeyRing
 
 KEY = KeyRing(primary=bytes(range(32)))
@@ -56,12 +56,23 @@ def _wire() -> Iterator[tuple[str, str]]:
             yield f"path of {call.__name__}", call.PATH
     yield "header of the versions", VERSIONS_HEADER
     yield "transfer request", _TRANSFER.encode().hex()
+    yield "ALPN of records", records.ALPN
+    yield "second record, after a new key", _second_record().hex()
+    yield "bytes for one key of records", str(records.MAX_KEY_BYTES)
     yield "bytes of the length of a raft frame", str(raft.HEADER)
     yield "root", root_of(hash_pieces(memoryview(bytes(range(256)) * 100), 16 << 10)).hex()
     yield "rendezvous order", "".join(rendezvous("key", "abcdefgh"))
     yield "key id", KEY.key_id()
     for size in (*(7**power for power in range(15)), MAX_SIZE):
         yield f"layout of {size} bytes", f"{piece_size_of(size)} {list(segment_runs(size))}"
+
+
+def _second_record() -> bytes:
+    cipher = records.RecordCipher(bytes(range(32)), max_key_bytes=1)
+    body = memoryview(bytearray(len(b"payload") + records.TAG_SIZE))
+    for _ in range(2):
+        cipher.seal(b"head", b"payload", body)
+    return bytes(body)
 
 
 def _names() -> Iterator[tuple[str, str]]:

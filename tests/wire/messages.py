@@ -21,8 +21,8 @@ _ELSEWHERE = (
     *(join.Welcome, join.Refusal, rotation.StepRequest, rotation.KeyHolder),
     etcd._LeaseValue,  # noqa: SLF001
 )
-_BINARY = ("peer.protocol.TransferRequest", "peer.protocol.Child")
-"""They have an encoding of their own, which `constants` records."""
+_BINARY = ("peer.protocol.TransferRequest",)
+"""It has an encoding of its own, which `constants` records."""
 _MESSAGE_PACK = ("cluster.swim.", "cluster.raft.")
 _OPEN_UNIONS = {"Packet": ("message", "updates"), "Envelope": ("body",)}
 """Fields in which a node skips the kinds of messages that it does not know."""

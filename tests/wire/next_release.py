@@ -33,7 +33,7 @@ _ON_GREETING = f"""\
 """
 _FILTER = "        if isinstance(packet.message, PingReq)"
 _SEND_RAFT = "            data = frame(message)\n"
-_SEND_HASHES = "            self._send_frame(Frame.HASHES, hashes)\n"
+_SEND_PIECES = "        while left := cursor.unread.length:\n"
 _LAST_FIELD = "\n\nclass _RawPacket("
 _END_OF_MIGRATIONS = "    )\n\n    async def origins("
 _SPOKEN = "SPOKEN = Versions({}, {})"
@@ -50,7 +50,7 @@ _EDITS = (
         'encode(replace(packet, updates=(Greeting("hi"), *packet.updates), versions=SPOKEN))',
     ),
     ("cluster/raft/connections.py", _SEND_RAFT, _SEND_RAFT.replace("= ", '= frame(["New"]) + ')),
-    ("peer/sender.py", _SEND_HASHES, f'{_SEND_HASHES}            self._send_frame(1, b"new")\n'),
+    ("peer/sender.py", _SEND_PIECES, f'        self._send_frame(1, b"new")\n{_SEND_PIECES}'),
     (
         "cache/files.py",
         _END_OF_MIGRATIONS,

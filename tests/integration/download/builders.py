@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -53,6 +54,8 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, RequestedRange
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing, new_key
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.service import RootService
 from eagle_node.storage.interface import Storage
@@ -82,6 +85,7 @@ RETRIES = 2
 CHUNK = 64 * KIB
 """A `MemorySource` sends so many bytes at a time."""
 Answer = Callable[[FetchCall, Caller], Replies]
+KEY = new_key()
 
 
 @lru_cache
@@ -99,9 +103,9 @@ async def for_ever(*_: object) -> None:
 
 
 async def once(signal: Signal, fact: Callable[[], object]) -> None:
-    """Wait for a fact that ``signal`` follows."""
+    """Wait for a fact, which is looked at whenever ``signal`` fires, and now and then."""
     async with asyncio.timeout(30):
-        async for _ in signal.changes():
+        async for _ in signal.changes(0.02):
             if fact():
                 return
 
@@ -290,6 +294,8 @@ class Options(Struct, frozen=True, kw_only=True):
     name: str = ""
     """Of its directory."""
     trust: Trust = Trust.KEY
+    key: KeyRing | None = None
+    """With it, transfers have records, and whole blobs come as streams. Calls stay in the clear."""
     is_seeder: bool = True
     has_elections: bool = False
     timeout_s: float = 30.0
@@ -333,11 +339,14 @@ class LocalNode:
         self.authorizations = AuthorizationCache(self.origins, self._config, clock=options.clock)
         self.calls: list[FetchCall] = []
         self.called = Signal()
+        self.sent_from_file = 0
+        """Bytes that its clients have got without a second look at their hashes."""
         self.transfers = 0
         """Connections that have asked it for bytes."""
         self.answer: Answer | None = None
         """It replaces ``roots``."""
-        self.serve_transfer: SocketHandler = Sender(self.cache, self.traffic).serve
+        self.identity = NodeIdentity(options.key) if options.key else None
+        self.serve_transfer: SocketHandler = Sender(self.cache, self.traffic, self.identity).serve
 
     async def __aenter__(self) -> Self:
         options = self._options
@@ -375,6 +384,7 @@ class LocalNode:
             scheduler=self.scheduler,
             tracker=tracker,
             announcer=self.announcer,
+            traffic=self.traffic,
             prefetcher=self.prefetcher if options.is_seeder else None,
         )
         self._stack.push_async_callback(self.close_port)
@@ -421,10 +431,16 @@ class LocalNode:
     ) -> bytes:
         """A range or the whole blob, as the proxy sends it. ``into`` gets each byte at once."""
         body = bytearray() if into is None else into
+
+        def send_file(descriptor: int, run: ByteRange, _: object) -> int:
+            body.extend(data := os.pread(descriptor, run.length, run.start))
+            self.sent_from_file += len(data)
+            return len(data)
+
         request = await self.manager.request(blob, who, is_whole=wanted is None)
         with await BlobReader.open(self.manager, request, **options) as reader:
             await reader.send(
-                wanted or ByteRange(0, reader.size), lambda data, _: body.extend(data)
+                wanted or ByteRange(0, reader.size), lambda data, _: body.extend(data), send_file
             )
         return bytes(body)
 
@@ -492,7 +508,9 @@ class LocalNode:
             client=await enter(
                 SeederClient(self.own.node_id, trust=options.trust, liveness=Liveness(silence_s=30))
             ),
-            receiver=await enter(Receiver(self.traffic, timeout_s=options.timeout_s)),
+            receiver=await enter(
+                Receiver(self.traffic, self.identity, timeout_s=options.timeout_s)
+            ),
             tracker=tracker,
             forwarding=forwarding,
             authorizations=self.authorizations,
@@ -532,10 +550,12 @@ class Nodes(AsyncExitStack):
         super().__init__()
         self._directory = directory
         self.started: list[LocalNode] = []
+        self.key: KeyRing | None = None
+        """The default of `Options.key`."""
 
     async def start(self, *seeders: LocalNode, **options: Any) -> LocalNode:
         """A node that asks ``seeders``. Without a key its blobs are public. See `Options`."""
-        chosen = Options(**options)
+        chosen = Options(**{"key": self.key, **options})
         node = LocalNode(self._directory / (chosen.name or str(len(self.started))), chosen)
         node.use_seeders(*seeders)
         if chosen.trust is not Trust.KEY:

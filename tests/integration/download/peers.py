@@ -7,6 +7,8 @@ import itertools
 import socket
 from contextlib import aclosing
 
+import pytest
+
 from eagle_node.common.errors import EagleError
 from eagle_node.common.http_server import SocketHandler
 from eagle_node.peer.protocol import FRAME_HEAD, FetchCall, Frame, Header, Heartbeat, Reply, Roots
@@ -14,6 +16,7 @@ from eagle_node.peer.server import Caller, Replies
 from tests.integration.download.builders import Answer, LocalNode, for_ever, once
 
 _PACE_S = 0.05
+by_spans = pytest.mark.parametrize("transfers", ["spans"])
 
 
 class Unknown(Reply, frozen=True):

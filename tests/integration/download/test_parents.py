@@ -17,7 +17,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.peer.protocol import Frame, TransferRequest
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import LocalNode, Nodes, blob_of, for_ever, once
-from tests.integration.download.peers import closing, sending, silent, until_called
+from tests.integration.download.peers import by_spans, closing, sending, silent, until_called
 from tests.integration.tracker.support import tracker
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
@@ -30,6 +30,11 @@ SEGMENTS = layout_of(SIZE).segments
 PIECE = layout_of(SIZE).piece_size
 HASTY_S = 0.5
 """A ``timeout_s`` for tests that wait for it."""
+
+
+@pytest.fixture(params=["spans", "streams"])
+def transfers(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 class Swarm(Struct):
@@ -106,6 +111,7 @@ async def test_a_plan_that_names_this_node_is_not_followed(swarm: Swarm) -> None
     assert (swarm.child.transfers, swarm.seeder.transfers) == (0, 0)
 
 
+@by_spans
 async def test_each_stripe_has_its_own_window_of_requests(nodes: Nodes) -> None:
     swarm = await swarm_of(nodes, window=2)
     even = Requests(swarm.first)
@@ -182,6 +188,7 @@ async def test_a_parent_that_dies_half_way_is_replaced(nodes: Nodes, swarm: Swar
     swarm.assert_origin_is_unused()
 
 
+@by_spans
 @pytest.mark.parametrize(
     ("fault", "is_blamed"),
     [
@@ -238,6 +245,7 @@ async def test_stripes_fail_over_independently(nodes: Nodes, swarm: Swarm) -> No
     await until(lambda: [swarm.first.uploaded, swarm.seeder.uploaded] == shares)
 
 
+@by_spans
 async def test_the_order_of_fallbacks_is_parents_seeders_origin(nodes: Nodes, swarm: Swarm) -> None:
     spare = await nodes.start()
     await spare.add(DATA)
@@ -261,6 +269,7 @@ async def test_the_order_of_fallbacks_is_parents_seeders_origin(nodes: Nodes, sw
     assert by_label(swarm.child.metrics.fallbacks)["registry"] == 1
 
 
+@by_spans
 async def test_stripes_that_lose_the_seeder_together_ask_one_more_seeder(swarm: Swarm) -> None:
     """If each stripe gave one up, the second of two seeders would be skipped for the origin."""
     swarm.seeder.serve_transfer = sending(Frame.HASHES, bytes(32))

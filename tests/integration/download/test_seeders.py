@@ -19,6 +19,7 @@ from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, 
 from tests.integration.download.peers import (
     Unknown,
     after_header,
+    by_spans,
     cut_short,
     failing,
     repeating,
@@ -36,6 +37,11 @@ SEGMENTS = layout_of(SIZE).segments
 BROKEN = Unavailable("its origin is down")
 HASTY_S = 0.4
 """A ``timeout_s`` for tests that wait for it. A seeder is allowed three."""
+
+
+@pytest.fixture(params=["spans", "streams"])
+def transfers(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 async def cold(
@@ -190,6 +196,7 @@ async def test_a_seeder_that_fetches_or_is_queued_is_waited_for(
     assert from_origin(child) == 0
 
 
+@by_spans
 @pytest.mark.parametrize("root", [Root(1, 2, bytes(32)), Root(0, 2 * SIZE, bytes(32))])
 async def test_a_seeder_that_sends_a_malformed_root_is_replaced(nodes: Nodes, root: Root) -> None:
     seeder = await nodes.start()
@@ -210,6 +217,7 @@ async def test_a_seeder_that_has_sent_all_roots_is_no_longer_needed(
     assert (len(seeder.calls), from_origin(child)) == (1, 0)
 
 
+@by_spans
 async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(nodes: Nodes) -> None:
     seeder = await warm(nodes)
     seeder.answer = cut_short(seeder, 3, BROKEN)
@@ -219,6 +227,7 @@ async def test_the_swarm_sends_what_has_roots_and_the_origin_the_rest(nodes: Nod
     assert from_origin(child) == SIZE - SEGMENTS[3].start
 
 
+@by_spans
 @pytest.mark.parametrize("roots", [0, 3])
 async def test_a_seeder_that_ends_early_without_an_error_is_asked_again_or_replaced(
     nodes: Nodes, roots: int

@@ -14,14 +14,15 @@ from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import Origin
 from eagle_node.peer.protocol import Root
-from eagle_node.peer.receiver import Receiver
+from eagle_node.peer.receiver import Receiver, TransferTerms
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.support.listener import peer_listener
-from tests.unit.cache.builders import creating, hashes_of, make_cache
+from tests.unit.cache.builders import ORIGIN, creating, hashes_of, make_cache
 
 
 def root_for(data: bytes, span: ByteRange) -> Root:
@@ -43,6 +44,7 @@ class Peer(AsyncExitStack):
         self.identity = NodeIdentity(key) if key else None
         self.metrics = Metrics()
         self.traffic = PeerTraffic(self.metrics)
+        self.terms = TransferTerms()
         self.accepted = 0
         """Transfer connections of other nodes."""
 
@@ -69,7 +71,7 @@ class Peer(AsyncExitStack):
         self, peer: Address, file: BlobFile, asked: Iterable[tuple[ByteRange, Root]]
     ) -> None:
         """Request all runs at once, and wait for them. Raises the transfer's error."""
-        async with self.receiver.transfer(peer, file) as transfer:
+        async with self.receiver.transfer(peer, file, self.terms) as transfer:
             for run, root in asked:
                 writer = await file.claim(run)
                 assert writer is not None
@@ -86,6 +88,13 @@ class Peer(AsyncExitStack):
         spans = [span for each in file.missing(run or file.range) for span in layout.split(each)]
         asked = [(each, root_for(data, layout.at(each.start).range)) for each in spans]
         await self.receive(peer, file, asked)
+
+    async def stream(
+        self, peer: Address, file: BlobFile, *runs: ByteRange, origin: Origin = ORIGIN
+    ) -> None:
+        """Receive ``runs``, or the whole blob, by one stream. The seeder has all pieces."""
+        async with self.receiver.transfer(peer, file, self.terms) as transfer:
+            await transfer.stream(runs or [file.range], [origin], lambda _: True)
 
 
 class Peers(AsyncExitStack):

@@ -13,7 +13,7 @@ from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unrea
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
 from eagle_node.peer.protocol import Frame, TransferRequest
-from eagle_node.peer.receiver import Disconnected, Missing
+from eagle_node.peer.receiver import DamagedPiece, Disconnected, Missing
 from tests.integration.peer.builders import Peers
 from tests.support.scripted_sender import Script, frame, scripted_sender
 from tests.support.waiting import until
@@ -73,7 +73,7 @@ async def outcome(peers: Peers, script: Script, timeout_s: float = 30) -> tuple[
         pytest.param(frame(Frame.MISSING, length=1 << 31), Unavailable, 0, id="huge refusal"),
         pytest.param(frame(Frame.DATA, DATA[:PIECE]), Unavailable, 0, id="no hashes"),
         pytest.param(frame(Frame.HASHES), WrongPiece, 0, id="empty hashes"),
-        pytest.param(frame(Frame.HASHES, length=1 << 31), WrongPiece, 0, id="huge hashes"),
+        pytest.param(frame(Frame.HASHES, length=1 << 31), Unavailable, 0, id="huge hashes"),
         pytest.param(frame(Frame.HASHES, hashes_of(DATA[::-1])), WrongPiece, 0, id="other hashes"),
         pytest.param(frame(1, b"new") + ONE_PIECE, Disconnected, PIECE, id="unknown frame"),
         pytest.param(frame(1) * 99 + ONE_PIECE, Unavailable, 0, id="many unknown frames"),
@@ -81,8 +81,10 @@ async def outcome(peers: Peers, script: Script, timeout_s: float = 30) -> tuple[
         pytest.param(HASHES + frame(Frame.DATA), Unavailable, 0, id="empty data"),
         pytest.param(HASHES + frame(Frame.DATA, DATA[:9]), Unavailable, 0, id="part of a piece"),
         pytest.param(HASHES + frame(Frame.DATA, length=1 << 31), Unavailable, 0, id="huge data"),
-        pytest.param(WHOLE[: len(ONE_PIECE) + 9], Disconnected, PIECE, id="cut"),
-        pytest.param(ONE_PIECE + frame(Frame.DATA, DATA[:PIECE]), WrongPiece, PIECE, id="lie"),
+        pytest.param(
+            ONE_PIECE + frame(Frame.DATA, DATA[PIECE:])[:-1], Disconnected, PIECE, id="cut"
+        ),
+        pytest.param(ONE_PIECE + frame(Frame.DATA, DATA[:PIECE]), DamagedPiece, PIECE, id="lie"),
         pytest.param(ONE_PIECE + WAITING + frame(Frame.MISSING), Missing, PIECE, id="late refusal"),
     ],
 )

@@ -21,7 +21,7 @@ from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import digest_of
 from eagle_node.common.wire import Versions
 from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
-from eagle_node.peer.receiver import Missing
+from eagle_node.peer.receiver import DamagedPiece, Missing, TransferTerms
 from eagle_node.security.cluster_key import KeyRing, new_key
 from tests.integration.peer.builders import Peer, Peers, root_for
 from tests.support.listener import open_stream
@@ -58,7 +58,7 @@ async def holder(peers: Peers) -> Peer:
 
 @asynccontextmanager
 async def asking(peer: Peer, *requests: TransferRequest) -> AsyncIterator[asyncio.StreamReader]:
-    """A connection on which ``requests`` were sent."""
+    """A connection on which ``requests`` were sent; with a key, in the TLS of wire version 1."""
     tls = peer.identity.ssl_context(server=False) if peer.identity else None
     reader, writer = await open_stream(peer.address.port, Preface.TRANSFER, tls)
     try:
@@ -164,10 +164,16 @@ async def test_a_sender_waits_only_while_its_own_download_runs(peers: Peers) -> 
     assert kind == Frame.MISSING
 
 
-async def test_a_damaged_piece_does_not_leave_its_node(peers: Peers, holder: Peer) -> None:
+async def test_a_damaged_piece_is_refused_and_its_sender_finds_it_when_asked_to(
+    peers: Peers, holder: Peer
+) -> None:
     flip_bit(holder.cache.directory(DIGEST) / "data", 2 * PIECE)
     node = await peers.add()
     file = await node.begin(DATA)
+    with pytest.raises(DamagedPiece, match=f"node {holder.address}: the piece at {2 * PIECE} "):
+        await node.fetch(holder.address, file, DATA)
+    assert holder.cache.is_whole(DIGEST)
+    node.terms = TransferTerms(accepts_unverified=False)
     with pytest.raises(Missing, match=f"lacks the piece at {2 * PIECE}"):
         await node.fetch(holder.address, file, DATA)
     assert read_now(file) == DATA[: 2 * PIECE]
@@ -215,7 +221,12 @@ async def test_only_who_knows_the_root_of_a_span_gets_its_pieces(holder: Peer) -
         frames = [await read_frame(reader) for _ in requests]
         assert set(frames) == {(Frame.MISSING, b"it does not have these pieces")}
         assert await read_frame(reader) == (Frame.HASHES, hashes_of(DATA, FIRST))
-        assert await read_frame(reader) == (Frame.DATA, DATA[: FIRST.stop])
+        data = b""
+        while len(data) < FIRST.stop:
+            kind, pieces = await read_frame(reader)
+            assert kind == Frame.DATA
+            data += pieces
+        assert data == DATA[: FIRST.stop]
 
 
 @only_plain

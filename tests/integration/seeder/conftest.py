@@ -1,5 +1,5 @@
 """Nodes in this process."""
 
-from tests.integration.download.conftest import node, nodes
+from tests.integration.download.conftest import node, nodes, transfers
 
-__all__ = ["node", "nodes"]
+__all__ = ["node", "nodes", "transfers"]

@@ -80,16 +80,32 @@ async def test_only_the_whole_blob_stays_wanted_when_its_reader_leaves(file: Blo
     assert file.window.wanted() == [file.range]
 
 
-async def test_a_claim_is_exclusive_and_ends_at_its_segment(file: BlobFile) -> None:
+async def test_a_claim_is_exclusive_and_ends_with_its_segment_or_the_space(file: BlobFile) -> None:
     """What a closed writer has not written can be claimed again."""
-    segment = file.layout.segments[0].range
     with await claim(file, file.range) as writer:
-        assert writer.run == segment
+        assert writer.run == ByteRange(0, file.window.allotted) != file.range
         assert await file.claim(SPAN) is None
         writer.write(memoryview(DATA)[:PIECE], is_from_origin=True)
     assert await file.claim(SPAN) is None
     with await claim(file, ByteRange(PIECE, file.size)) as writer:
-        assert writer.run == ByteRange(PIECE, segment.stop)
+        assert writer.run == ByteRange(PIECE, file.window.allotted)
+        last = file.layout.at(writer.run.stop).range
+        with await claim(file, ByteRange(last.start, file.size)) as other:
+            assert other.run == last
+
+
+async def test_a_blob_that_is_wanted_whole_takes_its_space_in_doubling_steps(
+    cache: BlobCache,
+) -> None:
+    """Its stated size may be a lie, so it cannot empty the cache at once."""
+    file = await cache.create(digest_of(DATA), 1 << 30, ORIGIN)
+    file.window.want_all()
+    steps = set()
+    for segment in file.layout.covering(0, 40 * MIB):
+        await claim(file, segment.range)
+        steps.add(file.window.allotted // MIB)
+    cache.release(file)
+    assert steps == {2, 18, 36, 72}
 
 
 async def test_a_closed_writer_changes_no_byte(file: BlobFile) -> None:

@@ -8,11 +8,16 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.cache.blob_file import BlobFile, WrongPiece
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.window import Reading
+from eagle_node.cache.hashes import PieceHashes, slots_of
+from eagle_node.cache.pieces import FRESH_S, Pieces
+from eagle_node.cache.window import Reading, Window
 from eagle_node.common.errors import DigestMismatch, NoSpace
+from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
@@ -208,3 +213,42 @@ async def test_without_room_on_disk_a_blob_passes_through_a_window_in_memory(
         assert cache.used == 0
         assert max(each.stat().st_blocks * 512 for each in open_files("/memfd:blob")) <= 16 * MIB
     await until(lambda: not open_files("/memfd:blob"), what="the memory to be freed")
+
+
+def window_with(size: int, here: int, *, allotted: int) -> tuple[Pieces, Window]:
+    """The state of a blob whose first bytes were written, and digested, at the time 0."""
+    layout = layout_of(size)
+    pieces = Pieces(layout, PieceHashes(layout), is_verified=False)
+    run = ByteRange(0, here)
+    pieces.add(run, bytes(slots_of(run, layout.piece_size).stop), 0.0)
+    pieces.note_digested(here)
+    return pieces, Window(pieces, allotted=allotted, max_bytes=size, on_change=lambda: None)
+
+
+def test_only_fresh_pieces_of_a_whole_blob_are_lent_and_never_its_last_byte() -> None:
+    _, window = window_with(MIB, MIB, allotted=MIB)
+    whole = window.cursor(Reading.CLIENT, ByteRange(0, MIB), is_whole=True)
+    assert window.lend(whole, FRESH_S) == ByteRange(0, MIB - 1)
+    assert not window.lend(window.cursor(Reading.CLIENT, ByteRange(0, MIB)), FRESH_S).length
+    assert not window.lend(whole, 2 * FRESH_S).length
+
+
+def test_a_file_that_may_become_a_small_window_lends_nothing() -> None:
+    _, window = window_with(64 * MIB, 4 * MIB, allotted=8 * MIB)
+    whole = window.cursor(Reading.CLIENT, ByteRange(0, 64 * MIB), is_whole=True)
+    assert not window.lend(whole, 0.0).length
+
+
+@given(st.integers(0, 30 * MIB), st.integers(1, 8 * MIB))
+def test_no_hole_ends_within_a_folio_that_a_socket_may_refer_to(offset: int, count: int) -> None:
+    """The kernel would fill that part of it with zeros, and the client would get them."""
+    pieces, window = window_with(64 * MIB, 32 * MIB, allotted=32 * MIB)
+    cursor = window.cursor(Reading.CLIENT, ByteRange(offset, 64 * MIB), is_whole=True)
+    lent = window.lend(cursor, 0.0)
+    assert window.shrink(32 * MIB)
+    while run := window.claim_to_punch(count, waits_for_uploads=False):
+        pieces.unclaim(run)
+        assert all(end % (2 * MIB) == 0 for end in (run.start, run.stop) if end < lent.stop)
+    assert not pieces.missing(lent)
+    assert window.shortfall() <= 0
+    window.check()
