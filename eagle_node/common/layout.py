@@ -11,17 +11,18 @@ The layout is part of the wire and of the cache's format.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import accumulate
+from typing import overload
 
 from msgspec import Struct
 
 from eagle_node.common.ranges import ByteRange
 
 MAX_SIZE = 1 << 40
-"""Maximum blob size in bytes. Sizes are untrusted input, and a layout's cost grows with them."""
+"""Maximum blob size in bytes. Sizes are untrusted input."""
 
 _SEGMENTS = 96
 """Most segments are at most 1/N of the blob. Each costs a request on every node."""
@@ -55,13 +56,48 @@ class Segment(Struct, frozen=True):
         return ByteRange(self.start, self.stop)
 
 
+class _Segments(Sequence[Segment]):
+    """The segments of a blob, made on demand. So a stated size of a terabyte costs no memory."""
+
+    def __init__(self, size: int) -> None:
+        runs = list(segment_runs(size))
+        self._lengths = [length for length, _ in runs]
+        self._indexes = list(accumulate((count for _, count in runs), initial=0))
+        """Where each run of equal segments begins, and where the last one ends."""
+        self._starts = list(accumulate((length * count for length, count in runs), initial=0))
+
+    def __len__(self) -> int:
+        return self._indexes[-1]
+
+    @overload
+    def __getitem__(self, index: int) -> Segment: ...
+    @overload
+    def __getitem__(self, index: slice) -> tuple[Segment, ...]: ...
+    def __getitem__(self, index: int | slice) -> Segment | tuple[Segment, ...]:
+        if isinstance(index, slice):
+            return tuple(map(self.__getitem__, range(len(self))[index]))
+        index = range(len(self))[index]
+        run = bisect.bisect_right(self._indexes, index) - 1
+        return self._in_run(run, index - self._indexes[run])
+
+    def at(self, offset: int) -> Segment:
+        """The segment that holds byte ``offset``; the last one beyond the end."""
+        if offset >= self._starts[-1]:
+            return self[-1]
+        run = bisect.bisect_right(self._starts, offset) - 1
+        return self._in_run(run, (offset - self._starts[run]) // self._lengths[run])
+
+    def _in_run(self, run: int, number: int) -> Segment:
+        start = self._starts[run] + number * self._lengths[run]
+        return Segment(self._indexes[run] + number, start, start + self._lengths[run])
+
+
 @dataclass(frozen=True, slots=True)
 class Layout:
     """The segments of a blob of ``size`` bytes, in order, without gaps."""
 
     size: int
-    segments: tuple[Segment, ...]
-    _starts: tuple[int, ...] = field(repr=False, compare=False)
+    segments: _Segments = field(repr=False, compare=False)
 
     @property
     def piece_size(self) -> int:
@@ -97,7 +133,7 @@ class Layout:
 
     def at(self, offset: int) -> Segment:
         """The segment that holds byte ``offset`` (``0 <= offset < size``)."""
-        return self.segments[bisect.bisect_right(self._starts, offset) - 1]
+        return self.segments.at(offset)
 
     def covering(self, start: int, stop: int) -> tuple[Segment, ...]:
         """The segments that hold bytes ``[start, stop)``."""
@@ -118,10 +154,7 @@ def layout_of(size: int) -> Layout:
 
     `ValueError` for a size that no blob has.
     """
-    lengths = (length for length, count in segment_runs(size) for _ in range(count))
-    offsets = tuple(accumulate(lengths, initial=0))
-    segments = tuple(Segment(index, *span) for index, span in enumerate(pairwise(offsets)))
-    return Layout(size, segments, offsets[:-1])
+    return Layout(size, _Segments(size))
 
 
 @lru_cache(maxsize=256)

@@ -1,5 +1,7 @@
 """The segment layout, which is a wire constant."""
 
+import tracemalloc
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -94,3 +96,14 @@ def test_any_byte_is_found_in_its_segment(size: int, data: st.DataObject) -> Non
     assert layout.at(start).start <= start < layout.at(start).stop
     expected = [each for each in layout.segments if max(each.start, start) < min(each.stop, stop)]
     assert list(layout.covering(start, stop)) == expected
+
+
+def test_a_stated_size_costs_no_memory() -> None:
+    tracemalloc.start()
+    try:
+        layout = layout_of(MAX_SIZE - 12345)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert layout.segments[-1].stop == layout.size
+    assert peak < 100 << 10
