@@ -112,8 +112,8 @@ class Problems(Struct, frozen=True, kw_only=True):
                     "give the node an account with a higher limit (--docker-config); images that "
                     "are cached cost no pull",
                 )
-        for store in self.external_files.problems() if self.external_files else ():
-            yield warning("content store", f"no blobs are offered: {store.reason}", store.remedy)
+        if self.external_files is not None:
+            yield from self.external_files.problems()
         for image, why in self.failed_pulls().items():
             remedy = self._image_remedy(image, why, "--docker-config")
             yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)

@@ -32,6 +32,7 @@ from eagle_node.common.errors import (
     DiskFailure,
     EagleError,
     NoSpace,
+    Overloaded,
     StartError,
     Unavailable,
 )
@@ -60,6 +61,14 @@ _MIN_SCRUB_BYTES = 1 << 30
 _CLOSE_S = 2.0
 _UPLOAD_END_S = 1.0
 """A download waits so long for uploads to end whose blobs it could evict."""
+
+
+async def _in_thread_soon(work: Callable[[], None]) -> None:
+    """Run ``work`` as soon as a thread can start. Files must be deleted in any case."""
+    while True:
+        with suppress(Overloaded):
+            return await start_thread(work)
+        await asyncio.sleep(_USAGE_S)
 
 
 class _FileWork:
@@ -103,7 +112,7 @@ class _FileWork:
             if before is not None:
                 await asyncio.wait([before])
             with suppress(DiskFailure):
-                await start_thread(work)
+                await _in_thread_soon(work)
 
         self._append(digest, self._tasks.spawn(run(), name=f"files-{short_digest(digest)}"))
 
@@ -266,11 +275,17 @@ class BlobCache:
 
         Only then is this origin's permission valid for the cached copy.
         """
-        return any((digest, each) in self._origins for each in origins)
+        stated = self._stated_origins(digest)
+        return any((digest, each) in self._origins or each in stated for each in origins)
 
     def origins_of(self, digest: Digest) -> list[Origin]:
         """The origins that have sent the whole blob."""
-        return [origin for known, origin in self._origins if known == digest]
+        recorded = [origin for known, origin in self._origins if known == digest]
+        return list(dict.fromkeys([*recorded, *self._stated_origins(digest)]))
+
+    def _stated_origins(self, digest: Digest) -> frozenset[Origin]:
+        """Those of an external store. They are never recorded, so they displace no others."""
+        return self._external[digest].origins if digest in self._external else frozenset()
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
         """Record that ``origin`` has sent the whole blob with the right digest."""
@@ -422,7 +437,7 @@ class BlobCache:
             self._vouched.add(digest)
         if self.is_kept(file):
             self._note_damage(file)
-        is_new_origin = bool(file.origin) and not self.came_from(digest, [file.origin])
+        is_new_origin = bool(file.origin) and (digest, file.origin) not in self._origins
         if is_new_origin:
             self._origins[digest, file.origin] = None
         if is_new:
@@ -489,10 +504,12 @@ class BlobCache:
         assert self._store is not None
         digest, size = external.digest, external.size
         try:
-            opened = await start_thread(external.open)
+            opened = await external.disk.run(external.open)
             hashes = PieceHashes(
                 layout_of(size), await self._store.hashes_of(external), is_complete=True
             )
+        except Overloaded:
+            raise
         except Unavailable as error:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
             self._lose_external(digest)
@@ -504,7 +521,7 @@ class BlobCache:
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobHandle | None:
         first = min(size, MIN_WINDOW)
-        if self._disk.problem or not await self._make_room(first, is_urgent=True):
+        if not self._can_take(size) or not await self._make_room(first, is_urgent=True):
             return None
         room = self._inventory.room(first)
         fits = size <= room
@@ -517,6 +534,13 @@ class BlobCache:
             return self._add(
                 digest, size, origin, made, Location.UNNAMED, first, max_bytes=max_bytes
             )
+
+    def _can_take(self, size: int) -> bool:
+        """Whether the disk works, and its file system can have such a file, or its window."""
+        disk = self._disk
+        if disk.problem or size > disk.max_file_size:
+            return False
+        return disk.can_punch or self._inventory.can_evict(self._inventory.shortfall(size))
 
     async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
         self._inventory.remove_suspended(digest)
@@ -953,7 +977,7 @@ class BlobCache:
     async def _watch_disk(self) -> None:
         while True:
             await asyncio.sleep(_WATCH_S)
-            with suppress(DiskFailure):
+            with suppress(DiskFailure, Overloaded):
                 await self._refresh_usage()
                 self._trim()
                 await self._disk.probe()
@@ -968,7 +992,7 @@ class BlobCache:
             for digest in [digest for digest, at in self._closed_at.items() if at < before]:
                 del self._closed_at[digest]
                 if digest not in self._open:
-                    await start_thread(files.drop_pages, self.directory(digest))
+                    await _in_thread_soon(partial(files.drop_pages, self.directory(digest)))
 
 
 def _close_unwanted(opening: asyncio.Future[BlobHandle | None]) -> None:

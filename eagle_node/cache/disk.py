@@ -6,7 +6,9 @@ The event loop never touches the cache's disk. Threads do, and nobody waits for 
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import math
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -25,6 +27,10 @@ STALL_S = 5.0
 _POLLS = 10
 """A waiting task looks for a stall so many times in `STALL_S`."""
 _PROBE_BYTES = 1 << 20
+PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""Errors that say nothing about a file or its disk."""
+_FILE_SYSTEM_LIMITS = (errno.EOPNOTSUPP, errno.EFBIG)
+"""Errors of a healthy disk, which cannot do this for this file."""
 
 
 class Disk:
@@ -37,6 +43,10 @@ class Disk:
         self._running: dict[object, float] = {}
         """When each running operation began."""
         self._write_error = ""
+        self.can_punch = True
+        """Whether files can have windows. False once the file system has refused a hole."""
+        self.max_file_size = math.inf
+        """Bytes; known once the file system has refused more."""
 
     @property
     def problem(self) -> str:
@@ -66,11 +76,13 @@ class Disk:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `reading`. An `OSError` becomes a `DiskFailure`, and takes the disk out of use."""
+        """As `reading`. An `OSError` becomes a `DiskFailure`. A faulty disk goes out of use."""
         try:
             with self.reading():
                 yield
         except OSError as error:
+            if error.errno in (*PROCESS_LIMITS, *_FILE_SYSTEM_LIMITS):
+                raise DiskFailure(f"cannot write to {self._name}: {error.strerror}") from error
             raise self.take_out_of_use(str(error.strerror)) from error
 
     def take_out_of_use(self, reason: str) -> DiskFailure:
@@ -82,7 +94,10 @@ class Disk:
         return DiskFailure(text)
 
     async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
-        """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall."""
+        """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall.
+
+        It raises `Overloaded` if no thread can start.
+        """
         self.check()
         running = start_thread(work, *arguments)
         try:

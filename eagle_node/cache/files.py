@@ -31,7 +31,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from eagle_node.cache.disk import Disk
+from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure
@@ -56,8 +56,6 @@ _HASHES = "hashes"
 _HEADER_SIZE = 512
 _PUNCH_HOLE = 3
 """``FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`` (fallocate(2))."""
-_PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""Errors that say nothing about a file."""
 SendFile = Callable[[int, ByteRange], int]
 """Sends these bytes of this descriptor, and returns their number: fewer if it cannot read them."""
 
@@ -126,7 +124,12 @@ class BlobFiles(Struct, frozen=True):
     def write(self, data: memoryview, offset: int) -> None:
         """Write bytes of the blob."""
         with self.disk.writing():
-            _write(self.data, data, offset)
+            try:
+                _write(self.data, data, offset)
+            except OSError as error:
+                if error.errno == errno.EFBIG:
+                    self.disk.max_file_size = min(self.disk.max_file_size, offset + len(data) - 1)
+                raise
 
     def punch(self, run: ByteRange) -> None:
         """Give the space of ``run`` back to the file system."""
@@ -134,7 +137,9 @@ class BlobFiles(Struct, frozen=True):
         place = (ctypes.c_int64(run.start), ctypes.c_int64(run.length))
         with self.disk.writing():
             if libc.fallocate(self.data.number, _PUNCH_HOLE, *place):
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+                number = ctypes.get_errno()
+                self.disk.can_punch &= number != errno.EOPNOTSUPP
+                raise OSError(number, os.strerror(number))
 
     def save_hashes(self, hashes: bytes, at: int) -> None:
         """Write ``hashes`` from byte ``at`` of all hashes on."""
@@ -216,7 +221,7 @@ def load(
             data = _open_existing(directory / DATA)
             header, hashes = _read_hashes(directory, size)
     except OSError as error:
-        if error.errno in _PROCESS_LIMITS:
+        if error.errno in PROCESS_LIMITS:
             raise DiskFailure(f"cannot open {directory}: {error.strerror}") from error
         raise
     files = BlobFiles(disk, data)
@@ -320,7 +325,7 @@ def _read_hashes(directory: Path, size: int) -> tuple[Header | None, bytes]:
         with (directory / _HASHES).open("rb") as file:
             return Header.decode(file.read(_HEADER_SIZE)), file.read(count)
     except OSError as error:
-        if error.errno in _PROCESS_LIMITS:
+        if error.errno in PROCESS_LIMITS:
             raise
         return None, b""
 

@@ -249,12 +249,13 @@ def _check_free_space(config: Config, usage: os.statvfs_result) -> Iterator[Find
 def _check_content_store(config: Config) -> Iterator[Finding]:
     for store in configured_stores(config):
         try:
-            files = store.scan(None, full_scan=True).files
+            listing = store.scan(None, full_scan=True)
         except StoreUnreadable as failure:
-            yield warning(
-                "content store", f"no blobs are offered: {failure.reason}", failure.remedy
-            )
+            yield failure.finding()
             continue
+        if (skipped := listing.finding(store)) is not None:
+            yield skipped
+        files = listing.files
         total = format_size(sum(each.size for each in files.values()))
         text = f"user {os.geteuid()} reads {store.path}: {len(files)} blobs, {total}"
         yield ok("content store", text)

@@ -123,7 +123,10 @@ class Resolver:
                 f"host name {host} cannot be looked up: {_MAX_THREADS} others still wait for "
                 f"{_dns_servers()}"
             )
-        outcome = start_daemon_thread(partial(self._look_up, host), name=f"look-up-{host}")
+        try:
+            outcome = start_daemon_thread(partial(self._look_up, host), name=f"look-up-{host}")
+        except RuntimeError as error:
+            raise DnsTimeout(f"host name {host} cannot be looked up: {error}") from error
         self._lookups[host] = _Lookup(outcome, now)
         return self._lookups[host]
 

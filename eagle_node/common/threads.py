@@ -8,6 +8,7 @@ import queue
 import threading
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -18,7 +19,7 @@ from eagle_node.common.tasks import retrieve_error
 T = TypeVar("T")
 _IDLE_S = 5.0
 """A thread ends after this time without work."""
-NO_THREAD = (
+_NO_THREAD = (
     "this node cannot start a thread; raise its limit of tasks (TasksMax, pids.max, ulimit -u)"
 )
 _CORES = len(os.sched_getaffinity(0))
@@ -43,7 +44,7 @@ class _Pool:
         try:
             thread.start()
         except RuntimeError as error:
-            raise Overloaded(NO_THREAD) from error
+            raise Overloaded(_NO_THREAD) from error
 
     def _serve(self, inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
         while True:
@@ -85,6 +86,18 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
     except Overloaded as error:
         future.set_exception(error)
     return future
+
+
+def started_executor(threads: int, name: str) -> ThreadPoolExecutor:
+    """An executor whose threads all run already. So no later limit of the system fails its work."""
+    executor = ThreadPoolExecutor(threads, thread_name_prefix=name)
+    all_run = threading.Event()
+    try:
+        for _ in range(threads):
+            executor.submit(all_run.wait)
+    finally:
+        all_run.set()
+    return executor
 
 
 @contextmanager

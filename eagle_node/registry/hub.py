@@ -115,6 +115,11 @@ def is_commit(text: str) -> bool:
     return _COMMIT.fullmatch(text) is not None
 
 
+def is_repository_name(text: str) -> bool:
+    """Whether a hub can have a repository with this name."""
+    return re.fullmatch(_NAME, text) is not None
+
+
 def is_model(text: str) -> bool:
     """Whether ``text`` is meant as a `HubReference`, and not as an image."""
     return text.strip().startswith(SCHEME)

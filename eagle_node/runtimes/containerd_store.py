@@ -6,9 +6,7 @@ containerd keeps each blob whole in ``ROOT/io.containerd.content.v1.content/blob
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from eagle_node.cache.external import ExternalBlob, FileIdentity
@@ -17,7 +15,13 @@ from eagle_node.common.files import is_directory
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
-from eagle_node.runtimes.external_files import Listing, StoreUnreadable, reading_store
+from eagle_node.runtimes.external_files import (
+    Listing,
+    Skipped,
+    StoreUnreadable,
+    reading_store,
+    why_unusable,
+)
 from eagle_node.runtimes.system_files import HostFiles, MirrorError
 
 ROOT = Path("/var/lib/containerd")
@@ -48,7 +52,9 @@ class ContainerdStore:
                 return before
             known = {} if full_scan or before is None else before.files
             is_settled = before is not None and before.stamp == stamp
-            return Listing(stamp, is_settled, _files(directory, known))
+            skipped = Skipped()
+            files = _files(directory, known, skipped)
+            return Listing(stamp, is_settled, files, skipped=str(skipped))
 
     def remedy(self, blob: ExternalBlob) -> str:
         """See `Store.remedy`."""
@@ -87,15 +93,26 @@ def blobs_directory(path: Path) -> Path:
     )
 
 
-def _files(directory: Path, known: Mapping[Digest, ExternalBlob]) -> Mapping[Digest, ExternalBlob]:
+def _files(
+    directory: Path, known: Mapping[Digest, ExternalBlob], skipped: Skipped
+) -> Mapping[Digest, ExternalBlob]:
     found: dict[Digest, ExternalBlob] = {}
     with os.scandir(directory) as entries:
         for entry in entries:
-            with suppress(BadDigest, FileNotFoundError):
+            try:
                 digest = parse_digest(f"sha256:{entry.name}")
                 if digest in known and known[digest].identity.inode == entry.inode():
                     found[digest] = known[digest]
-                elif stat.S_ISREG((status := entry.stat(follow_symlinks=False)).st_mode):
-                    identity = FileIdentity.of(status)
-                    found[digest] = ExternalBlob(digest=digest, path=Path(entry), identity=identity)
+                    continue
+                status = entry.stat(follow_symlinks=False)
+            except (BadDigest, FileNotFoundError):
+                continue
+            except OSError as error:
+                skipped.add(Path(entry), f"cannot be read: {error.strerror}")
+                continue
+            if why := why_unusable(status):
+                skipped.add(Path(entry), why)
+            else:
+                identity = FileIdentity.of(status)
+                found[digest] = ExternalBlob(digest=digest, path=Path(entry), identity=identity)
     return found

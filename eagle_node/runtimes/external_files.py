@@ -3,6 +3,9 @@
 A file's name proves nothing: a blob is offered only after this node has read all of it and found
 its digest. A file is trusted while its identity stays the same (`cache.external`), which is
 compared before each use.
+
+A store is untrusted input. Whatever is wrong there costs that file or that store, and is a problem
+in the node's status.
 """
 
 from __future__ import annotations
@@ -10,14 +13,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import stat
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
-from pathlib import Path
+from itertools import islice
+from pathlib import Path, PurePath
 from typing import Protocol, Self
 
 from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from eagle_node.api.schema import StoreStatus
 from eagle_node.cache.cache import BlobCache
@@ -29,13 +34,13 @@ from eagle_node.cache.external import (
 )
 from eagle_node.cache.files import FORMAT, FileHasher
 from eagle_node.cache.hashes import slots_of
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.errors import EagleError, Finding, Overloaded, Unavailable, warning
 from eagle_node.common.layout import MAX_SIZE, piece_size_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore
-from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
-from eagle_node.common.text import format_size
+from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.text import format_size, printable
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, Origin, short_digest
 from eagle_node.runtimes.verification_queue import VerificationQueue, VerificationState
@@ -52,6 +57,11 @@ _VERIFY_TIMEOUT_S = 5.0
 """How long a client waits for verification before the blob is downloaded instead."""
 _STEP = 4 << 20
 """Bytes that a thread hashes at a time."""
+_SILENT_S = 30.0
+"""A store whose scan takes longer counts as unreadable until that ends."""
+_MAX_HOLES = 1 << 30
+"""A file that is nearly all holes may have so many bytes. Hashing more would hold up all others."""
+_MAX_NAME = 200
 
 
 class StoreUnreadable(Unavailable):
@@ -64,6 +74,10 @@ class StoreUnreadable(Unavailable):
         self.missing = missing
         """Its program is not installed, or has never pulled."""
 
+    def finding(self) -> Finding:
+        """The warning about it."""
+        return warning("content store", f"no blobs are offered: {self.reason}", self.remedy)
+
 
 @contextmanager
 def reading_store(path: Path, flag: str) -> Iterator[None]:
@@ -72,7 +86,7 @@ def reading_store(path: Path, flag: str) -> Iterator[None]:
         yield
     except PermissionError as error:
         raise StoreUnreadable(
-            f"user {os.geteuid()} may not read {error.filename}",
+            f"user {os.geteuid()} may not read {printable(str(error.filename)[:_MAX_NAME])}",
             "run the node as root, or give it the capability CAP_DAC_READ_SEARCH (systemd: "
             f"AmbientCapabilities=), or leave out {flag}",
         ) from error
@@ -80,6 +94,33 @@ def reading_store(path: Path, flag: str) -> Iterator[None]:
         raise StoreUnreadable(
             f"cannot read {path} ({error.strerror})", "check its disk and its mount"
         ) from error
+
+
+class Skipped:
+    """Counts the entries of a store that are not used, and keeps the first reason."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._first = ""
+
+    def add(self, path: PurePath, why: str) -> None:
+        """``why`` continues a sentence about ``path``."""
+        self.count += 1
+        self._first = self._first or f"{str(path)[:_MAX_NAME]!a} {why}"
+
+    def __str__(self) -> str:
+        return f"{self._first} (and {self.count - 1} more)" if self.count > 1 else self._first
+
+
+def why_unusable(status: os.stat_result) -> str:
+    """Why a file cannot be a blob, as the end of a sentence about it; empty if it can."""
+    if not stat.S_ISREG(status.st_mode):
+        return "is not a regular file"
+    if status.st_size > MAX_SIZE:
+        return f"is too large for a blob: {format_size(status.st_size)}"
+    if status.st_size > _MAX_HOLES + 64 * 512 * status.st_blocks:
+        return "is nearly all holes"
+    return ""
 
 
 class Listing(Struct, frozen=True):
@@ -93,6 +134,15 @@ class Listing(Struct, frozen=True):
     """They are not verified."""
     origins: Mapping[Digest, Set[Origin]] = {}
     """Where the store says that they came from."""
+    skipped: str = ""
+    """Which entries are not used, and why; empty if there are none."""
+
+    def finding(self, store: Store) -> Finding | None:
+        """The warning about the `skipped` entries."""
+        if not self.skipped:
+            return None
+        text = f"not all of {store.name} is offered: {self.skipped}"
+        return warning("content store", text, "move that out of the store; the rest is served")
 
     def is_current(self, stamp: Hashable) -> bool:
         """Whether the store is unchanged if it has this stamp now."""
@@ -184,9 +234,11 @@ class ExternalFiles:
         self._listings: dict[Store, Listing] = {}
         self._errors: dict[Store, StoreUnreadable] = {}
         self._files: dict[Digest, tuple[Store, ExternalBlob]] = {}
+        self._scans: dict[Store, tuple[asyncio.Future[Listing], float]] = {}
+        """Those that run, and when they began."""
         self._full_scan_at = 0.0
-        self._unreadable: set[Digest] = set()
-        """Files whose read error has been logged."""
+        self._unreadable: dict[Digest, str] = {}
+        """Why files could not be read. It has been logged."""
         self._queue_changed = asyncio.Event()
         self._tasks = TaskSet()
 
@@ -209,9 +261,23 @@ class ExternalFiles:
         """How many blobs of each store are offered, unverified and corrupt."""
         return list(map(self._status, self._stores))
 
-    def problems(self) -> list[StoreUnreadable]:
-        """Why stores cannot be read."""
-        return list(self._errors.values())
+    def problems(self) -> Iterator[Finding]:
+        """Why stores cannot be read, and which of their files are not used."""
+        yield from (each.finding() for each in self._errors.values())
+        yield from filter(None, (found.finding(store) for store, found in self._listings.items()))
+        for store in self._stores:
+            yield from islice(self._bad_files(store), 1)
+
+    def _bad_files(self, store: Store) -> Iterator[Finding]:
+        for digest, (owner, file) in self._files.items():
+            if owner is not store:
+                continue
+            if self._queue.state(digest) is VerificationState.CORRUPT:
+                text = f"{file.path} does not match its digest, and is not used"
+                yield warning("content store", text, store.remedy(file))
+            elif digest in self._unreadable:
+                remedy = "check its permissions and its disk"
+                yield warning("content store", self._unreadable[digest], remedy)
 
     def _status(self, store: Store) -> StoreStatus:
         files = [file for owner, file in self._files.values() if owner is store]
@@ -275,9 +341,9 @@ class ExternalFiles:
             self._full_scan_at = monotonic() + _FULL_SCAN_S
         changes = [await self._scan_store(each, full_scan=full_scan) for each in self._stores]
         if any(changes):
-            await self._apply_listings()
+            self._apply_listings()
         self._read_next()
-        if not self._errors:
+        if not self._errors and not self._scans:
             if gone := self._verified_before.keys() - self._files.keys():
                 await self._forget(gone)
             self._verified_before = {}
@@ -286,7 +352,7 @@ class ExternalFiles:
         """Whether its listing has changed."""
         before = self._listings.get(store)
         try:
-            found = await run_in_thread(store.scan, before, full_scan=full_scan)
+            found = await self._listing_of(store, full_scan=full_scan)
         except StoreUnreadable as error:
             if str(error) != str(self._errors.get(store)):
                 self._errors[store] = error
@@ -298,30 +364,59 @@ class ExternalFiles:
                 for digest in self._queue.set_aside(before.files):
                     self._cache.remove_external(digest)
             return self._listings.pop(store, None) is not None
+        if found is None:
+            return False
         if self._errors.pop(store, None):
             log.info("%s can be read", store.name)
+        if found.skipped and found.skipped != (before.skipped if before else ""):
+            log.warning("not all of %s is offered: %s", store.name, found.skipped)
         self._listings[store] = found
         return found is not before
 
-    async def _apply_listings(self) -> None:
-        listed = (each for each in reversed(self._stores) if each in self._listings)
-        self._files = {d: (s, file) for s in listed for d, file in self._listings[s].files.items()}
+    async def _listing_of(self, store: Store, *, full_scan: bool) -> Listing | None:
+        """None if its scan has not ended yet. So a store that hangs holds up no other.
+
+        Raises `StoreUnreadable`.
+        """
+        if store not in self._scans:
+            scan = partial(store.scan, self._listings.get(store), full_scan=full_scan)
+            self._scans[store] = start_thread(scan), monotonic()
+        running, began = self._scans[store]
+        await asyncio.wait([running], timeout=SCAN_S)
+        if not running.done():
+            if monotonic() - began > _SILENT_S:
+                raise StoreUnreadable(
+                    f"{store.path} does not answer", "check its disk and its mount"
+                )
+            return None
+        del self._scans[store]
+        try:
+            return running.result()
+        except Overloaded:
+            return None
+        except StoreUnreadable:
+            raise
+        except Exception as error:
+            log.debug("the scan of %s has failed", store.name, exc_info=error)
+            reason = f"the scan of {store.path} has raised {type(error).__name__}"
+            raise StoreUnreadable(reason, "report this bug with a debug log") from error
+
+    def _apply_listings(self) -> None:
+        """Only the store whose file is verified is believed about its origins."""
+        self._files = {}
+        for store in filter(self._listings.__contains__, reversed(self._stores)):
+            listing = self._listings[store]
+            for digest, file in listing.files.items():
+                origins = frozenset(listing.origins.get(digest, ()))
+                self._files[digest] = store, replace(file, origins=origins)
+        self._unreadable = {d: why for d, why in self._unreadable.items() if d in self._files}
         identities = {digest: file.identity for digest, (_, file) in self._files.items()}
         withdrawn, _ = self._queue.listed(identities)
         self._withdraw(withdrawn)
         served = self._cache.external_blobs()
         for digest in filter(self._is_offered, list(self._files)):
-            await self._add_origins(digest)
-            if self._is_offered(digest) and served.get(digest) != self._file(digest):
+            if served.get(digest) != self._file(digest):
                 self._cache.add_external(self._file(digest))
-
-    async def _add_origins(self, digest: Digest) -> None:
-        """Only a store that has the verified file is believed."""
-        store, _ = self._files.get(digest, (None, None))
-        if store in self._listings:
-            for origin in self._listings[store].origins.get(digest, ()):
-                if not self._cache.came_from(digest, [origin]):
-                    await self._cache.add_origin(digest, origin)
 
     def _is_offered(self, digest: Digest) -> bool:
         return self._queue.state(digest) is VerificationState.OFFERED
@@ -375,17 +470,17 @@ class ExternalFiles:
             changed = isinstance(error, ExternalFileChanged) and not is_forbidden
             if changed:
                 self._full_scan_at = 0.0
-            elif digest not in self._unreadable:
-                self._unreadable.add(digest)
+            elif digest not in self._unreadable and not isinstance(error, Overloaded):
+                self._unreadable[digest] = str(error)
                 log.warning("cannot verify a blob in %s: %s", store.name, error)
             self._queue.failed(digest, monotonic(), changed=changed)
             self._read_next()
             return
-        self._unreadable.discard(digest)
+        self._unreadable.pop(digest, None)
         if found.digest == digest:
             try:
                 await self._index.add(external, found.hashes)
-            except EagleError as error:
+            except (EagleError, OverflowError) as error:  # a time or an inode above 63 bits
                 log.info("%s will be read again after a restart: %s", digest, error)
         else:
             self._metrics.digest_mismatches.labels("external").inc()
@@ -396,26 +491,24 @@ class ExternalFiles:
                 store.remedy(external),
             )
         if self._queue.verified(digest, is_valid=found.digest == digest):
-            self._cache.add_external(external)
-            await self._add_origins(digest)
+            self._cache.add_external(self._file(digest))
         self._read_next()
 
     async def _hash(self, external: ExternalBlob, rate: int = 0) -> FileHasher:
         """Hash a file, at ``rate`` bytes/s (0: unlimited) unless a client waits for it."""
         path = external.path
         size = external.size
-        if size > MAX_SIZE:
-            raise Unavailable(f"{path} is too large for a blob: {format_size(size)}")
+        disk = external.disk
         is_urgent = partial(self._queue.is_urgent, external.digest)
-        hasher = FileHasher(await start_thread(external.open), size)
+        hasher = FileHasher(await disk.run(external.open), size)
         try:
-            while count := await start_thread(_next_step, hasher):
+            while count := await disk.run(_next_step, hasher):
                 if rate:
                     await self._wait_until(is_urgent, count / rate)
         except OSError as error:
-            await start_thread(external.open)  # raises if the file has changed
+            await disk.run(external.open)  # raises if the file has changed
             raise Unavailable(f"cannot read {path}: {error.strerror}") from error
-        await start_thread(external.open)
+        await disk.run(external.open)
         return hasher
 
     async def _deduplicate(self) -> None:

@@ -12,38 +12,59 @@ ollama:
 
 Users own these directories, and the node may be root. So no link is followed: each directory is
 opened from its parent, and a link to a file counts only if its text leads to a place inside. The
-names around a file tell its origin, and so who may read it.
+names around a file tell its origin, and so who may read it. What a listing reads and keeps has
+bounds, and what it skips is reported.
 """
 
 from __future__ import annotations
 
+import enum
 import os
 import re
-import stat
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import chain, islice
 from pathlib import Path, PurePosixPath
+from typing import TypeVar
 
-from eagle_node.cache.external import ExternalBlob, FileIdentity
+from eagle_node.cache.disk import PROCESS_LIMITS
+from eagle_node.cache.external import ExternalBlob, FileIdentity, open_below
+from eagle_node.cache.files import Descriptor
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.files import is_directory
+from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, Origin
 from eagle_node.config.config import Config
 from eagle_node.registry.endpoints import hub_of
-from eagle_node.registry.hub import Hub, HubReference, HubRepository, is_commit
+from eagle_node.registry.hub import Hub, HubReference, HubRepository, is_commit, is_repository_name
 from eagle_node.registry.images import manifest_content
 from eagle_node.runtimes.containerd_store import ContainerdStore
-from eagle_node.runtimes.external_files import Listing, Store, StoreUnreadable, reading_store
+from eagle_node.runtimes.external_files import (
+    Listing,
+    Skipped,
+    Store,
+    StoreUnreadable,
+    reading_store,
+    why_unusable,
+)
 from eagle_node.upstream.hub import hub_origin
 
+T = TypeVar("T")
 _REPOSITORY = re.compile(r"(models|datasets|spaces)--(.+)")
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 _BLOBS = PurePosixPath("blobs")
 _TOP = PurePosixPath()
 _MAX_ENTRIES = 200_000
 """Of one listing."""
+_MAX_BLOBS = 32_768
+"""Files of one listing. Each takes about 1 KB."""
+_MAX_REPOSITORIES = 4096
+"""Each is looked at every second."""
+_MAX_READ = 64 << 20
+"""Bytes of manifests that one listing reads."""
 _MAX_DEPTH = 16
+_MAX_TARGET = 512
 _MAX_MANIFEST = 512 << 10
 
 
@@ -72,36 +93,48 @@ class ModelCache:
                 remedy = "it comes with the first download; if not, correct --model-cache"
                 raise StoreUnreadable(f"{self.path} is not a directory", remedy, missing=True)
             root = home if is_directory(home) and not home.is_symlink() else self.path
-        with reading_store(root, "--model-cache"), _Directory(root) as top:
-            repositories = [PurePosixPath(n) for n, _ in top.entries(_TOP) if _REPOSITORY.match(n)]
+        with reading_store(root, "--model-cache"):
+            top = _Directory(root)
+            repositories = dict(top.limited(_repositories(top), _MAX_REPOSITORIES, "repositories"))
             places = [_BLOBS, *(each / _BLOBS for each in repositories)]
-            stamp = tuple(top.stamp(each) for each in places)
+            stamp = (top.stamp(_TOP), *map(top.stamp, places))
             if before is not None and before.is_current(stamp) and not full_scan:
                 return before
-            files = {blob.digest: blob for each in places for blob in _blobs(top, each)}
+            blobs = (blob for each in places for blob in _blobs(top, each, self.path))
+            files = {blob.digest: blob for blob in top.limited(blobs, _MAX_BLOBS, "blobs")}
+            stated = chain(_ollama_origins(top), self._hub_origins(top, repositories))
+            known = (each for each in stated if each[0] in files)
             origins = defaultdict(set)
-            for digest, origin in (*_ollama_origins(top), *self._hub_origins(top, repositories)):
+            for digest, origin in top.limited(known, 4 * _MAX_BLOBS, "names of blobs"):
                 origins[digest].add(origin)
-        return Listing(stamp, before is not None and before.stamp == stamp, files, origins)
+        is_settled = before is not None and before.stamp == stamp
+        return Listing(stamp, is_settled, files, origins, str(top.skipped))
 
     def remedy(self, blob: ExternalBlob) -> str:
         """See `Store.remedy`."""
         return "delete it, and download the model again"
 
     def _hub_origins(
-        self, top: _Directory, repositories: list[PurePosixPath]
+        self, top: _Directory, repositories: Mapping[PurePosixPath, HubRepository]
     ) -> Iterator[tuple[Digest, Origin]]:
-        for directory in repositories:
-            kind, _, name = directory.name.partition("--")
-            repository = HubRepository(kind, name.replace("--", "/"))
-            for link, status in top.walk(directory / "snapshots"):
+        for directory, repository in repositories.items():
+            for link, kind in top.walk(directory / "snapshots"):
                 commit, *path = link.parts[2:]
-                target = top.target(link) if stat.S_ISLNK(status.st_mode) else None
+                target = top.target(link) if kind is _Kind.LINK else None
                 if path and is_commit(commit) and target and (digest := _digest_of(target.name)):
-                    with suppress(UnicodeError):
-                        reference = HubReference(repository, commit)
-                        file = self._hub.file(reference, "/".join(path), NamedBy.ANOTHER_HOST)
-                        yield digest, hub_origin(file.registry, file.url_path)
+                    reference = HubReference(repository, commit)
+                    file = self._hub.file(reference, "/".join(path), NamedBy.ANOTHER_HOST)
+                    yield digest, hub_origin(file.registry, file.url_path)
+
+
+def _repositories(top: _Directory) -> Iterator[tuple[PurePosixPath, HubRepository]]:
+    for entry, _ in top.entries(_TOP):
+        if found := _REPOSITORY.fullmatch(entry):
+            name = found[2].replace("--", "/")
+            if is_repository_name(name):
+                yield PurePosixPath(entry), HubRepository(found[1], name)
+            else:
+                top.skip(PurePosixPath(entry), "is not named as a repository of a hub")
 
 
 def _digest_of(name: str) -> Digest | None:
@@ -109,15 +142,15 @@ def _digest_of(name: str) -> Digest | None:
     return Digest(f"sha256:{found[1]}") if found else None
 
 
-def _blobs(top: _Directory, directory: PurePosixPath) -> Iterator[ExternalBlob]:
-    for name, status in top.entries(directory):
+def _blobs(top: _Directory, directory: PurePosixPath, root: Path) -> Iterator[ExternalBlob]:
+    for name, kind in top.entries(directory):
         if (digest := _digest_of(name)) is None:
             continue
-        path: PurePosixPath | None = directory / name
-        if stat.S_ISLNK(status.st_mode):
-            path = top.target(directory / name)
-        if path is not None and (identity := top.identity(path)) is not None:
-            yield ExternalBlob(digest=digest, path=top.path / path, identity=identity)
+        path = top.target(directory / name) if kind is _Kind.LINK else directory / name
+        if path is None:
+            top.skip(directory / name, "is a link that leads out of the cache")
+        elif (identity := top.identity(path)) is not None:
+            yield ExternalBlob(digest=digest, path=top.path / path, identity=identity, root=root)
 
 
 def _ollama_origins(top: _Directory) -> Iterator[tuple[Digest, Origin]]:
@@ -127,90 +160,123 @@ def _ollama_origins(top: _Directory) -> Iterator[tuple[Digest, Origin]]:
                 yield blob.digest, Origin(path.parts[1].lower())
 
 
-class _Directory:
-    """A directory below which no link is followed; a context manager. Paths are relative.
+class _Kind(enum.Enum):
+    DIRECTORY = enum.auto()
+    LINK = enum.auto()
+    OTHER = enum.auto()
 
-    What cannot be read below it counts as absent.
+    @classmethod
+    def of(cls, entry: os.DirEntry[str]) -> _Kind:
+        if entry.is_symlink():
+            return cls.LINK
+        return cls.DIRECTORY if entry.is_dir(follow_symlinks=False) else cls.OTHER
+
+
+class _Directory:
+    """A directory below which no link is followed. Paths are relative.
+
+    What cannot be read below it counts as absent, and is `skipped`. Making it raises `OSError`.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.skipped = Skipped()
+        self._top = open_below(path, _TOP, os.O_DIRECTORY)
         self._entries_left = _MAX_ENTRIES
+        self._bytes_left = _MAX_READ
 
-    def __enter__(self) -> _Directory:
-        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        return self
+    def skip(self, path: PurePosixPath, why: str) -> None:
+        """Report that ``path`` is not used."""
+        self.skipped.add(self.path / path, why)
 
-    def __exit__(self, *_: object) -> None:
-        os.close(self._descriptor)
+    def limited(self, found: Iterator[T], maximum: int, what: str) -> Iterator[T]:
+        """The first ``maximum`` items. It is reported if there are more."""
+        yield from islice(found, maximum)
+        if next(found, None) is not None:
+            self.skip(_TOP, f"has more than {maximum} {what}")
 
     def stamp(self, directory: PurePosixPath) -> tuple[int, int] | None:
         """It changes with the entries of ``directory``."""
-        with suppress(OSError), self._opened(directory) as descriptor:
-            status = os.fstat(descriptor)
+        with suppress(OSError):
+            opened = self._open(directory)
+            status = os.fstat(opened.number)
             return status.st_ino, status.st_mtime_ns
         return None
 
-    def entries(self, directory: PurePosixPath) -> list[tuple[str, os.stat_result]]:
-        """Name and lstat(2) of each entry."""
+    def entries(self, directory: PurePosixPath) -> list[tuple[str, _Kind]]:
+        """The entries whose names are printable."""
         found = []
-        with (
-            suppress(OSError),
-            self._opened(directory) as descriptor,
-            os.scandir(descriptor) as scan,
-        ):
-            for entry in scan:
-                self._entries_left -= 1
-                if self._entries_left < 0:
-                    break
-                with suppress(OSError):
-                    found.append((entry.name, entry.stat(follow_symlinks=False)))
+        with self._skipping(directory):
+            opened = self._open(directory)
+            with os.scandir(opened.number) as scan:
+                for entry in scan:
+                    self._entries_left -= 1
+                    if self._entries_left < 0:
+                        self.skip(directory, f"is beyond the first {_MAX_ENTRIES} entries")
+                        break
+                    if entry.name.isprintable():
+                        found.append((entry.name, _Kind.of(entry)))
+                    else:
+                        self.skip(directory / entry.name, "has a name that is no text")
         return found
 
-    def walk(self, directory: PurePosixPath) -> Iterator[tuple[PurePosixPath, os.stat_result]]:
+    def walk(self, directory: PurePosixPath) -> Iterator[tuple[PurePosixPath, _Kind]]:
         """All files and links below ``directory``."""
-        for name, status in self.entries(directory):
-            if not stat.S_ISDIR(status.st_mode):
-                yield directory / name, status
+        for name, kind in self.entries(directory):
+            if kind is not _Kind.DIRECTORY:
+                yield directory / name, kind
             elif len(directory.parts) < _MAX_DEPTH:
                 yield from self.walk(directory / name)
+            else:
+                self.skip(directory / name, "is nested too deeply")
 
     def target(self, link: PurePosixPath) -> PurePosixPath | None:
-        """Where the text of a link leads; None if that is outside."""
-        with suppress(OSError, ValueError), self._opened(link.parent) as descriptor:
-            text = os.readlink(link.name, dir_fd=descriptor)
+        """Where the text of a link leads; None if that is outside, or is no text."""
+        with suppress(OSError, ValueError):
+            parent = self._open(link.parent)
+            text = os.readlink(link.name, dir_fd=parent.number)
             top = os.path.abspath(self.path)
-            return PurePosixPath(os.path.normpath(Path(top, link.parent, text))).relative_to(top)
+            found = PurePosixPath(os.path.normpath(Path(top, link.parent, text))).relative_to(top)
+            is_plain = text.isprintable() and len(str(found)) <= _MAX_TARGET
+            return found if is_plain else None
         return None
 
     def identity(self, path: PurePosixPath) -> FileIdentity | None:
-        """That of a regular file, unless it is a hard link to another user's."""
-        with suppress(OSError), self._opened(path.parent) as descriptor:
-            status = os.stat(path.name, dir_fd=descriptor, follow_symlinks=False)
-            is_own = status.st_nlink == 1 or status.st_uid == os.fstat(descriptor).st_uid
-            return FileIdentity.of(status) if stat.S_ISREG(status.st_mode) and is_own else None
+        """That of a file that can be a blob, unless it is a hard link to another user's."""
+        with self._skipping(path):
+            parent = self._open(path.parent)
+            status = os.stat(path.name, dir_fd=parent.number, follow_symlinks=False)
+            if why := why_unusable(status):
+                self.skip(path, why)
+            elif status.st_nlink > 1 and status.st_uid != os.fstat(parent.number).st_uid:
+                self.skip(path, "is a hard link to another user's file")
+            else:
+                return FileIdentity.of(status)
         return None
 
     def read(self, path: PurePosixPath) -> bytes:
         """The start of a small file."""
-        with suppress(OSError), self._opened(path.parent) as descriptor:
-            flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-            file = os.open(path.name, flags, dir_fd=descriptor)
-            try:
-                return os.read(file, _MAX_MANIFEST)
-            finally:
-                os.close(file)
-        return b""
+        if self._bytes_left <= 0:
+            self.skip(path, f"is beyond the first {format_size(_MAX_READ)} of manifests")
+            return b""
+        content = b""
+        with self._skipping(path):
+            file = open_below(self._top, path)
+            content = os.read(file.number, _MAX_MANIFEST)
+        self._bytes_left -= len(content)
+        return content
+
+    def _open(self, directory: PurePosixPath) -> Descriptor:
+        return open_below(self._top, directory, os.O_DIRECTORY)
 
     @contextmanager
-    def _opened(self, directory: PurePosixPath) -> Iterator[int]:
-        flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-        descriptor = os.open(".", flags, dir_fd=self._descriptor)
+    def _skipping(self, path: PurePosixPath) -> Iterator[None]:
+        """An `OSError` ends the block. Only a limit of this process is raised."""
         try:
-            for name in directory.parts:
-                parent = descriptor
-                descriptor = os.open(name, flags, dir_fd=parent)
-                os.close(parent)
-            yield descriptor
-        finally:
-            os.close(descriptor)
+            yield
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            if error.errno in PROCESS_LIMITS:
+                raise
+            self.skip(path, f"cannot be read: {error.strerror}")

@@ -7,7 +7,6 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
 from eagle_node.common.tasks import TaskSet
+from eagle_node.common.threads import started_executor
 from eagle_node.tracker.messages import TrackerAddress, encode
 from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, SqlConnection, find_holders
 
@@ -63,7 +63,7 @@ class PostgresEngine:
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._threads = ThreadPoolExecutor(_CONNECTIONS, thread_name_prefix="postgresql")
+        self._threads = started_executor(_CONNECTIONS, "postgresql")
         self._connections: dict[int, _PostgresConnection] = {}
         """By thread."""
         self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import resource
+import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
 
+from eagle_node.cache import files
 from eagle_node.cache.cache import BlobCache
-from eagle_node.common.errors import DiskFailure
+from eagle_node.cache.disk import Disk
+from eagle_node.common.errors import DiskFailure, Overloaded
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.threads import start_thread, started_executor
 from eagle_node.common.values import digest_of
 from tests.support.process import run
 from tests.support.waiting import until
@@ -39,9 +44,9 @@ OTHER = content(MIB, 1)
 
 
 @asynccontextmanager
-async def small_disk(path: Path, options: str) -> AsyncIterator[None]:
-    """A tmpfs(5) at ``path``."""
-    await run(["mount", "-t", "tmpfs", "-o", f"X-mount.mkdir,{options}", "tmpfs", str(path)])
+async def small_disk(path: Path, options: str, kind: str = "tmpfs") -> AsyncIterator[None]:
+    """A file system in memory at ``path``."""
+    await run(["mount", "-t", kind, "-o", f"X-mount.mkdir,{options}", kind, str(path)])
     try:
         yield
     finally:
@@ -96,6 +101,63 @@ async def test_a_disk_that_fills_up_is_out_of_use_until_it_has_room(root: Path) 
         (root / "log").unlink()
         await until(lambda: not cache.problem, what="the disk to be used again")
         assert await ingest(cache, DATA) in cache
+
+
+async def test_a_lack_of_descriptors_does_not_take_the_disk_out_of_use(cache: BlobCache) -> None:
+    await ingest(cache, OTHER)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        with pytest.raises(DiskFailure, match="Too many open files"):
+            await ingest(cache, DATA)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert not cache.problem
+    assert await ingest(cache, DATA) in cache
+
+
+@contextmanager
+def no_threads() -> Iterator[None]:
+    """No thread can start in the block, and the idle ones are taken."""
+    may_end = threading.Event()
+    before = threading.stack_size(1 << 48)
+    try:
+        while not start_thread(may_end.wait).done():
+            pass
+        yield
+    finally:
+        threading.stack_size(before)
+        may_end.set()
+
+
+async def test_a_thread_that_cannot_start_fails_one_request_and_no_task(root: Path) -> None:
+    """The disk is still watched afterwards, and an evicted blob is deleted."""
+    async with small_disk(root, "size=16m"), make_cache(root, reserve=3 * MIB) as cache:
+        await ingest(cache, OTHER)
+        kept = await ingest(cache, content(MIB, 2))
+        with no_threads():
+            with pytest.raises(Overloaded, match="cannot start a thread"):
+                await ingest(cache, DATA)
+            cache.resize(MIB)
+            await asyncio.sleep(3.5)  # the disk is due to be checked
+        assert (list(cache.blobs()), cache.problem) == ([kept], "")
+        await until(lambda: not cache.directory(digest_of(OTHER)).exists())
+        (root / "other").write_bytes(bytes(13 * MIB))
+        await until(lambda: not cache.blobs())
+
+
+async def test_an_executor_that_was_started_needs_no_new_thread() -> None:
+    with started_executor(2, "test") as executor, no_threads():
+        assert [*executor.map(abs, range(-3, 0))] == [3, 2, 1]
+
+
+async def test_a_file_system_without_holes_stays_in_use(root: Path) -> None:
+    """ramfs has no fallocate(2)."""
+    async with small_disk(root, "mode=700", "ramfs"):
+        disk = Disk(root)
+        with pytest.raises(DiskFailure, match="not supported"):
+            files.create_unnamed(disk, root).punch(ByteRange(0, MIB))
+        assert (disk.problem, disk.can_punch) == ("", False)
 
 
 async def test_a_read_only_disk_serves_its_intact_blobs(root: Path) -> None:

@@ -13,6 +13,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.external import ExternalBlob, ExternalFileChanged, FileIdentity
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
+from tests.support import write
 from tests.unit.cache.builders import (
     MIB,
     FileStore,
@@ -105,3 +106,15 @@ def test_only_regular_files_are_opened(
     identity = FileIdentity.of(Path(__file__).stat())
     with pytest.raises(ExternalFileChanged, match=why):
         ExternalBlob(digest=DIGEST, path=tmp_path / "blob", identity=identity).open()
+
+
+def test_no_link_is_followed_on_the_way_to_a_file(tmp_path: Path) -> None:
+    """The file is the verified one, but its directory is no longer in the store."""
+    path = tmp_path / "store" / "blobs" / "blob"
+    write(path, "content")
+    identity = FileIdentity.of(path.stat())
+    external = ExternalBlob(digest=DIGEST, path=path, identity=identity, root=tmp_path / "store")
+    external.open()
+    path.parent.symlink_to(path.parent.rename(tmp_path / "outside"))
+    with pytest.raises(ExternalFileChanged, match="lies behind"):
+        external.open()
