@@ -7,14 +7,13 @@ services for other nodes, joins the cluster, and starts the proxy and the contro
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import json
 import logging
 import resource
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from time import thread_time
 
@@ -30,11 +29,13 @@ from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader
+from eagle_node.common.budget import free_garbage
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, end_lost_connections, is_loopback
 from eagle_node.common.tasks import failed_tasks
+from eagle_node.common.threads import started_executor
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
@@ -66,6 +67,8 @@ from eagle_node.seeder.service import RootService, SeederService
 from eagle_node.tracker.server import TrackerServer
 
 log = logging.getLogger(__name__)
+_OWN_THREADS = 6
+"""For `asyncio.to_thread`, which the node's own long-lived tasks use."""
 _SHORT_GC_S = 0.02
 """A full garbage collection that takes longer delays the next one ..."""
 _GC_DELAY = 5000
@@ -90,6 +93,7 @@ async def run_node(
     with lock_data_dir(config.data_dir):
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+        asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
         for is_first in (True, False):
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
@@ -412,10 +416,8 @@ def _short_collections() -> Iterator[None]:
                 gc.set_threshold(young, middle, old + int(excess_s * _GC_DELAY))
             began = thread_time()
 
-    gc.collect()
+    free_garbage()
     gc.freeze()
-    with suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).malloc_trim(0)  # returns what the start has freed: 1 MiB
     gc.enable()
     gc.callbacks.append(pace)
     try:

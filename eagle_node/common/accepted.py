@@ -16,6 +16,8 @@ UNREAD_S = 180.0
 """A connection ends if its other end reads nothing for so long."""
 HANDSHAKE_BYTES = 256 << 10
 """OpenSSL's state, with the longest hello and certificates that it accepts."""
+_MAX_UNSENT = 1 << 20
+"""Bytes that the kernel takes beyond those in flight. It would take 4 MiB."""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 _TCP_INFO = struct.Struct("=4xB19xI92xQQ8xI")
@@ -57,9 +59,10 @@ class TcpPace(Pace):
 
 
 def limit_unread_time(connection: socket.socket, timeout_s: float = UNREAD_S) -> None:
-    """Have the kernel end a connection that is not read (``TCP_USER_TIMEOUT``, tcp(7))."""
+    """Have the kernel keep little for a connection that is not read, and end it (tcp(7))."""
     with suppress(OSError):  # it is closed, or is not TCP
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * timeout_s))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT)
 
 
 def reset(transport: asyncio.Transport) -> None:

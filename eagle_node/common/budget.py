@@ -21,11 +21,14 @@ All of it belongs to the event loop.
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import gc
 import logging
 import math
+import mmap
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import fields, is_dataclass
 from typing import Self, TypeVar
 from weakref import WeakKeyDictionary
@@ -35,6 +38,7 @@ from msgspec.structs import astuple
 from yarl import URL
 
 from eagle_node.common.errors import Overloaded
+from eagle_node.common.layout import MAX_PIECE_SIZE
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
 
@@ -56,7 +60,7 @@ _GRACE_S = 2.0
 _MIN_GRACE_S = 0.2
 """The grace of a stalled claim falls to this while the queue grows."""
 _CREDIT_S = 1.0
-"""A claim can be at most so far ahead of its minimum rate."""
+"""A claim can be at most so far ahead of its minimum rate. A new one has not stalled yet."""
 _MIN_RATE = 32 << 10
 """Bytes/s below which a claim is slow."""
 _MIN_STALLING_RATE = 1 << 20
@@ -66,6 +70,10 @@ _LONG_QUEUE = 32
 _REPORT_S = 60.0
 """A pool reports a shortage for so long, and logs it once in that time."""
 _OBJECT_BYTES = 64
+_GARBAGE_BYTES = 16 << 20
+"""Garbage is collected when the process has grown by so much, or by a sixteenth."""
+_GARBAGE_STEP = 4 << 20
+"""The size of the process is read each time that claims of so many bytes have ended."""
 
 
 class Pace:
@@ -108,7 +116,8 @@ class Claim:
 
     def release(self) -> None:
         """Give the bytes back. It may be called again."""
-        self.end = _do_nothing  # or its work stays in memory until the garbage collector runs
+        self.end = _do_nothing  # both refer to its work, which would wait for the collector
+        self.pace = UNKNOWN_PACE
         self._pool.release(self)
 
     def resize(self, size: int) -> None:
@@ -191,6 +200,13 @@ class Pool:
         at, text = self._shortage
         return text if monotonic() - at < _REPORT_S else ""
 
+    def buffer_size(self, wanted: int) -> int:
+        """Bytes of a thread's buffer, which holds a piece. Any thread may call it.
+
+        A large one pays only while few threads share the CPU.
+        """
+        return wanted if 4 * self.used <= self.limit else min(wanted, MAX_PIECE_SIZE)
+
     @asynccontextmanager
     async def use(self, host: str, size: int, pace: Pace = UNKNOWN_PACE) -> AsyncIterator[Claim]:
         """Wait for ``size`` bytes, and keep them during the block.
@@ -199,6 +215,16 @@ class Pool:
         """
         with await self.take(host, size, pace) as claim:
             async with claim.cancelling():
+                yield claim
+
+    @asynccontextmanager
+    async def charged(
+        self, host: str, size: int, pace: Pace = UNKNOWN_PACE
+    ) -> AsyncIterator[Claim]:
+        """As `use`, for bytes that cannot wait. It may end claims for them, also the new one."""
+        with self.empty_claim(host, pace) as claim:
+            async with claim.cancelling():
+                claim.resize(size)
                 yield claim
 
     async def take(self, host: str, size: int, pace: Pace = UNKNOWN_PACE) -> Claim:
@@ -261,6 +287,7 @@ class Pool:
     def _remove(self, claim: Claim) -> None:
         del self._claims[claim]
         self._count(claim.host, -claim.size)
+        _garbage.add(claim.size)
 
     def _count(self, host: str, size: int) -> None:
         self.used += size
@@ -295,18 +322,19 @@ class Pool:
         now = monotonic()
 
         def rank(claim: Claim) -> tuple[bool, int, float, float]:
-            is_stalled = claim.pace.is_stalled()
-            cost = claim.size * (now - claim.since) if is_stalled else claim.size
+            age_s = now - claim.since
+            is_stalled = age_s > _CREDIT_S and claim.pace.is_stalled()
+            cost = claim.size * age_s if is_stalled else claim.size
             return is_stalled, self._held[claim.host], cost, claim.since
 
         enough = self.used - excess
         target = enough - self.limit // _SHED
-        for claim in sorted((each for each in claims if each.size), key=rank, reverse=True):
-            if self.used <= target:
+        ranks = {each: rank(each) for each in claims if each.size}
+        for claim in sorted(ranks, key=ranks.__getitem__, reverse=True):
+            is_stalled = ranks[claim][0]
+            if self.used <= (target if is_stalled else enough):
                 return
             if not claim.pace.is_stalled():
-                if self.used <= enough:
-                    return
                 self._note_shortage(claim.host)
             self._end(claim)
 
@@ -397,26 +425,75 @@ class Pool:
         return max(slow, key=lambda each: (self._held[each.host], each.slow_s), default=None)
 
 
+class _Garbage:
+    """Frees what ended work has left behind, when the process has grown.
+
+    An exception keeps the buffers of its frames in a cycle. Python's collector counts objects, not
+    bytes, so it would let a flood of failures pile up gigabytes.
+    """
+
+    def __init__(self) -> None:
+        self._released = 0
+        self._resident = _resident_bytes()
+        """After the last collection, or less if it has been less since."""
+
+    def add(self, size: int) -> None:
+        self._released += size
+        if self._released < _GARBAGE_STEP:
+            return
+        self._released = 0
+        resident = _resident_bytes()
+        self._resident = min(self._resident, resident)
+        if resident > self._resident + max(_GARBAGE_BYTES, self._resident // 16):
+            self._resident = resident
+            asyncio.get_running_loop().call_soon(self._collect)
+
+    def _collect(self) -> None:
+        free_garbage()
+        self._resident = _resident_bytes()
+
+
+def free_garbage() -> None:
+    """Collect cycles, and give free memory back to the system."""
+    gc.collect()
+    with suppress(AttributeError):  # only glibc has it
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def _resident_bytes() -> int:
+    """0 if no file can be opened now."""
+    with suppress(OSError), open("/proc/self/statm", "rb", buffering=0) as sizes:
+        return int(sizes.read().split()[1]) * mmap.PAGESIZE
+    return 0
+
+
+_garbage = _Garbage()
+
+
 class Budget:
     """The pools of one node. ``docs/threat-model.md`` lists them for operators."""
 
     def __init__(self) -> None:
-        self.connections = Pool("connections", 64 << 20)
+        self.connections = Pool("connections", 48 << 20)
         """Accepted connections, with the requests and responses in their buffers."""
-        self.handshakes = Pool("handshakes", 32 << 20, max_waiters=math.inf, min_grace_s=_GRACE_S)
+        self.handshakes = Pool("handshakes", 24 << 20, max_waiters=math.inf, min_grace_s=_GRACE_S)
         """Connections that have not proved the key. Their waiters count as `connections`."""
         self.responses = Pool("responses", 64 * THREAD_BYTES)
         """Blobs and forwarded bodies on their way to clients."""
         self.uploads = Pool("uploads", 64 * THREAD_BYTES)
         """Transfers to other nodes."""
-        self.downloads = Pool("downloads", 32 * THREAD_BYTES)
-        """Threads that receive blobs."""
+        self.transfers = Pool("transfers from nodes", 64 * THREAD_BYTES)
+        self.downloads = Pool("downloads from origins", 32 * THREAD_BYTES)
+        self.blobs = Pool("blobs on their way", 64 << 20)
+        """The tasks and the state of downloads, also of those that wait."""
         self.requests = Pool("requests to origins", 64 << 20)
         self.windows = Pool("windows", 96 << 20, share=1.0)
         """Blobs that pass through memory."""
-        self.documents = Pool("documents", 32 << 20)
+        self.documents = Pool("documents", 24 << 20)
         """Manifests, lists of files and tokens: those that arrive, and those that are cached."""
         self.tickets = Pool("tickets", 8 << 20)
+        self.reports = Pool("reports", 128 << 20)
+        """What a tracker keeps for the page of roll-outs: enough for 10,000 nodes."""
 
     @property
     def pools(self) -> list[Pool]:

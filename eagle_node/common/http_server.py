@@ -51,11 +51,12 @@ _HOST_SHARE = 4
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
 _FLUSH_S = 0.005
-_ACCEPT_BATCH = 64
-"""Other tasks run after so many connections, also while more are queued."""
+ACCEPT_BATCH = 8
+"""Connections that a listener accepts in one turn of the event loop. A pull takes a hundred turns,
+so under a flood these must stay short. Further connections wait in the kernel."""
 CONNECTION_BYTES = 12 << 10
 """What an idle connection costs, measured."""
-_REQUEST_BYTES = 32 << 10
+_REQUEST_BYTES = 24 << 10
 """What a request costs beside its texts: its parsed head, and the tasks that answer it."""
 _MAX_UNREAD_BODY = 768 << 10
 """aiohttp stops reading a body when so much of it waits for the handler."""
@@ -214,6 +215,11 @@ class HttpProtocol(web.RequestHandler):
         super().data_received(data)
         self._unanswered += len(data)
         self._charge()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Drop the requests that are queued; asyncio calls this."""
+        super().connection_lost(exc)
+        self._messages.clear()
 
     def begin_response(self, request: web.BaseRequest, *, is_streamed: bool) -> None:
         """A handler has got ``request``."""
@@ -397,7 +403,7 @@ async def accept(listener: socket.socket, connections: Connections, handler: Soc
 
     async with TaskSet() as handshakes:
         for number in count():
-            if not number % _ACCEPT_BATCH:
+            if not number % ACCEPT_BATCH:
                 await asyncio.sleep(0)
             try:
                 accepted = await _next_connection(listener)

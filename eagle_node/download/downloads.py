@@ -15,6 +15,7 @@ from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common.budget import Pace, current_budget
 from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
@@ -43,6 +44,8 @@ LINGER_S = 20.0
 _LINGER_AFTER_REPAIR_S = 1.0
 _AVOID_PEERS_S = 30.0
 """After other nodes have failed, further ranges come from the origin for so long."""
+_BYTES = 48 << 10
+"""What a download costs beside its threads and connections. It may outlast its clients."""
 _WATCH_S = 0.5
 _STEPS = 40
 """A download without a file is looked at so often until its deadline. Hundreds may queue."""
@@ -158,7 +161,9 @@ class Downloads:
         filling = asyncio.create_task(self._fill(download, size), name=name)
         filling.add_done_callback(retrieve_error)
         try:
-            await self._watch(download, filling)
+            pace = Pace(is_stalled=lambda: not download.is_waited_for)
+            async with current_budget().blobs.charged(download.first.blob.registry, _BYTES, pace):
+                await self._watch(download, filling)
             self._end(download, None)
         except EagleError as error:
             self._note_failure(download, error)

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.window import MAX_LENT, Cursor, Reading
+from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
@@ -58,6 +59,7 @@ class BlobReader:
     ) -> None:
         self._is_strict = is_strict
         self._manager = manager
+        self._pool = current_budget().responses
         self._blob = blob
         self.size = blob.file.size
         self.digest = blob.file.digest
@@ -186,7 +188,7 @@ class BlobReader:
         buffer = memoryview(b"")
         while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
             if not self._send_fresh(file, cursor, client.send_file):
-                if len(buffer) < (size := file.buffer_size(ready)):
+                if len(buffer) < (size := self._pool.buffer_size(file.buffer_size(ready))):
                     buffer = memoryview(bytearray(size))
                 data = file.read(cursor, buffer, 0.0)
                 source = "cache" if self._is_hit else file.source

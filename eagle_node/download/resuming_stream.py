@@ -115,9 +115,11 @@ class ResumingStream:
         """
         assert self._response is not None
         pace = Pace(lambda: self._received)
-        async with current_budget().downloads.use(self._origin, THREAD_BYTES, pace):
+        pool = current_budget().downloads
+        async with pool.use(self._origin, THREAD_BYTES, pace):
             kept = self._buffer
-            self._buffer = memoryview(bytearray(max(len(kept), min(count, BUFFER_SIZE))))
+            size = pool.buffer_size(min(count, BUFFER_SIZE))
+            self._buffer = memoryview(bytearray(max(len(kept), size)))
             self._buffer[: len(kept)] = kept
             await in_thread(self._copy, self._response, count, write, unit)
             self._buffer = memoryview(bytes(self._buffer[: self._filled]))

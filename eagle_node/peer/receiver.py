@@ -13,7 +13,7 @@ import asyncio
 import socket
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Self
 
 from msgspec import Struct
@@ -22,6 +22,7 @@ from msgspec.structs import asdict
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
 from eagle_node.common import patience
+from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
 from eagle_node.common.net import Address, error_text, limit_receive_buffer
@@ -264,7 +265,7 @@ class Transfer:
         )
         self._is_streaming = True
         try:
-            async with self._connected() as replies:
+            async with self._in_budget(), self._connected() as replies:
                 stream = _Stream(replies, file, request, is_due)
                 while count := await start_thread(stream.receive):
                     await file.make_room(count)
@@ -294,9 +295,13 @@ class Transfer:
 
     async def _run(self) -> None:
         while self._queue:
-            async with self._connected() as replies:
+            async with self._in_budget(), self._connected() as replies:
                 await start_thread(_Spans(replies, self._file, self._terms, self._queue).receive)
         self._running = None
+
+    def _in_budget(self) -> AbstractAsyncContextManager[Claim]:
+        pace = Pace(lambda: self._meter.received)
+        return current_budget().transfers.use(str(self._peer), THREAD_BYTES, pace)
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[_Replies]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Self, cast
@@ -18,6 +18,7 @@ from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.http_server import (
+    ACCEPT_BATCH,
     CONNECTION_BYTES,
     LISTENER_CONNECTIONS,
     Connections,
@@ -140,18 +141,15 @@ class Proxy:
     async def __aenter__(self) -> Self:
         await self._connect.check()
         protocol = partial(_ProtocolDetector, self._http, self._connect, self._connections)
-        listening = [
-            await asyncio.get_running_loop().create_server(protocol, sock=each, backlog=_BACKLOG)
-            for each in self._listeners
-        ]
+        listening = [await _serve(each, protocol) for each in self._listeners]
         self._resources.callback(self._pulls.close)
         self._resources.push_async_callback(self._hub.aclose)
         self._resources.push_async_callback(self._http.shutdown, _SHUTDOWN_S)
         self._resources.push_async_callback(self._connect.aclose)
         self._resources.push_async_callback(self._stop_listening, listening)
         if self._models_listener is not None:
-            for_models = await asyncio.get_running_loop().create_server(
-                partial(self._http, is_models_only=True), sock=self._models_listener
+            for_models = await _serve(
+                self._models_listener, partial(self._http, is_models_only=True)
             )
             self._resources.callback(for_models.close)
         return self
@@ -344,6 +342,16 @@ class Proxy:
                         forget(BlobRef(repository, parse_digest(digest)), credentials)
             case BlobRef() as blob:
                 forget(blob, credentials)
+
+
+async def _serve(
+    listener: socket.socket, protocol: Callable[[], asyncio.Protocol]
+) -> asyncio.Server:
+    """The ``backlog`` of asyncio is also its batch, so the kernel's queue is set afterwards."""
+    loop = asyncio.get_running_loop()
+    server = await loop.create_server(protocol, sock=listener, backlog=ACCEPT_BATCH)
+    listener.listen(_BACKLOG)
+    return server
 
 
 class _ProtocolDetector(asyncio.Protocol):

@@ -165,17 +165,16 @@ async def _exchange(
 
 async def _read_head(connection: ThreadSocket, parser: h11.Connection, host: str) -> h11.Response:
     """Raises `Overloaded` if the budget needs its bytes."""
-    with current_budget().documents.empty_claim(host) as claim:
-        async with claim.cancelling():
-            received = 0
-            while not isinstance(event := parser.next_event(), h11.Response):
-                if event is h11.NEED_DATA:
-                    claim.resize(received)
-                    data = await connection.read_some(_STEP)
-                    received += len(data)
-                    parser.receive_data(data)
-                else:
-                    await asyncio.sleep(0)  # a 1xx
+    async with current_budget().documents.charged(host, 0) as claim:
+        received = 0
+        while not isinstance(event := parser.next_event(), h11.Response):
+            if event is h11.NEED_DATA:
+                claim.resize(received)
+                data = await connection.read_some(_STEP)
+                received += len(data)
+                parser.receive_data(data)
+            else:
+                await asyncio.sleep(0)  # a 1xx
     return event
 
 

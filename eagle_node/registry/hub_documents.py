@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from eagle_node.common.budget import DocumentCache
+from eagle_node.common.budget import DocumentCache, current_budget
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import digest_of
@@ -94,7 +94,8 @@ class HubDocuments:
     async def _ask(self, query: HubQuery, asking: Awaitable[Manifest]) -> Manifest:
         try:
             found = await asking
-            await self._save(query, found)
+            async with current_budget().documents.charged(query.registry, len(found.body)):
+                await self._save(query, found)
         except Unverifiable as error:
             self._put_recent(query, error, _TOO_LARGE_S)
             raise

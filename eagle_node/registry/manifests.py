@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.budget import DocumentCache
+from eagle_node.common.budget import DocumentCache, current_budget
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
@@ -20,10 +24,12 @@ from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
 _MAX_TAGS = 50_000
+_MAX_QUEUED = 4
 _MAX_RESPONSES = 32
 """Stored responses that are read per tag. Runtimes send different ``Accept`` headers."""
 
@@ -75,6 +81,7 @@ class ManifestStore(AnswerStore):
         super().__init__(path)
         self._max_bytes = max_bytes
         self._optional = OptionalStore("manifests")
+        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
         self.on_size: list[Callable[[int], None]] = []
         """Called with the total size after a manifest was stored."""
 
@@ -99,7 +106,7 @@ class ManifestStore(AnswerStore):
                 digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
             )
 
-        return await self._optional.attempt(self.write(work))
+        return await self._in_turn(registry, partial(self.write, work))
 
     async def put(self, manifest: Manifest, registry: str) -> None:
         """Store a verified manifest from ``registry``, and evict others above the limit."""
@@ -124,7 +131,7 @@ class ManifestStore(AnswerStore):
                 total -= size
             return int(total)
 
-        if (total := await self._optional.attempt(self.write(work))) is not None:
+        if (total := await self._in_turn(registry, partial(self.write, work))) is not None:
             for callback in self.on_size:
                 callback(total)
 
@@ -137,17 +144,19 @@ class ManifestStore(AnswerStore):
             " SELECT ?, ?, ?, ?, ?, ?, coalesce(max(used), 0) + 1 FROM tag_answer"
         )
         evict = "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?"
-        await self._optional.attempt(self._execute((insert, [row]), (evict, [(_MAX_TAGS,)])))
+        write = partial(self._execute, (insert, [row]), (evict, [(_MAX_TAGS,)]))
+        await self._in_turn(repository.registry, write)
 
     async def untag(self, repository: Repository) -> None:
         """Delete all tags of ``repository``."""
         delete = "DELETE FROM tag_answer WHERE registry = ? AND repository = ?"
         row = (repository.registry, repository.name)
-        await self._optional.attempt(self._execute((delete, [row])))
+        await self._in_turn(repository.registry, partial(self._execute, (delete, [row])))
 
     async def tagged(self, repository: Repository, tag: str) -> list[TagResponse]:
         """The last response for a tag per set of accepted media types, newest first."""
-        reading = self._rows(
+        read = partial(
+            self._rows,
             "SELECT digest, media_type, accepts FROM tag_answer"
             " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY used DESC LIMIT ?",
             repository.registry,
@@ -157,8 +166,19 @@ class ManifestStore(AnswerStore):
         )
         return [
             TagResponse(digest, media_type, frozenset(accepts.split()))
-            for digest, media_type, accepts in await self._optional.attempt(reading) or ()
+            for digest, media_type, accepts in await self._in_turn(repository.registry, read) or ()
         ]
+
+    async def _in_turn(self, registry: str, use: Callable[[], Awaitable[T]]) -> T | None:
+        """The database's queue has few uses of each registry, so a flood delays no other.
+
+        None if the store fails, or if its answers were withdrawn while ``use`` waited.
+        """
+        withdrawn = self._withdrawn
+        async with self._turns.setdefault(registry, asyncio.Semaphore(_MAX_QUEUED)):
+            if self._withdrawn != withdrawn:
+                return None
+            return await self._optional.attempt(use())
 
 
 _MAX_RECENT = 1024
@@ -251,7 +271,8 @@ class ManifestCache:
             raise
         verify_manifest(query, result)
         if result.digest is not None:
-            await self._save(query, result, result.digest)
+            async with current_budget().documents.charged(query.registry, len(result.body)):
+                await self._save(query, result, result.digest)
         if not result.stale:
             self._put_recent(key, result)
         return result

@@ -34,7 +34,7 @@ from yarl import URL
 
 from eagle_node import __version__
 from eagle_node.common import patience, tracing
-from eagle_node.common.budget import Claim, Pace, current_budget
+from eagle_node.common.budget import Claim, Pace, bytes_of, current_budget
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
@@ -45,7 +45,7 @@ from eagle_node.common.dial import (
     Resolver,
     dns_timeout_text,
 )
-from eagle_node.common.errors import EagleError, NoResponse, Unavailable
+from eagle_node.common.errors import EagleError, NoResponse, Overloaded, Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import (
@@ -290,14 +290,19 @@ class Reply:
 
     async def read(self, limit: int, *, too_long: type[EagleError] = Unavailable) -> bytes:
         """The whole body; ``too_long`` if it is longer than ``limit`` bytes."""
-        body = bytearray()
-        async with self._texts.cancelling():
-            async for chunk in self.chunks():
-                body += chunk
-                if len(body) > limit:
-                    raise too_long(f"{self.name} sent more than {limit} bytes")
-                self._texts.resize(self._texts.size + len(chunk))
-        return bytes(body)
+        chunks: list[bytes] = []
+        length = 0
+        try:
+            async with self._texts.cancelling():
+                async for chunk in self.chunks():
+                    chunks.append(chunk)
+                    length += len(chunk)
+                    if length > limit:
+                        raise too_long(f"{self.name} sent more than {limit} bytes")
+                    self._texts.resize(self._texts.size + bytes_of(chunk))
+            return b"".join(chunks)
+        finally:
+            chunks.clear()  # or an error's traceback keeps them
 
     def close(self) -> None:
         """Release the connection. It is reused if the body was read completely."""
@@ -488,7 +493,7 @@ class Transport:
             ):
                 response = await self._request(request, named_by, context, proxy)
                 tracing.note({"http.response.status_code": response.status})
-        except RefusedAddress:
+        except (RefusedAddress, Overloaded):
             raise
         except Unavailable as error:
             host = (proxy.address if proxy else target).host

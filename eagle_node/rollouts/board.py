@@ -50,6 +50,8 @@ _GRACE_S = 4.0
 _MAX_ENTRIES = 50_000
 """Hosts of all roll-outs together. Each takes about 1 KB."""
 _MAX_BLOBS = 4096
+_MAX_ALL_BLOBS = 65_536
+"""Of all roll-outs together."""
 _MAX_FETCHES = 16_384
 _MAX_HOPS = 256
 _SIMILAR = 1.5
@@ -187,6 +189,18 @@ class Board:
             origin_rates=tuple(rate for _, rate in rollout.rates),
         )
 
+    def kept_of(self, node_id: str) -> list[object]:
+        """What it keeps of a node's reports."""
+        entries = (each.entries.get(node_id) for each in self._rollouts.values())
+        return [self._nodes.get(node_id), *filter(None, entries)]
+
+    def forget(self, node_id: str) -> None:
+        """Drop all of `kept_of`."""
+        self._nodes.pop(node_id, None)
+        for rollout in list(self._rollouts.values()):
+            if rollout.entries.pop(node_id, None) is not None and not rollout.entries:
+                self._remove(rollout)
+
     # Keeping reports
 
     def _add_image(self, node_id: str, entry: _Entry, blobs: tuple[str, ...]) -> None:
@@ -231,10 +245,16 @@ class Board:
                 rollout.add_rates(now, (rollout.rate(now), origin_rate))
             elif now - rollout.last_at > KEEP_S:
                 self._remove(rollout)
-        while sum(len(each.entries) for each in self._rollouts.values()) > _MAX_ENTRIES:
+        while self._is_too_full:
             self._remove_oldest()
         while self._fetches and next(iter(self._fetches.values())).stale_at < now - 2 * KEEP_S:
             self._fetches.popitem(last=False)
+
+    @property
+    def _is_too_full(self) -> bool:
+        entries = sum(len(each.entries) for each in self._rollouts.values())
+        blobs = sum(len(each.blobs) for each in self._rollouts.values())
+        return entries > _MAX_ENTRIES or blobs > _MAX_ALL_BLOBS
 
     def _remove_oldest(self) -> None:
         self._remove(min(self._rollouts.values(), key=lambda each: each.last_at))

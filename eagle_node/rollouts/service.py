@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from time import thread_time
 from typing import TypeVar
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.server import ApiError
+from eagle_node.common.budget import STALLED, Claim, bytes_of, current_budget
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.tasks import Subtasks, monotonic, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId
@@ -52,11 +54,28 @@ _MAX_NAMES = 256
 def serve_board(app: web.Application) -> None:
     """Add the routes of a `Board` to a tracker's ``app``, which checks the cluster key."""
     board = Board()
+    claims: dict[str, Claim] = {}
+
+    def forget(node_id: str) -> None:
+        del claims[node_id]
+        board.forget(node_id)
+
+    def charge(node_id: str, host: str) -> None:
+        """So a host that reports for thousands of nodes loses its own."""
+        if node_id in claims:
+            claims[node_id].release()
+        claim = current_budget().reports.empty_claim(host, STALLED)
+        claim.end = partial(forget, node_id)
+        claims[node_id] = claim
+        claim.resize(bytes_of(board.kept_of(node_id)))
 
     async def add(request: web.Request) -> web.Response:
         if (request.content_length or MAX_REPORT_BYTES + 1) > MAX_REPORT_BYTES:
             raise Malformed(f"a report needs a Content-Length of at most {MAX_REPORT_BYTES} bytes")
-        return _json(board.add(decode(await request.read(), NodeReport), monotonic()))
+        report = decode(await request.read(), NodeReport)
+        reply = board.add(report, monotonic())
+        charge(report.node_id, request.remote or "")
+        return _json(reply)
 
     async def rollouts(_: web.Request) -> web.Response:
         return _json(board.rollouts(monotonic()))

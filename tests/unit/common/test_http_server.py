@@ -15,7 +15,9 @@ import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
+from eagle_node.common.budget import current_budget
 from eagle_node.common.http_server import (
+    CONNECTION_BYTES,
     BodyWriter,
     Connections,
     HttpServer,
@@ -66,11 +68,17 @@ class Server:
 
 @asynccontextmanager
 async def serving(
-    *, maximum: int = 100, wait_s: float = 60.0, tls: ssl.SSLContext | None = None
+    *,
+    maximum: int = 100,
+    wait_s: float = 60.0,
+    unread_s: float = 3600.0,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Server]:
     """A server with these bounds."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
-    made = Server(bound_address(listener).port, Connections(maximum, wait_s=wait_s))
+    made = Server(
+        bound_address(listener).port, Connections(maximum, wait_s=wait_s, unread_s=unread_s)
+    )
     async with TaskSet() as tasks:
         tasks.spawn(
             accept(
@@ -158,6 +166,23 @@ async def test_a_client_that_ends_tls_with_an_unread_response_is_disconnected() 
     async with serving(wait_s=4.0, tls=identity.ssl_context(server=True)) as server:
         with await asyncio.to_thread(request, server.port):
             await until(lambda: not server.http.connections)
+
+
+async def test_a_client_that_reads_nothing_loses_its_response() -> None:
+    async with serving(wait_s=3600.0, unread_s=0.5) as server:
+        assert await is_answered(await server.dial(GET % b"large"))
+        await until(lambda: not server.http.connections)
+
+
+async def test_a_connection_keeps_no_bytes_of_its_answered_requests() -> None:
+    post = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
+    async with serving() as server:
+        reader, writer = await server.dial()
+        for request, length in [(post, 100_000)] * 3 + [(GET % b"", 0)]:
+            writer.write(request)
+            await reader.readuntil(b"\r\n\r\n")
+            await reader.readexactly(length)
+        assert current_budget().connections.used == CONNECTION_BYTES
 
 
 async def test_a_host_with_many_connections_closes_its_own() -> None:
