@@ -41,6 +41,7 @@ from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.paths import Paths
+from eagle_node.peer.pool import CallPool
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
@@ -53,7 +54,6 @@ from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest
 from eagle_node.registry.names import BlobRef
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
-from eagle_node.security.connections import MemberConnector
 from eagle_node.security.removal import KeyRemoval
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
@@ -193,7 +193,12 @@ class Parts:
             via_seeder, config, self._permissions, self.metrics
         )
         self.tracker = await self.open(
-            TrackerClient(self.own.trackers(), open_session=self._http, trust=self.trust)
+            TrackerClient(
+                self.own.trackers(),
+                open_session=self._http,
+                trust=self.trust,
+                is_alive=self.seeder_client.liveness.is_alive,
+            )
         )
 
     async def _build_downloads(self) -> None:
@@ -488,4 +493,4 @@ class Parts:
             context = self.identity.ssl_context(server=False)
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
-        return new_session(MemberConnector(ssl=context))
+        return new_session(CallPool(ssl=context))

@@ -5,19 +5,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.common import patience
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import NodeId
 from eagle_node.download.own_node import OwnNode
+from eagle_node.peer.liveness import SILENCE_S
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest, UnreachablePeer
 from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 
 log = logging.getLogger(__name__)
 FIRST_PLAN_S = 1.0
-"""How long the first plan may take. Then the seeder is the parent."""
+"""How long the first plan may take. Then the seeder is the parent. A tracker that is alive gets
+`SILENCE_S`: its link may be full, and more children would make the seeder's link fuller."""
 _RETRY_S = 0.5
 """Seconds between attempts while no tracker answers."""
 PAUSE_S = 0.1
@@ -41,6 +46,7 @@ class PlanFollower:
         self._stalled: dict[NodeId, float] = {}
         self._unreachable: dict[NodeId, float] = {}
         self._has_report = asyncio.Event()
+        self._has_stripes = asyncio.Event()
 
     def report(self, parent: PeerAddress, *, is_unreachable: bool) -> None:
         """Ask for a plan without ``parent``. All requests name it for `COMPLAINT_TTL_S`."""
@@ -50,20 +56,25 @@ class PlanFollower:
 
     async def run(self) -> None:
         """Follow the plan until cancelled."""
-        timer = asyncio.get_running_loop().call_later(FIRST_PLAN_S, self._apply_none)
-        try:
-            while True:
-                try:
-                    if (plan := await self._next_plan()) is not None:
-                        self._apply(plan)
-                        await asyncio.sleep(PAUSE_S)
-                except Unavailable as error:
-                    if not self.stripes:
-                        log.warning("tracker gave no peers for %s: %s", self._file.digest, error)
-                    self._apply_none()
-                    await asyncio.sleep(_RETRY_S)
-        finally:
-            timer.cancel()
+        is_expected = partial(self._tracker.expects_plan, self._file.digest)
+        async with background(self._follow(), name="plans") as following:
+            with suppress(TimeoutError):
+                async with patience.timeout(FIRST_PLAN_S, unless=is_expected, max_s=SILENCE_S):
+                    await self._has_stripes.wait()
+            self._apply_none()
+            await following
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                if (plan := await self._next_plan()) is not None:
+                    self._apply(plan)
+                    await asyncio.sleep(PAUSE_S)
+            except Unavailable as error:
+                if not self.stripes:
+                    log.warning("tracker gave no peers for %s: %s", self._file.digest, error)
+                self._apply_none()
+                await asyncio.sleep(_RETRY_S)
 
     async def _next_plan(self) -> Plan | None:
         """A new plan; None if a report has interrupted the wait for it."""
@@ -86,11 +97,13 @@ class PlanFollower:
             log.debug("%s: parents: %s", self._file.digest, ", ".join(parents) or "nobody")
         self._revision = plan.revision
         self.batch_ms = plan.batch_ms
+        self._has_stripes.set()
         self._file.changed.notify()
 
     def _apply_none(self) -> None:
         if not self.stripes:
             self.stripes = [()]
+            self._has_stripes.set()
             self._file.changed.notify()
 
     def _segments_done(self) -> int:

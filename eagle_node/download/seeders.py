@@ -43,7 +43,7 @@ MAX_HOLDERS = 3
 _LOOKUP_S = 0.5
 """Time for a tracker to name holders. A cold blob waits for it."""
 _LATE_LOOKUP_S = 5.0
-"""The same while this node is late. A look-up that is given up costs its connection."""
+"""The same while this node is late."""
 _RETRY_S = 1.0
 """During an election the unreachable seeders are asked again at this interval."""
 _POLL_S = 0.1

@@ -2,6 +2,7 @@
 
 ``protocol``         the messages and frames; its docstring describes the wire
 ``client``           makes calls
+``pool``             keeps the connections of calls, those to trackers too
 ``liveness``         tells a slow node from a dead one
 ``server``           answers calls
 ``receiver``         fetches pieces from a peer, in a thread

@@ -27,6 +27,7 @@ from eagle_node.common.tracing import (
 from eagle_node.common.values import Digest
 from eagle_node.common.wire import SPOKEN, IncompatibleNodes
 from eagle_node.peer.liveness import SILENCE_S, Backlog, Liveness, require_acknowledgements
+from eagle_node.peer.pool import CallPool
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
     MAX_REPLY,
@@ -42,6 +43,7 @@ from eagle_node.peer.protocol import (
     Permission,
     PrefetchBlob,
     PrefetchCall,
+    Referral,
     Reply,
     SeedCall,
     decode_reply,
@@ -54,7 +56,6 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
 from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.connections import MemberConnector
 from eagle_node.security.trust import Trust
 
 R = TypeVar("R", bound=Reply)
@@ -120,7 +121,7 @@ class SeederClient:
 
     async def __aenter__(self) -> Self:
         self._session = new_session(
-            MemberConnector(limit=0, ssl=self._tls or True, socket_factory=_new_socket),
+            CallPool(ssl=self._tls or True, socket_factory=_new_socket),
             timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=False,
             response_class=_Response,
@@ -216,6 +217,10 @@ class SeederClient:
         unread = bytearray()
         while line := await self._read_line(node, response, unread):
             reply = self._decode(node, line)
+            if isinstance(reply, Error | Referral):
+                await _wait_for_end(response)
+            if isinstance(reply, Error):
+                raise self.trust.accept_error(reply.exception())
             if isinstance(reply, Heartbeat) and reply.is_late:
                 self.liveness.note_late()
             if isinstance(reply, Header) and (server := response.server) is not None:
@@ -303,9 +308,7 @@ class SeederClient:
             reply = decode_reply(line) or Heartbeat()
         except Malformed as error:
             raise Unavailable(f"seeder {node} sent a broken reply: {error}") from error
-        if isinstance(reply, Error):
-            raise self.trust.accept_error(reply.exception())
-        return self.trust.accept(reply)
+        return reply if isinstance(reply, Error) else self.trust.accept(reply)
 
     @contextmanager
     def _translated(self, node: Address) -> Iterator[None]:
@@ -315,6 +318,13 @@ class SeederClient:
             self._failed_at[node] = self._clock()
             self.liveness.paths.suspect(node)
             raise Unreachable(f"seeder {node} does not answer: {_reason(error)}") from error
+
+
+async def _wait_for_end(response: _Response) -> None:
+    """The end follows the last reply at once. Without it, the connection cannot be used again."""
+    with suppress(aiohttp.ClientError, OSError):
+        async with asyncio.timeout(_PROMPT_S):
+            await response.content.wait_eof()
 
 
 def _reason(error: Exception) -> str:

@@ -78,6 +78,8 @@ class BlobSwarm:
             member.lagged_behind = frozenset()
             if member.group is not None:
                 member.group.is_closed = True
+            if member.is_downloading:  # its long poll ends, which frees the connection
+                self._changed.add((self._key, member.node_id))
             self._groups.stop(member)
         else:
             member.segments_done = int.from_bytes(segments).bit_count()

@@ -8,8 +8,9 @@ import logging
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Self, TypeVar
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.net import Address, error_text, new_session, read_body
-from eagle_node.common.tasks import Clock, background, monotonic
+from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
 from eagle_node.security.trust import Trust
@@ -64,9 +65,8 @@ _MAX_STICKY = 1024
 _FIRST_BACKOFF_S = 1.0
 _MAX_BACKOFF_S = 60.0
 _MAX_GRACE_S = 10.0
-"""A call gets so much more time while this node is late. In a roll-out the tracker is, too."""
-_MAX_LOOKUPS = 4
-"""Look-ups of holders at a time. Each further one would need a TLS handshake."""
+"""A call gets so much more time while this node is late, or the tracker is slow but alive. To give
+up would move plans to another tracker, and a blob with two plans leaves its seeder twice."""
 _MAX_DETAIL = 300
 """Characters of an error's text that are repeated."""
 
@@ -92,9 +92,12 @@ class _ProblemDetail(Struct):
 class TrackerClient:
     """Calls the trackers; an async context manager. Calls raise `Unavailable` if none answers.
 
-    ``open_session`` makes the HTTP session (TLS, connection limits); its connections are kept.
-    Every call to one tracker has ``timeout_s`` seconds, and more while this node is late itself.
-    Replies count as far as ``trust`` says.
+    ``open_session`` makes an HTTP session, whose connections are kept. Long polls have their own,
+    so other calls find a connection that is ready. A call whose caller is cancelled runs to its
+    end, because HTTP/1.1 can only cancel it by closing the connection.
+
+    Every call to one tracker has ``timeout_s`` seconds. It has more while this node is late, or
+    while ``is_alive`` vouches for the silent tracker. Replies count as far as ``trust`` says.
     """
 
     def __init__(
@@ -103,6 +106,7 @@ class TrackerClient:
         *,
         open_session: Callable[[], ClientSession] = new_session,
         trust: Trust = Trust.CONFIGURED,
+        is_alive: Callable[[Address], bool] = lambda _: False,
         timeout_s: float = 2.0,
         clock: Clock = monotonic,
     ) -> None:
@@ -111,9 +115,10 @@ class TrackerClient:
         self.incompatible = IncompatibleNodes("tracker {} cannot be used", clock)
         self._open_session = open_session
         self._trust = trust
+        self._is_alive = is_alive
         self._timeout_s = timeout_s
         self._clock = clock
-        self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
+        self._calls = TaskSet()
         self._statuses: dict[str, _TrackerStatus] = {}
         self._listed: dict[str, frozenset[str]] = {}
         """By configured URL: the trackers behind it, as the latest reply has listed them."""
@@ -123,10 +128,13 @@ class TrackerClient:
 
     async def __aenter__(self) -> Self:
         self._session = self._open_session()
+        self._long_polls = self._open_session()
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._calls.cancel()
         await self._session.close()
+        await self._long_polls.close()
 
     def order(self, key: str) -> list[str]:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
@@ -155,6 +163,11 @@ class TrackerClient:
             self._planned_by[request.digest] = url, self._clock()
             return replace(plan, stripes=tuple(_dialable(s, request.node) for s in plan.stripes))
         raise _no_answer(errors.values())
+
+    def expects_plan(self, digest: Digest) -> bool:
+        """Whether a plan that is overdue is worth waiting for."""
+        planners = self._planners(digest)
+        return bool(planners) and self._is_slow(planners[0])
 
     async def announce(self, announcement: Announcement) -> bool:
         """Tell all trackers what this node holds.
@@ -216,8 +229,7 @@ class TrackerClient:
         Raises `Unavailable` if no tracker answers.
         """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
-        async with self._lookups:
-            found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
+        found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
         return tuple(each for each in found if is_peer(each.peer.host, node.host))
 
     async def nodes(self) -> list[NodeInfo]:
@@ -343,16 +355,31 @@ class TrackerClient:
         backs_off: bool = True,
     ) -> T:
         """POST ``body``, or GET if it is empty. The tracker may take ``wait_s`` longer."""
+
+        async def exchange() -> T | Unavailable:
+            try:
+                return await self._exchange(url, path, kind, body, wait_s, backs_off=backs_off)
+            except Unavailable as error:
+                return error
+
+        outcome: T | Unavailable = await asyncio.shield(self._calls.spawn(exchange(), name=path))
+        if isinstance(outcome, Unavailable):
+            raise outcome
+        return outcome
+
+    async def _exchange(
+        self, url: str, path: str, kind: type[T], body: bytes, wait_s: float, *, backs_off: bool
+    ) -> T:
         from aiohttp import ClientError
 
         status = self._status(url)
+        session = self._long_polls if wait_s else self._session
         timeout_s = self._timeout_s + wait_s
+        is_excused = partial(self._is_excused, url)
         try:
             async with (
-                patience.timeout(
-                    timeout_s, unless=patience.is_late, max_s=timeout_s + _MAX_GRACE_S
-                ),
-                self._session.request(
+                patience.timeout(timeout_s, unless=is_excused, max_s=timeout_s + _MAX_GRACE_S),
+                session.request(
                     "POST" if body else "GET",
                     url + path,
                     data=io.BytesIO(body) if body else None,
@@ -380,6 +407,15 @@ class TrackerClient:
         if response.status >= 500 and backs_off:
             self._back_off(url, why)
         raise Unavailable(f"tracker {url}: {why}")
+
+    def _is_excused(self, url: str) -> bool:
+        return patience.is_late() or self._is_slow(url)
+
+    def _is_slow(self, url: str) -> bool:
+        """Whether a silent tracker is alive, and has answered the last call."""
+        parts = urlsplit(url)
+        address = Address(parts.hostname or "", parts.port or 0)
+        return not self._status(url).failures and self._is_alive(address)
 
     def _check_versions(self, url: str, headers: Mapping[str, str]) -> None:
         try:

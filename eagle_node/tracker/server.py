@@ -193,6 +193,8 @@ class TrackerServer:
         state = self._state
         key = key_of(request)
         state.check_limits(request.node)
+        if state.is_outdated(request):
+            return state.current_plan(request)
         if not state.has_plan(request):
             state.load(key, (), self._clock())  # announcements reach the swarm during the look-up
             state.load(key, await self._look_up(request.digest, request.node), self._clock())

@@ -140,6 +140,12 @@ class TrackerState:
         member = swarm.members.get(request.node.node_id) if swarm else None
         return member is not None and member.is_downloading
 
+    def is_outdated(self, request: PlanRequest) -> bool:
+        """Whether a long poll has been overtaken by the news that its node has the blob."""
+        swarm = self.swarms.get(key_of(request))
+        member = swarm.members.get(request.node.node_id) if swarm else None
+        return bool(request.known_revision) and member is not None and member.segments is None
+
     def should_delay(self, request: PlanRequest) -> bool:
         """Whether a node's first plan should wait for `SLOW_NODE_DELAY_S`.
 

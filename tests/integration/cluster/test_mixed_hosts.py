@@ -20,7 +20,7 @@ from tests.support.fleet import until_converged_at
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Network, network
-from tests.support.node import DEFAULT_PORT, Node, eagle_node
+from tests.support.node import DEFAULT_PORT, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, manifest_url, pull_blobs
 from tests.support.registry import Registry, docker_registry
@@ -35,8 +35,6 @@ OWN = {"amd64": 2 * MIB, "arm64": MIB}
 """Bytes of the layer that it has on one alone."""
 MAX_SLOWDOWN = 1.5
 """How much longer than the others a host may wait."""
-KEEPALIVE = 4096
-"""Without a key, a node gets so many bytes from the registry for a client that waits long."""
 FROZEN_S = 60.0
 START_S = 300.0
 """Ten nodes start at once, on however busy a machine."""
@@ -92,9 +90,7 @@ async def test_ten_mixed_hosts_pull_an_image_together(tmp_path: Path) -> None:
 
         took = dict(zip(HOSTS, await asyncio.gather(*map(wait, HOSTS)), strict=True))
         sizes = {blob.digest: blob.size for image in images.values() for blob in image.blobs}
-        sent = await registry.blob_bytes()
-        for digest, size in sizes.items():
-            assert size <= sent[digest] <= size + len(HOSTS) * KEEPALIVE, took
+        assert await registry.blob_bytes() == sizes, took
         own_s = images["amd64"].size * 8 / SLOW_RATE
         assert took.pop("slow") <= MAX_SLOWDOWN * own_s, took
         assert max(took.values()) <= MAX_SLOWDOWN * min(took.values()), took
@@ -140,6 +136,7 @@ async def start_all(
     await net["two"].ip("link add outside type bridge", "link set outside up")
     for own, gateway in (("10.99.0.1/24", "10.99.0.254"), ("fd99::1/64", "fd99::fe")):
         await net["two"].ip(f"address add {own} dev outside", f"route add default via {gateway}")
+    key = cluster_key(directory / "key")  # without one, a waiting client costs a short range
 
     async def start(name: str) -> Node:
         host = f"[{origin.ipv6}]" if name != "proxied" else PROXIED
@@ -151,7 +148,7 @@ async def start_all(
         others = [net[each].ipv6 for each in ("plain", "arm64") if each != name]
         node = eagle_node(
             directory / name,
-            *("--config", str(config), "--role", "auto", DEFAULT_PORT),
+            *("--config", str(config), "--role", "auto", DEFAULT_PORT, *key),
             *(flag for other in others for flag in ("--join", other)),
             *(("--https-proxy", f"http://{proxy.address}") if name == "proxied" else ()),
             host=net[name].ipv6,

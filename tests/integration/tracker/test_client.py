@@ -209,3 +209,20 @@ async def test_a_call_that_is_cancelled_as_it_times_out_is_cancelled() -> None:
                 loop.call_soon(call.cancel)
                 await asyncio.wait([call])
             assert call.cancelled()
+
+
+async def test_a_tracker_that_is_alive_may_answer_after_the_timeout(first: RunningTracker) -> None:
+    """The caller asks no other tracker, which would plan the same blob a second time."""
+    async with TrackerClient([first.url], is_alive=lambda _: True, timeout_s=1e-4) as client:
+        assert (await client.plan(request(1))).revision
+
+
+async def test_a_long_poll_ends_when_its_node_has_the_blob(first: RunningTracker) -> None:
+    """A poll that arrives after that news does not make the node a downloader again."""
+    asked = request(1, known_revision=(await first.client.plan(request(1))).revision)
+    poll = asyncio.create_task(first.service.plan(asked))
+    await asyncio.sleep(0)
+    await first.announce(holds(node(1), BLOB))
+    assert poll.done()
+    assert not poll.result().stripes
+    assert not (await first.client.plan(asked)).stripes
