@@ -323,7 +323,7 @@ class _Stripes:
             return TransferTerms(accepts_unverified=accepts_unverified)
         return TransferTerms(
             child=Child(self._peers.own_node.node_id, stripe.index, stripe.count),
-            batch_ms=self._plan.batch_ms,
+            batch_size=self._peers.receiver.traffic.download.step(self._plan.batch_size),
             accepts_unverified=accepts_unverified,
         )
 

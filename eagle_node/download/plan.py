@@ -40,7 +40,7 @@ class PlanFollower:
         """The id of the node that has answered the call for the blob."""
         self.stripes: Sequence[Sequence[PeerAddress]] = ()
         """By stripe: the parent, then fallbacks. Empty while the first plan is waited for."""
-        self.batch_ms = 0
+        self.batch_size = 0
         """That of the latest `Plan`."""
         self._revision = ""
         self._stalled: dict[NodeId, float] = {}
@@ -96,7 +96,7 @@ class PlanFollower:
             parents = sorted({str(peers[0].address) for peers in self.stripes if peers})
             log.debug("%s: parents: %s", self._file.digest, ", ".join(parents) or "nobody")
         self._revision = plan.revision
-        self.batch_ms = plan.batch_ms
+        self.batch_size = plan.batch_size
         self._has_stripes.set()
         self._file.changed.notify()
 

@@ -68,8 +68,9 @@ from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
 from eagle_node.tracker.messages import (
+    MAX_BATCH,
     MAX_PEERS,
-    BatchTime,
+    BatchSize,
     CheckedDigest,
     CheckedNodeId,
     NodeInfo,
@@ -450,8 +451,8 @@ FRAME_HEAD = struct.Struct("!BI")
 """Kind and length."""
 WAITING_S = 0.5
 """A sender that waits says so at this interval."""
-MAX_FRAME = (1 << 20) + (2 << 10)
-"""Bytes of a frame's payload: a MiB of the smallest pieces, and their hashes."""
+MAX_FRAME = MAX_BATCH + (2 << 10)
+"""Bytes of a frame's payload: a batch of the smallest pieces, and their hashes."""
 MAX_REQUEST = 64 << 10
 """The same for a request."""
 MAX_RUNS = 256
@@ -477,8 +478,8 @@ class StreamRequest(Struct, frozen=True, kw_only=True):
     runs: Annotated[tuple[tuple[Size, Size], ...], Meta(min_length=1, max_length=MAX_RUNS)]
     child: Child | None = None
     """The sender reports a child that falls behind (`peer.lag`)."""
-    batch_ms: BatchTime = 0
-    """A frame should have no more pieces than pass in this time; 0: the sender chooses."""
+    batch_size: BatchSize = 0
+    """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
     accepts_unverified: bool = False
     """The sender does not verify what it reads. After a wrong piece the receiver asks without."""
 
@@ -491,7 +492,7 @@ class StreamRequest(Struct, frozen=True, kw_only=True):
 class TransferRequest(Struct, frozen=True, kw_only=True):
     """Asks for the ``wanted`` pieces of a span."""
 
-    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBBB?14x")
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBBI?11x")
     """The last bytes are for new fields, whose default is zero. Its size never changes."""
     digest: Digest
     size: int
@@ -501,7 +502,7 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     has_hashes: bool = False
     child: Child | None = None
     """With the next two as in `StreamRequest`. None has 0 stripes on the wire."""
-    batch_ms: int = 0
+    batch_size: int = 0
     accepts_unverified: bool = False
     versions: Versions = SPOKEN
 
@@ -514,13 +515,13 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
         if self.child is not None:
             child = bytes.fromhex(self.child.node_id), self.child.stripe, self.child.stripes
         versions = self.versions.lowest, self.versions.highest
-        options = self.batch_ms, self.accepts_unverified
+        options = self.batch_size, self.accepts_unverified
         return self.LAYOUT.pack(*versions, self.has_hashes, *blob, *span, *wanted, *child, *options)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
-        *fields, node_id, stripe, stripes, batch_ms, accepts_unverified = cls.LAYOUT.unpack(data)
+        *fields, node_id, stripe, stripes, batch_size, accepts_unverified = cls.LAYOUT.unpack(data)
         lowest, highest, has_hashes, digest, size, *span, start, stop = fields
         return cls(
             digest=Digest(f"sha256:{digest.hex()}"),
@@ -529,7 +530,7 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
             wanted=ByteRange(start, stop),
             has_hashes=has_hashes,
             child=Child(NodeId(node_id.hex()), stripe, stripes) if stripes else None,
-            batch_ms=batch_ms,
+            batch_size=batch_size,
             accepts_unverified=accepts_unverified,
             versions=Versions(lowest, highest),
         )

@@ -88,7 +88,7 @@ class TransferTerms(Struct, frozen=True, kw_only=True):
     """What all requests of one transfer say. `StreamRequest` explains the fields."""
 
     child: Child | None = None
-    batch_ms: int = 0
+    batch_size: int = 0
     accepts_unverified: bool = True
 
 

@@ -17,7 +17,6 @@ from contextlib import ExitStack
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.files import BUFFER_SIZE
 from eagle_node.cache.hashes import HASH_SIZE, root_of
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
@@ -26,7 +25,6 @@ from eagle_node.common.errors import EagleError, Overloaded, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Origin
 from eagle_node.common.wire import common_version
@@ -35,6 +33,7 @@ from eagle_node.peer.protocol import WAITING_S, Frame, Request, StreamRequest, T
 from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
+from eagle_node.tracker.messages import MAX_BATCH
 
 log = logging.getLogger(__name__)
 _NEXT_REQUEST_S = 0.3
@@ -42,10 +41,8 @@ _NEXT_REQUEST_S = 0.3
 _WHOLE_REQUEST_S = 10.0
 """The rest of a request may take so long."""
 _MAX_TEXT = 200
-_BATCH_MS = 40
-"""The time for a batch, if no plan has told the receiver one."""
-_FIRST_BATCH = 32 << 10
-"""Bytes. They take 26 ms at 10 Mbit/s."""
+_BATCH_SIZE = 256 << 10
+"""Bytes of a batch if no plan has told the receiver a size, as for a range."""
 
 
 class Sender:
@@ -129,36 +126,6 @@ class Sender:
         return next(whole, None) or next((f for f in usable if f.origin in origins), None)
 
 
-class BatchSize:
-    """The bytes for one frame: what the connection carries in the time for a batch. No I/O.
-
-    A receiver passes nothing on before the frame is whole, so each hop costs that time.
-    """
-
-    _PERIODS = 4
-    """The rate is measured over at most so many batch times."""
-
-    def __init__(self) -> None:
-        self._size = _FIRST_BATCH
-        self._measured_at = 0.0
-        self._acked = 0
-
-    def restart(self, now: float, acked: int) -> None:
-        """The connection was idle. That says nothing about its rate."""
-        self._measured_at = now
-        self._acked = acked
-
-    def next(self, now: float, acked: int, batch_s: float) -> int:
-        """The size, given the connection's acknowledged bytes. It at most doubles."""
-        elapsed_s = now - self._measured_at
-        count = acked - self._acked
-        if elapsed_s > 0 and (count >= self._size or elapsed_s >= self._PERIODS * batch_s):
-            fitting = int(count / elapsed_s * batch_s)
-            self._size = min(max(fitting, self._size // 2, 1 << 10), 2 * self._size, BUFFER_SIZE)
-            self.restart(now, acked)
-        return self._size
-
-
 class _Upload:
     """One connection's side of the protocol. Its methods block, and raise `OSError`."""
 
@@ -170,7 +137,6 @@ class _Upload:
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
-        self._batch_size = BatchSize()
         self.free_buffers()
 
     def free_buffers(self) -> None:
@@ -184,7 +150,6 @@ class _Upload:
         """Answer ``request`` from ``file``, which is the one of ``files`` that it may read."""
         runs = [ByteRange(*each) for each in request.runs]
         with self._connection.in_use(), ExitStack() as position:
-            self._restart_batches()
             if file is None and any(each.error is None for each in files):
                 self._send_frame(Frame.NEEDS_ROOT)
                 return
@@ -200,7 +165,6 @@ class _Upload:
         """Answer requests while they follow each other. Returns one for another blob or stripe."""
         request: Request | None = first
         with self._connection.in_use(), ExitStack() as position:
-            self._restart_batches()
             while isinstance(request, TransferRequest) and _is_same_transfer(request, first):
                 try:
                     file = self._find(request, files)
@@ -213,9 +177,6 @@ class _Upload:
                     return None
                 request = self._next_request()
         return request
-
-    def _restart_batches(self) -> None:
-        self._batch_size.restart(monotonic(), TcpPace(self._connection.socket).moved())
 
     def _refuse(self, request: Request, error: EagleError) -> None:
         log.debug("%s: not sent to %s: %s", request.digest, self.peer.host, error)
@@ -249,11 +210,10 @@ class _Upload:
         """Send all that ``cursor`` has not read, a batch at a time."""
         read = file.read_unverified if request.accepts_unverified else file.read
         piece_size = file.layout.piece_size
-        batch_s = (request.batch_ms or _BATCH_MS) / 1000
-        pace = TcpPace(self._connection.socket)
+        batch_size = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
         while left := cursor.unread.length:
-            wanted = self._batch_size.next(monotonic(), pace.moved(), batch_s)
-            pieces = max(1, min(wanted, left + piece_size - 1) // piece_size)
+            size = self._traffic.upload.step(min(batch_size, left + piece_size - 1))
+            pieces = max(1, size // piece_size)
             payload = self._payload.take(pieces * (piece_size + HASH_SIZE))
             self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
             if count := len(read(cursor, payload[: pieces * piece_size], WAITING_S)):

@@ -35,7 +35,7 @@ _ACK_MS = 3000
 """TCP has sent a request four times by then, or twice on a slow path (RFC 6298)."""
 _STEP = 64 << 10
 """Bytes that are parsed at a time: of a head, or of a body without a length."""
-_COLLECT_S = 0.05
+_COLLECT_S = 0.1
 """On a slow link bytes collect for so long, or each packet would wake the thread."""
 _POLL_S = 0.25
 CLOSED_EARLY = "connection closed without a response"

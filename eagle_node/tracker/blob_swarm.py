@@ -12,7 +12,7 @@ from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, PlanRequest, address_of
 from eagle_node.tracker.nodes import SLOW, NodeRecord, SwarmKey, ThroughputHistory
 from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, SwarmMember
-from eagle_node.tracker.trees import batch_ms_for
+from eagle_node.tracker.trees import batch_size_for
 
 log = logging.getLogger(__name__)
 
@@ -210,10 +210,10 @@ class BlobSwarm:
             stripes.append(tuple(address_of(each.record.info) for each in peers))
         return tuple(stripes)
 
-    def batch_ms(self, node_id: NodeId) -> int:
-        """`Plan.batch_ms` of a member."""
+    def batch_size(self, node_id: NodeId) -> int:
+        """`Plan.batch_size` of a member."""
         ancestors = islice(self._ancestors(self.members[node_id], 0), _MAX_DEPTH)
-        return batch_ms_for(sum(1 for _ in ancestors), self._size, self._groups.median_rate)
+        return batch_size_for(sum(1 for _ in ancestors), self._size, self._groups.median_rate)
 
     def check(self) -> None:
         """Assert that the members, their groups and their rates agree."""

@@ -45,8 +45,9 @@ CheckedNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 CheckedDigest = Annotated[Digest, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 OptionalPort = Annotated[int, Meta(ge=0, le=65535)]
-BatchTime = Annotated[int, Meta(ge=0, le=255)]
-"""Milliseconds."""
+MAX_BATCH = 1 << 20
+"""Bytes of the pieces in one frame of a transfer."""
+BatchSize = Annotated[int, Meta(ge=0, le=MAX_BATCH)]
 Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 """Bytes of a blob, or a number of its segments: bounds the layout that the tracker computes."""
 Rate = Annotated[int, Meta(ge=0, le=1 << 60)]
@@ -152,7 +153,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Answer once the plan has another revision than this, or after a while."""
 
 
-@from_anybody("stripes", "interval_s", "revision", "batch_ms")
+@from_anybody("stripes", "interval_s", "revision", "batch_size")
 class Plan(Struct, frozen=True, kw_only=True):
     """The peers from which a node downloads a blob."""
 
@@ -162,8 +163,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """The announce interval. A node that misses two is removed."""
     revision: Text = ""
     """Changes when the parents change."""
-    batch_ms: BatchTime = 0
-    """How long one batch of pieces may take on the hop to this node; 0: unknown."""
+    batch_size: BatchSize = 0
+    """Bytes of one frame to this node, which passes them on only when it has all; 0: unknown."""
 
 
 class LagReport(Struct, frozen=True, kw_only=True):

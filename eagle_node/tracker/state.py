@@ -247,9 +247,9 @@ class TrackerState:
         stripes = swarm.stripes(request.node.node_id)
         parents = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
         revision = f"{zlib.crc32(parents.encode()):08x}"
-        batch_ms = swarm.batch_ms(request.node.node_id)
+        batch_size = swarm.batch_size(request.node.node_id)
         return Plan(
-            stripes=stripes, interval_s=self.interval_s, revision=revision, batch_ms=batch_ms
+            stripes=stripes, interval_s=self.interval_s, revision=revision, batch_size=batch_size
         )
 
     def _register(self, node: NodeInfo, now: float) -> NodeRecord:

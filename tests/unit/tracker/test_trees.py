@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 from hypothesis import given
@@ -10,7 +11,15 @@ from hypothesis import strategies as st
 
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.peer_groups import DEFAULT_RATE
-from eagle_node.tracker.trees import CHAIN, STRIPED, TREE, StripedTrees, TreeShape, shape_for
+from eagle_node.tracker.trees import (
+    CHAIN,
+    STRIPED,
+    TREE,
+    StripedTrees,
+    TreeShape,
+    batch_size_for,
+    shape_for,
+)
 from tests.unit.tracker.builders import SIZE, node_id
 
 Edges = dict[tuple[NodeId, int], NodeId | None]
@@ -173,3 +182,12 @@ def test_in_one_tree_no_parent_is_behind_its_child(
         assert moved(before, trees) <= reported <= set(trees)
         for (child, _), parent in edges(trees).items():
             assert stripes > 1 or parent is None or done[parent] >= done[child]
+
+
+@pytest.mark.parametrize("rate", [1_250_000, 25_000_000, 62_500_000])
+@pytest.mark.parametrize("size", [1 << 20, 32 << 20, 2 << 30])
+def test_batches_shrink_along_a_chain_and_stay_within_their_times(size: int, rate: int) -> None:
+    sizes = [batch_size_for(hops, size, rate) for hops in range(1, 46)]
+    assert all(parent % child == 0 for parent, child in pairwise(sizes))
+    assert 0.007 < sizes[-1] / rate <= sizes[0] / rate < 0.071
+    assert sum(sizes) <= 0.015 * rate * len(sizes) + 0.15 * size
