@@ -5,6 +5,7 @@
 ``pool``             keeps the connections of calls, those to trackers too
 ``liveness``         tells a slow node from a dead one
 ``server``           answers calls
+``records``          frames on a connection; their encryption with a cluster key
 ``receiver``         fetches pieces from a peer, in a thread
 ``sender``           sends pieces to peers, in threads
 ``lag``              reports a child that falls behind this node
