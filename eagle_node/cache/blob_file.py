@@ -7,7 +7,7 @@ Bytes move in threads; tasks follow the state by `BlobFile.changed`.
 disk has changed it. Only fresh pieces go to a client without that second look (`send_fresh`).
 
 A blob is **verified** once its piece hashes are proved: by the digest, which is computed while the
-pieces arrive, or by the **verdict** of a node that has computed it. With only a verdict it is
+pieces arrive, or by the **verdict** of a node on which it is verified. With only a verdict it is
 **vouched** for, until a scrub computes the digest.
 """
 
@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 
-from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, SendFile
+from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
 from eagle_node.cache.hashes import HASH_SIZE, PieceHashes, count_equal, hash_pieces, slots_of
 from eagle_node.cache.pieces import Pieces
 from eagle_node.cache.window import MIN_WINDOW, Cursor, Window
@@ -79,7 +79,7 @@ class BlobFile:
         self.has_used_peers = False
         """Whether any of its pieces may rest on the roots of another node."""
         self.changed = Signal()
-        """Follows cursors, damage and the outcome; segments only if `Window.is_followed`."""
+        """Follows cursors, damage and the outcome; segments if `Window.has_segment_waiters`."""
         self.pieces = Pieces(layout, hashes, is_verified=is_verified)
         self.window = Window(
             self.pieces, allotted=allotted, max_bytes=max_bytes, on_change=self.changed.notify
@@ -88,6 +88,7 @@ class BlobFile:
         self._open_files: BlobFiles | None = files
         self._error: EagleError | None = None
         self._received = 0
+        self._is_resumed = not is_verified and bool(hashes.known)
 
         self._on_damage = on_damage
         self._dropped = IntervalSet()
@@ -118,6 +119,21 @@ class BlobFile:
     def is_vouched(self) -> bool:
         """Whether only a verdict has proved them so far."""
         return self._is_vouched
+
+    @property
+    def can_be_streamed(self) -> bool:
+        """Whether other nodes may take its hashes without a root, and its verdict.
+
+        They may not if these rest on a removed key, or on an earlier download that nothing proves.
+        """
+        if self.is_verified:
+            return self._may_take_verdict or not self._is_vouched
+        return self._may_take_verdict and not self._is_resumed
+
+    @property
+    def losses(self) -> int:
+        """It grows whenever damaged pieces are dropped."""
+        return self._dropped.total + self._relapses
 
     @property
     def error(self) -> EagleError | None:
@@ -224,13 +240,15 @@ class BlobFile:
             return data
         return self.read(cursor, buffer, 0.0)  # the file is cut, or the window has moved meanwhile
 
-    def send_fresh(self, cursor: Cursor, send_file: SendFile) -> int:
+    def send_fresh(self, cursor: Cursor, send_file: Callable[[int, ByteRange], int]) -> int:
         """Pass the bytes at ``cursor`` that were written just now to ``send_file``; blocks.
 
-        Returns their number, which may be 0. The caller moves the cursor.
+        That gets a file descriptor and a range. Returns what it returns: the number of bytes that
+        it has sent, which may be 0. The caller moves the cursor.
         """
-        run = self.window.lend(cursor, monotonic())
-        return self._files.send(run, send_file) if run.length else 0
+        run = self.window.take_fresh(cursor, monotonic())
+        files = self._files  # this reference keeps the descriptor open
+        return send_file(files.data.number, run) if run.length else 0
 
     def scrub(self, run: ByteRange) -> None:
         """Verify the pieces of ``run`` that are here, and drop the damaged ones; blocks.
@@ -283,7 +301,7 @@ class BlobFile:
         """Record piece hashes that match a root. `DigestMismatch` if final ones differ."""
         if not self.pieces.expect(span, hashes):
             raise DigestMismatch(f"two sources of {self.digest} differ after {span.start}")
-        if self.window.is_followed:
+        if self.window.has_segment_waiters:
             self.changed.notify()
 
     async def claim(self, wanted: ByteRange) -> Writer | None:
@@ -351,7 +369,8 @@ class BlobFile:
                 writer.offset = run.stop
         self._save_hashes(run, hashes)
         is_at_border = not writer.left or run.stop >= self.layout.at(run.start).stop
-        if is_at_border and self.window.is_followed:
+        is_complete = self.pieces.end_of(0) == self.size
+        if is_complete or (is_at_border and self.window.has_segment_waiters):
             self.changed.notify()
 
     @contextmanager
@@ -435,9 +454,9 @@ class BlobFile:
 
     # The digest and the verdict
 
-    def expect_verdict(self) -> None:
-        """Another node computes the digest, so the pieces of peers are not digested on arrival."""
-        self._expects_verdict = self._may_take_verdict
+    def expect_verdict(self, is_expected: bool = True) -> None:
+        """Say whether a verdict will come. If so, the pieces of peers are not digested."""
+        self._expects_verdict = is_expected and self._may_take_verdict
 
     def refuse_verdict(self) -> None:
         """Only the digest counts from now on, whatever was expected or will be."""

@@ -22,7 +22,7 @@ import shutil
 import sqlite3
 import tempfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
@@ -56,8 +56,6 @@ _HASHES = "hashes"
 _HEADER_SIZE = 512
 _PUNCH_HOLE = 3
 """``FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE`` (fallocate(2))."""
-SendFile = Callable[[int, ByteRange], int]
-"""Sends these bytes of this descriptor, and returns their number: fewer if it cannot read them."""
 
 
 class Header(Struct, frozen=True, kw_only=True):
@@ -110,10 +108,6 @@ class BlobFiles(Struct, frozen=True):
         with suppress(OSError), self.disk.reading():
             return os.preadv(self.data.number, [buffer], offset)
         return 0
-
-    def send(self, run: ByteRange, send_file: SendFile) -> int:
-        """Pass ``run`` to ``send_file``, and return its result."""
-        return send_file(self.data.number, run)
 
     def length(self) -> int:
         """Bytes of the file; 0 after an error."""

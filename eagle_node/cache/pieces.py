@@ -16,8 +16,8 @@ from eagle_node.common.layout import Layout
 from eagle_node.common.ranges import ByteRange, IntervalSet
 
 FRESH_S = 5.0
-"""A piece is fresh for so long after its write, or up to twice as long. Linux keeps written pages
-in memory for 30 s (``dirty_expire_centisecs``), so no disk has had a chance to change them."""
+"""A piece is fresh for so long after its write, or up to twice as long. Unless memory is short, it
+is then still in the page cache, so no disk has had a chance to change it."""
 
 
 class Pieces:

@@ -17,13 +17,15 @@ from eagle_node.common.ranges import ByteRange, IntervalSet
 
 MIN_WINDOW = 2 << 20
 """Bytes of the smallest window."""
-MAX_LENT = 4 << 20
+MAX_SENDFILE = 4 << 20
 """Bytes that a cursor gives to ``sendfile`` at a time."""
-MIN_LENDING_WINDOW = 4 * MAX_LENT
+MIN_SENDFILE_WINDOW = 4 * MAX_SENDFILE
 """Bytes of the smallest window of a file from which ``sendfile`` has read."""
 _FOLIO = 2 << 20
 """Bytes of the largest unit of the page cache. A socket refers to the pages that ``sendfile`` has
 given it, and a hole in a part of such a unit is filled with zeros, also for that socket."""
+_MAX_UNDIGESTED = 256 << 20
+"""A window gives no space to other blobs if it would have to hash more bytes first."""
 _MAX_GROWTH = 256 << 20
 """Bytes that a window takes at most before they arrive."""
 
@@ -50,7 +52,7 @@ class Cursor:
         self.is_whole = is_whole
         """Whether it wants the whole blob. A client then gets the last byte once it is verified."""
         self.is_open = True
-        self.lent_stop = wanted.start
+        self.sendfile_stop = wanted.start
         """Up to where ``sendfile`` may be reading for it."""
         self.wants_roots = False
         """Whether a task follows it segment by segment."""
@@ -88,7 +90,7 @@ class Window:
         self._allotted = allotted
         self._max_bytes = max_bytes
         self._uploaded = IntervalSet()
-        self._lent_stop = 0
+        self._sendfile_stop = 0
         """Sockets may refer to the pages before this offset."""
 
     # Cursors
@@ -139,25 +141,25 @@ class Window:
         is_incomplete = self._pieces.end_of(cursor.offset) < cursor.stop
         return is_incomplete or (cursor.is_whole and not self._pieces.is_verified)
 
-    def lend(self, cursor: Cursor, now: float) -> ByteRange:
+    def take_fresh(self, cursor: Cursor, now: float) -> ByteRange:
         """The fresh bytes at a client's ``cursor`` that ``sendfile`` may read; often none.
 
-        They are not punched before the cursor has passed them. Its last byte is never lent.
+        They are not punched before the cursor has passed them. Its last byte is left out.
         """
         start = cursor.offset
         with self._lock:
-            has_room = self._allotted >= min(self._size, MIN_LENDING_WINDOW)
+            has_room = self._allotted >= min(self._size, MIN_SENDFILE_WINDOW)
             if self.is_sliding or not (has_room and cursor.is_whole and cursor.is_open):
                 return ByteRange(start, start)
             fresh_end = self._pieces.fresh_end_of(start, now)
-            stop = min(fresh_end, self.readable_end(cursor), cursor.stop - 1, start + MAX_LENT)
+            stop = min(fresh_end, self.readable_end(cursor), cursor.stop - 1, start + MAX_SENDFILE)
             if stop > start:
-                cursor.lent_stop = stop
-                self._lent_stop = max(self._lent_stop, stop)
+                cursor.sendfile_stop = stop
+                self._sendfile_stop = max(self._sendfile_stop, stop)
             return ByteRange(start, max(start, stop))
 
     @property
-    def is_followed(self) -> bool:
+    def has_segment_waiters(self) -> bool:
         """Whether a task waits for single segments. Otherwise tasks hear only of the outcome."""
         with self._lock:
             return self.is_sliding or any(
@@ -305,7 +307,7 @@ class Window:
         """Bytes to take at once for a blob that is wanted whole: a stated size may be a lie."""
         if self.is_sliding or not self._is_all_wanted:
             return 0
-        return min(self.max_growth, max(self._allotted, MIN_LENDING_WINDOW), _MAX_GROWTH)
+        return min(self.max_growth, max(self._allotted, MIN_SENDFILE_WINDOW), _MAX_GROWTH)
 
     @property
     def can_hold_segments(self) -> bool:
@@ -352,10 +354,12 @@ class Window:
         """Lower its limit by as many of ``count`` bytes as it can spare. False if none."""
         pieces = self._pieces
         with self._lock:
-            smallest = MIN_LENDING_WINDOW if self._lent_stop else MIN_WINDOW
+            smallest = MIN_SENDFILE_WINDOW if self._sendfile_stop else MIN_WINDOW
             size = max(self._allotted - count, self.segments_size, smallest)
             is_complete = pieces.is_verified and not self.is_sliding
-            if size >= self._allotted or is_complete or not pieces.is_trusted:
+            undigested = pieces.end_of(pieces.digested) - pieces.digested
+            is_slow = not pieces.is_verified and undigested > _MAX_UNDIGESTED
+            if size >= self._allotted or is_complete or is_slow or not pieces.is_trusted:
                 return False
             self.limit(size)
             return True
@@ -378,7 +382,7 @@ class Window:
             run = next((gap for here in self._pieces.here() for gap in kept.gaps(here)), None)
             if run is None:
                 return None
-            stop = self._with_lent_folios(ByteRange(run.start, run.start + count)).stop
+            stop = self._with_whole_folios(ByteRange(run.start, run.start + count)).stop
             run = self._layout.aligned(ByteRange(run.start, min(run.stop, stop)))
             self._pieces.claim(run)
             self._uploaded.discard(run)
@@ -423,17 +427,17 @@ class Window:
                 if each.kind is Reading.UPLOAD and pieces.end_of(each.offset) > each.offset:
                     kept.add(self._layout.aligned(ByteRange(each.offset, self._size)))
         for each in self._cursors:
-            kept.add(ByteRange(each.offset, each.lent_stop))
-        return IntervalSet(map(self._with_lent_folios, kept)) if self._lent_stop else kept
+            kept.add(ByteRange(each.offset, each.sendfile_stop))
+        return IntervalSet(map(self._with_whole_folios, kept)) if self._sendfile_stop else kept
 
-    def _with_lent_folios(self, run: ByteRange) -> ByteRange:
+    def _with_whole_folios(self, run: ByteRange) -> ByteRange:
         """``run``, widened so that neither end lies within a folio that a socket may refer to."""
         start = run.start - run.start % _FOLIO
         last = run.stop - run.stop % _FOLIO
         stop = run.stop + -run.stop % _FOLIO
         return ByteRange(
-            start if start < self._lent_stop else run.start,
-            stop if last < self._lent_stop else run.stop,
+            start if start < self._sendfile_stop else run.start,
+            stop if last < self._sendfile_stop else run.stop,
         )
 
     def _follow_uploads(self) -> None:

@@ -25,7 +25,7 @@ MAX_SIZE = 1 << 40
 """Maximum blob size in bytes. Sizes are untrusted input."""
 
 _SEGMENTS = 96
-"""Most segments are at most 1/N of the blob. Each costs a request on every node."""
+"""Most segments are at most 1/N of the blob. Without a stream, each costs a request."""
 _FULL_SIZES = (512 << 10, 64 << 20)
 """Bounds of their size in bytes."""
 _MIN_SIZE = 256 << 10

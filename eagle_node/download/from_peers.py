@@ -131,7 +131,7 @@ class PeerSource:
             file = self._download.file
             if len(file.layout.segments) <= 1:  # a small blob needs no plan
                 await _Stripes(self._swarm, tasks, roots).fetch()
-                await roots.wait_verdict()
+                await roots.finish()
                 return
             torrents = self._torrents_for(header)
             if torrents is not None:
@@ -144,7 +144,7 @@ class PeerSource:
             if torrents is not None:
                 await self._fetch_torrent(torrents, roots, plan)
             await _Stripes(self._swarm, tasks, roots, plan=plan).fetch()
-            if not file.missing(file.range) and (verdict := await roots.wait_verdict()):
+            if not file.missing(file.range) and (verdict := await roots.finish()):
                 await file.run(file.accept_verdict, verdict)
 
     def _torrents_for(self, header: Header) -> Torrents | None:
@@ -229,8 +229,9 @@ class _Stripes:
         self._run = run
         self._holders = holders
         self._receiving: dict[_Stripe, asyncio.Task[None]] = {}
+        self._losses = self._file.losses
         self._reconnected: set[PeerAddress] = set()
-        self._verifying: set[PeerAddress] = set()
+        self._must_verify: set[PeerAddress] = set()
         """The parents that have sent a wrong piece, and now verify each one before it leaves."""
 
     async def fetch(self) -> None:
@@ -243,6 +244,9 @@ class _Stripes:
                 await self._assign()
             elif all(task.done() for task in self._receiving.values()):
                 return
+            elif self._roots.is_streaming:  # a stream may still bring what ranges have fetched
+                await asyncio.wait(self._receiving.values(), timeout=_WINDOW_TICK_S)
+                await self._stop(list(self._receiving))
 
     # The parents
 
@@ -268,14 +272,20 @@ class _Stripes:
         if wanted and any(not self._receiving[each].done() for each in over):
             names = ", ".join(dict.fromkeys(str(each.parent.address) for each in wanted))
             self._trace.note_change(f"the plan has changed: from {names} now")
-        if ended := [self._receiving.pop(each) for each in over]:
-            for task in ended:
-                task.cancel()
-            await asyncio.wait(ended)
+        await self._stop(over)
+        if self._losses != self._file.losses and self._roots.is_streaming:
+            self._losses = self._file.losses
+            await self._stop(list(self._receiving))  # the lost pieces may lie behind the streams
         for stripe in wanted:
             if stripe not in self._receiving:
                 self._receiving[stripe] = self._tasks.start(self._receive(stripe), name="stripe")
                 self._receiving[stripe].add_done_callback(self._file.changed.notify)
+
+    async def _stop(self, stripes: Sequence[_Stripe]) -> None:
+        if tasks := [self._receiving.pop(each) for each in stripes]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
     def _parent_failed(self, parent: PeerAddress, error: EagleError) -> None:
         peers = self._peers
@@ -289,7 +299,7 @@ class _Stripes:
         if is_wrong:
             peers.metrics.piece_hash_failures.inc()
         if isinstance(error, DamagedPiece):
-            self._verifying.add(parent)
+            self._must_verify.add(parent)
             return
         peers.metrics.fallbacks.labels("parent").inc()
         if is_unreachable:
@@ -318,7 +328,7 @@ class _Stripes:
             self._parent_failed(parent, error)
 
     def _terms(self, stripe: _Stripe) -> TransferTerms:
-        accepts_unverified = stripe.parent not in self._verifying
+        accepts_unverified = stripe.parent not in self._must_verify
         if self._plan is None:
             return TransferTerms(accepts_unverified=accepts_unverified)
         return TransferTerms(
@@ -328,7 +338,11 @@ class _Stripes:
         )
 
     async def _stream(self, transfer: Transfer, stripe: _Stripe) -> None:
-        """Receive the stripe by streams, until the blob is here or that is not possible."""
+        """Receive the stripe by streams, until the blob is here or that is not possible.
+
+        Without a plan all hosts ask the seeder. They do so only once it has the bytes, because each
+        waiting stream would take one of its threads.
+        """
         file = self._file
         roots = self._roots
         with suppress(NeedsRoots):
@@ -336,7 +350,8 @@ class _Stripes:
                 seen = file.changed.version
                 if self._swarm.next_wanted(None) is None:
                     return
-                if runs := joined(self._needed(stripe))[:MAX_RUNS]:
+                runs = joined(self._needed(stripe))[:MAX_RUNS]
+                if runs and (self._plan is not None or roots.is_at_seeder(runs[0].start)):
                     await transfer.stream(runs, self._swarm.request.origins, roots.is_at_seeder)
                 else:
                     await file.changed.wait(seen, _WINDOW_TICK_S)

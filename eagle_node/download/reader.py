@@ -22,7 +22,7 @@ from typing import Self
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
-from eagle_node.cache.window import MAX_LENT, Cursor, Reading
+from eagle_node.cache.window import MAX_SENDFILE, Cursor, Reading
 from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
@@ -37,7 +37,7 @@ KEEPALIVE_S = 20.0
 _KEEPALIVE_BYTES = 4096
 """Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
 _COLLECT_S = 0.1
-"""Pieces collect so long for a client that has all the earlier ones. No other host waits for it."""
+"""A client that has got all pieces waits up to so long for the next, so that one write has many."""
 _MAX_FRUITLESS = 8
 """Downloads that may end in a row without a byte for the client."""
 Write = Callable[[memoryview, Source], None]
@@ -194,7 +194,7 @@ class BlobReader:
                 source = "cache" if self._is_hit else file.source
                 self._write(file, cursor, client.write, data, source)
             if cursor.offset >= ready.stop and not file.window.is_sliding:
-                file.wait_readable(cursor, _COLLECT_S, min(MAX_LENT, cursor.unread.length - 1))
+                file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))
 
     def _send_fresh(self, file: BlobFile, cursor: Cursor, send_file: SendFile | None) -> bool:
         """Returns whether it has sent any bytes. A cache hit is always verified."""

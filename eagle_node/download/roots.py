@@ -111,10 +111,10 @@ class RootFetch:
         if self._asking is not None:
             await asyncio.wait([self._asking])
 
-    async def wait_verdict(self) -> bytes | None:
-        """The seeder's verdict on a blob that has arrived; None if it does not come soon.
+    async def finish(self) -> bytes | None:
+        """Wait briefly for the end of the call, once the blob has arrived. Returns its verdict.
 
-        It also lets the call end, so that its connection serves the next one.
+        A call that ends by itself leaves its connection for the next one.
         """
         if self._asking is not None and not self._asking.done():
             timeout_s = _TICK_S + self._download.file.size / _DIGEST_RATE
@@ -131,6 +131,7 @@ class RootFetch:
         self._may_stream = False
         if self.is_streaming:
             self.is_streaming = False
+            self._download.file.expect_verdict(False)
             self._ask()
 
     def ask_if_stuck(self, *, lacks_parent: bool) -> None:
@@ -259,7 +260,7 @@ class RootFetch:
                         return False
                     case Header() if not has_header:
                         has_header = True
-                        await self._begin(source, reply)
+                        await self._begin(source, call, reply)
                         patience.renew()
                     case Roots() if has_header:
                         if swarm.add_roots(reply.roots):
@@ -274,17 +275,21 @@ class RootFetch:
             raise Unavailable("it has not sent all roots")
         return True
 
-    async def _begin(self, source: RootSource, header: Header) -> None:
+    async def _begin(self, source: RootSource, call: FetchCall, header: Header) -> None:
         swarm = self._swarm
         swarm.peers.client.refusals.served(swarm.request.question, header.age_s)
         await swarm.begin(source, header)
-        self.is_streaming = header.is_streamed and self._may_stream
-        checks_digest = not swarm.request.blob.url_path  # as runtimes do, unlike clients of hubs
-        if self.is_streaming and checks_digest and header.size >= _MIN_VOUCHED:
-            self._download.file.expect_verdict()
+        self.is_streaming = header.is_streamed and call.accepts_stream
+        if self._run is None:
+            checks_digest = not swarm.request.blob.url_path  # as runtimes do, unlike hub clients
+            has_verdict = self.is_streaming and call.start == 0
+            is_worth_it = header.size >= _MIN_VOUCHED
+            self._download.file.expect_verdict(has_verdict and checks_digest and is_worth_it)
         self.answer = Answer(source, header)
         self._download.trace.seeder = header.node
         self._download.notify()
+        if not self._may_stream:  # it may have stopped while this call was on its way
+            self.stop_streaming()
 
     def _call(self, source: RootSource) -> FetchCall:
         swarm = self._swarm

@@ -440,7 +440,7 @@ class Frame(enum.IntEnum):
     PIECES = ord("P")
     """In a stream: the next wanted pieces, whole, and then their hashes."""
     NEEDS_ROOT = ord("N")
-    """Empty. The sender has the blob from another origin, so it answers only `TransferRequest`s."""
+    """Empty. The sender answers only `TransferRequest`s, as for a blob from another origin."""
     REQUEST = ord("R")
     """A `TransferRequest`, on a connection with records. On others it has no frame."""
     STREAM = ord("S")
@@ -481,7 +481,7 @@ class StreamRequest(Struct, frozen=True, kw_only=True):
     batch_size: BatchSize = 0
     """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
     accepts_unverified: bool = False
-    """The sender does not verify what it reads. After a wrong piece the receiver asks without."""
+    """The sender need not verify what it reads. After a wrong piece the receiver clears this."""
 
     @property
     def wanted(self) -> ByteRange:

@@ -247,12 +247,15 @@ class Transfer:
             await asyncio.wait([self._running])
 
     async def stream(
-        self, runs: Sequence[ByteRange], origins: Sequence[Origin], is_due: Callable[[int], bool]
+        self,
+        runs: Sequence[ByteRange],
+        origins: Sequence[Origin],
+        is_at_seeder: Callable[[int], bool],
     ) -> None:
         """Receive up to `MAX_RUNS` runs of pieces that one of ``origins`` has sent.
 
         Pieces that others claim meanwhile are skipped. The peer may wait without a limit for a
-        piece at an offset that is not ``is_due``; a thread calls that. Raises `NeedsRoots`, or what
+        piece unless ``is_at_seeder(offset)``; a thread calls that. Raises `NeedsRoots`, or what
         has ended the transfer.
         """
         file = self._file
@@ -266,7 +269,7 @@ class Transfer:
         self._is_streaming = True
         try:
             async with self._in_budget(), self._connected() as replies:
-                stream = _Stream(replies, file, request, is_due)
+                stream = _Stream(replies, file, request, is_at_seeder)
                 while count := await start_thread(stream.receive):
                     await file.make_room(count)
                     if file.window.is_sliding:
@@ -336,16 +339,16 @@ class _Stream:
         replies: _Replies,
         file: BlobFile,
         request: StreamRequest,
-        is_due: Callable[[int], bool],
+        is_at_seeder: Callable[[int], bool],
     ) -> None:
         self._replies = replies
         self._file = file
-        self._is_due = is_due
+        self._is_at_seeder = is_at_seeder
         self._request = request
         self._runs = deque(ByteRange(*each) for each in request.runs)
         """What has not arrived yet."""
         self._batch: _Batch | None = None
-        """The latest one; None before the request is sent."""
+        """The latest one, which may still lack space. None until the request is sent."""
 
     def receive(self) -> int:
         """Receive the rest, and return 0; or return the bytes that lack space so far. It blocks."""
@@ -361,7 +364,7 @@ class _Stream:
 
     def _next_batch(self) -> _Batch:
         wanted = self._runs.popleft()
-        kind, payload = self._replies.next_frame(lambda: self._is_due(wanted.start))
+        kind, payload = self._replies.next_frame(lambda: self._is_at_seeder(wanted.start))
         if kind == Frame.NEEDS_ROOT:
             raise NeedsRoots
         piece_size = self._file.layout.piece_size
@@ -507,10 +510,10 @@ class _Replies:
         """Send a request."""
         self._connection.write(self._connection.codec.encode_request(request))
 
-    def next_frame(self, is_due: Callable[[], bool] = _always) -> tuple[int, memoryview]:
+    def next_frame(self, is_at_seeder: Callable[[], bool] = _always) -> tuple[int, memoryview]:
         """The kind and payload of the next frame that is part of an answer, until the next call.
 
-        Raises `Missing` if the peer says so, or waits too long for a piece that ``is_due()``.
+        Raises `Missing` if the peer says so, or waits too long while ``is_at_seeder()``.
         """
         skipped = 0
         while True:
@@ -519,7 +522,7 @@ class _Replies:
                 reason = printable(bytes(payload).decode(errors="replace"))
                 raise Missing(f"node {self.peer}: {reason}")
             if kind == Frame.WAITING and not payload:
-                self._note_waiting(is_due=is_due())
+                self._note_waiting(is_at_seeder=is_at_seeder())
             elif kind not in _KNOWN_FRAMES and skipped < _MAX_SKIPPED:
                 skipped += 1
             else:
@@ -542,6 +545,8 @@ class _Replies:
             raise self._wrong_piece(f"node {self.peer}: {error}") from error
 
     def _read_frame(self) -> tuple[int, memoryview]:
+        if self._connection.is_closed:  # the socket may still have many frames
+            raise ConnectionAbortedError("the transfer was left")
         self._fill(memoryview(self._head))
         head = bytes(self._head)
         kind, length = FRAME_HEAD.unpack(head)
@@ -588,8 +593,8 @@ class _Replies:
             self._waited_s = 0.0
             self._late_s = 0.0
 
-    def _note_waiting(self, *, is_due: bool) -> None:
-        self._waited_s = self._waited_s + max(self._slow_s, _POLL_S) if is_due else 0.0
+    def _note_waiting(self, *, is_at_seeder: bool) -> None:
+        self._waited_s = self._waited_s + max(self._slow_s, _POLL_S) if is_at_seeder else 0.0
         self._slow_s = 0.0
         allowed = _WAITS if self._file.received else _FIRST_WAITS
         if self._waited_s >= allowed * self._receiver.timeout_s:

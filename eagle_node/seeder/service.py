@@ -248,7 +248,7 @@ class _RootStream:
                         async for reply in replies:
                             yield reply
             except EagleError as error:
-                if self._may_vouch(file) and not isinstance(error, DiskFailure):
+                if self._may_share(file) and not isinstance(error, DiskFailure):
                     raise  # the caller may have wrong roots
                 await self._opened.reopen(error, has_served=False)
             else:
@@ -274,7 +274,7 @@ class _RootStream:
             yield cursor
 
     async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:
-        if self._call.wants_all_roots and self._may_vouch(file):
+        if self._call.wants_all_roots and self._may_share(file):
             for reply in _in_replies(_roots(file, file.layout.split(file.range))):
                 yield reply
         download = None
@@ -288,7 +288,7 @@ class _RootStream:
             awaits_verdict = self._call.accepts_stream and file.window.wants_all
             is_incomplete = awaits_verdict or file.window.lacks(cursor)
             download = self._opened.download() if is_incomplete else None
-            if self._may_vouch(file):
+            if self._may_share(file):
                 ready = self._take_ready(file)
                 for reply in _in_replies([] if self._call.accepts_stream else _roots(file, ready)):
                     yield reply
@@ -302,7 +302,7 @@ class _RootStream:
                 available = self._spans[0].start if self._spans else self._stop
                 yield Heartbeat(received=file.progress, is_queued=is_queued, available=available)
 
-    def _may_vouch(self, file: BlobFile) -> bool:
+    def _may_share(self, file: BlobFile) -> bool:
         return file.pieces.is_trusted or self._call.accepts_untrusted
 
     def _take_ready(self, file: BlobFile) -> list[ByteRange]:
@@ -314,7 +314,8 @@ class _RootStream:
 
     def _last_reply(self, file: BlobFile) -> Verdict | Heartbeat:
         """A seeder that has fetched only the rest of a blob has no verdict."""
-        root = file.pieces.root(file.range) if file.is_verified else None
+        has_verdict = file.is_verified and file.can_be_streamed
+        root = file.pieces.root(file.range) if has_verdict else None
         return Heartbeat(available=self._stop) if root is None else Verdict(root=root)
 
 

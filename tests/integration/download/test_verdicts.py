@@ -240,6 +240,30 @@ async def test_a_parent_with_a_damaged_piece_learns_of_it_and_is_not_blamed(node
     assert not any(each.stalled for each in child.tracker.requests)
 
 
+async def test_a_piece_that_is_lost_behind_a_stream_is_fetched_before_its_end(nodes: Nodes) -> None:
+    seeder, child = await pair(nodes)
+    seeder.origins.add(DATA, hold_at=3 * MIB)
+    nodes.start_reading(child, BLOB)
+    await child.until_received(BLOB, 2 * MIB)
+    file = (await child.download(BLOB)).file
+    file.drop_damaged([file.layout.segments[0].range])
+    await child.until_received(BLOB, 2 * MIB)
+
+
+async def test_a_blob_without_a_plan_takes_no_thread_of_a_seeder_that_lacks_it(
+    nodes: Nodes,
+) -> None:
+    data = DATA[: 2 * MAX_BODY]
+    seeder, child = await pair(nodes, data)
+    source = seeder.origins.add(data, hold_at=0)
+    reading = nodes.start_reading(child, blob_of(data))
+    await child.download(blob_of(data))
+    await asyncio.wait([reading], timeout=0.5)
+    assert seeder.transfers == 0
+    source.may_send.set()
+    assert await reading == data
+
+
 async def test_a_slow_origin_is_not_the_fault_of_a_parent(nodes: Nodes) -> None:
     """The seeder says that it is queued, and has no piece for longer than a parent may wait."""
     seeder, child = await pair(nodes, timeout_s=0.5)

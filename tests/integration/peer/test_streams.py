@@ -30,6 +30,7 @@ from tests.unit.cache.builders import (
     hashes_of,
     ingest,
     read_now,
+    suspend,
 )
 
 pytestmark = pytest.mark.parametrize("peers", ["tls"], indirect=True)
@@ -60,7 +61,7 @@ async def test_a_blob_arrives_by_one_request_and_the_event_loop_hears_of_no_batc
     file.window.want_all()
     changes = file.changed.version
     await node.stream(sender.address, file)
-    assert file.changed.version - changes == 1  # it is verified
+    assert file.changed.version - changes == 2  # it is complete; it is verified
     assert read_now(file) == data
 
 
@@ -120,13 +121,13 @@ async def test_a_sender_may_wait_without_a_limit_only_while_the_seeder_lacks_the
     file = await node.begin(DATA)
     questions: list[int] = []
 
-    def is_due(offset: int) -> bool:
+    def is_at_seeder(offset: int) -> bool:
         questions.append(offset)
         return len(questions) > 3
 
     with waiting.window.downloading(), pytest.raises(Missing, match="has waited"):
         async with node.receiver.transfer(sender.address, file) as transfer:
-            await transfer.stream([file.range], [ORIGIN], is_due)
+            await transfer.stream([file.range], [ORIGIN], is_at_seeder)
     assert len(questions) > 3
 
 
@@ -158,6 +159,21 @@ async def test_a_stream_gets_no_unproved_bytes_of_another_origin(peers: Peers) -
         await fill(false, bytes(len(DATA)), ByteRange(0, MIB))
         with pytest.raises(NeedsRoots):
             await node.stream(sender.address, await node.begin(DATA))
+
+
+@pytest.mark.parametrize("cause", ["resumed", "key removed"])
+async def test_a_stream_gets_no_hashes_that_only_a_root_can_confirm(
+    peers: Peers, cause: str
+) -> None:
+    sender = await peers.add()
+    node = await peers.add()
+    if cause == "resumed":
+        await suspend(sender.cache, DATA, ByteRange(0, MIB))
+    else:
+        await fill(await sender.begin(DATA), DATA, ByteRange(0, MIB))
+        await sender.cache.revoke_verdicts()
+    with pytest.raises(NeedsRoots):
+        await node.stream(sender.address, await node.begin(DATA))
 
 
 async def test_a_node_of_wire_version_1_is_asked_for_spans_in_tls(peers: Peers) -> None:

@@ -225,18 +225,18 @@ def window_with(size: int, here: int, *, allotted: int) -> tuple[Pieces, Window]
     return pieces, Window(pieces, allotted=allotted, max_bytes=size, on_change=lambda: None)
 
 
-def test_only_fresh_pieces_of_a_whole_blob_are_lent_and_never_its_last_byte() -> None:
+def test_only_fresh_pieces_of_a_whole_blob_go_by_sendfile_and_never_its_last_byte() -> None:
     _, window = window_with(MIB, MIB, allotted=MIB)
     whole = window.cursor(Reading.CLIENT, ByteRange(0, MIB), is_whole=True)
-    assert window.lend(whole, FRESH_S) == ByteRange(0, MIB - 1)
-    assert not window.lend(window.cursor(Reading.CLIENT, ByteRange(0, MIB)), FRESH_S).length
-    assert not window.lend(whole, 2 * FRESH_S).length
+    assert window.take_fresh(whole, FRESH_S) == ByteRange(0, MIB - 1)
+    assert not window.take_fresh(window.cursor(Reading.CLIENT, ByteRange(0, MIB)), FRESH_S).length
+    assert not window.take_fresh(whole, 2 * FRESH_S).length
 
 
-def test_a_file_that_may_become_a_small_window_lends_nothing() -> None:
+def test_a_file_that_may_become_a_small_window_sends_nothing_by_sendfile() -> None:
     _, window = window_with(64 * MIB, 4 * MIB, allotted=8 * MIB)
     whole = window.cursor(Reading.CLIENT, ByteRange(0, 64 * MIB), is_whole=True)
-    assert not window.lend(whole, 0.0).length
+    assert not window.take_fresh(whole, 0.0).length
 
 
 @given(st.integers(0, 30 * MIB), st.integers(1, 8 * MIB))
@@ -244,11 +244,11 @@ def test_no_hole_ends_within_a_folio_that_a_socket_may_refer_to(offset: int, cou
     """The kernel would fill that part of it with zeros, and the client would get them."""
     pieces, window = window_with(64 * MIB, 32 * MIB, allotted=32 * MIB)
     cursor = window.cursor(Reading.CLIENT, ByteRange(offset, 64 * MIB), is_whole=True)
-    lent = window.lend(cursor, 0.0)
+    fresh = window.take_fresh(cursor, 0.0)
     assert window.shrink(32 * MIB)
     while run := window.claim_to_punch(count, waits_for_uploads=False):
         pieces.unclaim(run)
-        assert all(end % (2 * MIB) == 0 for end in (run.start, run.stop) if end < lent.stop)
-    assert not pieces.missing(lent)
+        assert all(end % (2 * MIB) == 0 for end in (run.start, run.stop) if end < fresh.stop)
+    assert not pieces.missing(fresh)
     assert window.shortfall() <= 0
     window.check()
