@@ -68,7 +68,7 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
         seeder, reader = await start(here, holders=1)
         await announce(seeder, DIGEST, SIZE, port=port)
         await LazyReader(reader, DATA).read(LENGTH, *PLACES)
-        assert reader.log().count(" is wrong") == 1
+        assert reader.log().count(" is wrong") == 2  # the second time it was asked to verify
 
 
 async def test_hosts_that_read_the_same_cold_ranges_feed_each_other(tmp_path: Path) -> None:
