@@ -64,8 +64,8 @@ AVOID_S = 5.0
 CALL_TIMEOUT_S = 40.0
 """The deadline of a call with one reply, from the first line. It starts anew while the seeder waits
 for its origin or for CPU time."""
-_PROMPT_S = 0.5
-"""A first reply takes longer only if a node is late: a heartbeat comes at once."""
+_END_S = 0.5
+"""The end of a response is waited for so long after its last reply."""
 _MAX_TURN_S = 5.0
 """While a node is late, a call keeps its turn so long. The next one reuses its connection."""
 _CONNECT_S = 2.0
@@ -193,15 +193,12 @@ class SeederClient:
         call = replace(call, versions=SPOKEN, node_id=self._node_id, authorization=authorization)
         self.liveness.paths.require(node)
         call = replace(call, served_elsewhere=self.refusals.take_reports(node))
-        called_at = self._clock()
         async with AsyncExitStack() as turn:
             await turn.enter_async_context(self._backlog.attempt(node))
             with self._translated(node):
                 async with self.liveness.timeout(node):
                     response = await self._post(node, call)
             answered_at = self._clock()
-            if answered_at - called_at > _PROMPT_S:
-                self.liveness.note_late()
             async with response, aclosing(self._replies(node, response)) as replies:
                 async for reply in replies:
                     is_short = self._clock() - answered_at < _MAX_TURN_S
@@ -323,7 +320,7 @@ class SeederClient:
 async def _wait_for_end(response: _Response) -> None:
     """The end follows the last reply at once. Without it, the connection cannot be used again."""
     with suppress(aiohttp.ClientError, OSError):
-        async with asyncio.timeout(_PROMPT_S):
+        async with asyncio.timeout(_END_S):
             await response.content.wait_eof()
 
 

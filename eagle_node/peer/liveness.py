@@ -57,7 +57,7 @@ class Liveness:
         self._heard_at[node] = monotonic()
 
     def note_late(self) -> None:
-        """A node has said that it is late, or its first reply has taken long."""
+        """A node has said that it is late. A slow reply is no such sign: its link may be full."""
         self._late_until = monotonic() + _LATE_KEPT_S
 
     def is_any_late(self) -> bool:
