@@ -337,18 +337,20 @@ class BlobFile:
     def write(
         self, writer: Writer, data: memoryview, expected: bytes | None, *, is_from_origin: bool
     ) -> None:
-        """`Writer.write`."""
-        run = ByteRange(writer.offset, writer.offset + len(data))
-        piece_size = self.layout.piece_size
-        with self._digest_beside(data, run.start, is_from_origin=is_from_origin):
-            found = hash_pieces(data, piece_size)
-            if is_from_origin and not self.is_verified:
-                expected = found
-            count = count_equal(found, expected or self.pieces.hashes(run) or b"")
-            if good := data[: count * piece_size]:
-                self._store(writer, good, found[: count * HASH_SIZE])
-            if len(good) < len(data):
-                raise WrongPiece(f"the piece at {writer.offset} of {self.digest} is wrong")
+        """`Writer.write`. It feeds the digest, unless another thread does or a verdict will come.
+
+        A window that slides keeps no bytes for later, so it does without a verdict.
+        """
+        is_deferred = self._expects_verdict and not is_from_origin and not self.window.is_sliding
+        if is_deferred or self.is_verified or not self._digesting.acquire(blocking=False):
+            self._write_right_pieces(writer, data, expected, is_from_origin)
+            return
+        try:
+            with self._digest_beside(data, writer.offset):
+                self._write_right_pieces(writer, data, expected, is_from_origin)
+            self._catch_up(_CATCH_UP * len(data))
+        finally:
+            self._digesting.release()
 
     def release(self, writer: Writer) -> None:
         """`Writer.close`."""
@@ -356,6 +358,21 @@ class BlobFile:
             if writer.is_open:
                 writer.is_open = False
                 self._unclaim_if_closed(writer)
+
+    def _write_right_pieces(
+        self, writer: Writer, data: memoryview, expected: bytes | None, is_from_origin: bool
+    ) -> None:
+        piece_size = self.layout.piece_size
+        found = hash_pieces(data, piece_size)
+        if is_from_origin and not self.is_verified:
+            expected = found
+        elif expected is None:
+            expected = self.pieces.hashes(ByteRange(writer.offset, writer.offset + len(data)))
+        count = count_equal(found, expected or b"")
+        if good := data[: count * piece_size]:
+            self._store(writer, good, found[: count * HASH_SIZE])
+        if len(good) < len(data):
+            raise WrongPiece(f"the piece at {writer.offset} of {self.digest} is wrong")
 
     def _store(self, writer: Writer, data: memoryview, hashes: bytes) -> None:
         run = ByteRange(writer.offset, writer.offset + len(data))
@@ -368,10 +385,13 @@ class BlobFile:
                 self._received += run.length
                 writer.offset = run.stop
         self._save_hashes(run, hashes)
-        is_at_border = not writer.left or run.stop >= self.layout.at(run.start).stop
-        is_complete = self.pieces.end_of(0) == self.size
-        if is_complete or (is_at_border and self.window.has_segment_waiters):
+        if self.pieces.end_of(0) == self.size or self._ends_awaited_segment(writer, run):
             self.changed.notify()
+
+    def _ends_awaited_segment(self, writer: Writer, run: ByteRange) -> bool:
+        if not self.window.has_segment_waiters:
+            return False
+        return not writer.left or run.stop >= self.layout.at(run.start).stop
 
     @contextmanager
     def _changing(self, writer: Writer) -> Iterator[None]:
@@ -484,30 +504,16 @@ class BlobFile:
                 self._catch_up(self.size)
 
     @contextmanager
-    def _digest_beside(
-        self, data: memoryview, offset: int, *, is_from_origin: bool
-    ) -> Iterator[None]:
-        """The block stores ``data``, and the digest takes it in meanwhile.
-
-        A thread that is hashing already is left alone. A window that slides keeps no bytes for
-        later, so it does without a verdict.
-        """
-        is_deferred = self._expects_verdict and not is_from_origin and not self.window.is_sliding
-        if is_deferred or self.is_verified or not self._digesting.acquire(blocking=False):
+    def _digest_beside(self, data: memoryview, offset: int) -> Iterator[None]:
+        """The block stores ``data``. The digest takes it in meanwhile, if it is the next."""
+        if offset != self.pieces.digested:
             yield
             return
-        try:
-            if offset != self.pieces.digested:
-                yield
-            else:
-                sha256 = self._sha256.copy()
-                with beside(partial(sha256.update, data), is_long=len(data) >= _MIN_PARALLEL):
-                    yield
-                self._sha256 = sha256
-                self.pieces.note_digested(len(data))
-            self._catch_up(_CATCH_UP * len(data))
-        finally:
-            self._digesting.release()
+        sha256 = self._sha256.copy()
+        with beside(partial(sha256.update, data), is_long=len(data) >= _MIN_PARALLEL):
+            yield
+        self._sha256 = sha256
+        self.pieces.note_digested(len(data))
 
     def _catch_up(self, budget: int) -> None:
         pieces = self.pieces

@@ -11,8 +11,8 @@ import logging
 import math
 import os
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,6 +31,26 @@ PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that say nothing about a file or its disk."""
 _FILE_SYSTEM_LIMITS = (errno.EOPNOTSUPP, errno.EFBIG)
 """Errors of a healthy disk, which cannot do this for this file."""
+
+
+class _Operation:
+    """Has its start in ``running`` during the block. A generator would cost each batch more."""
+
+    __slots__ = ("_running", "_translate")
+
+    def __init__(
+        self, running: dict[object, float], translate: Callable[[OSError], Exception] | None
+    ) -> None:
+        self._running = running
+        self._translate = translate
+
+    def __enter__(self) -> None:
+        self._running[self] = monotonic()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        del self._running[self]
+        if isinstance(error, OSError) and self._translate is not None:
+            raise self._translate(error) from error
 
 
 class Disk:
@@ -64,26 +84,18 @@ class Disk:
         if stall := self._stall():
             raise DiskFailure(stall)
 
-    @contextmanager
-    def reading(self) -> Iterator[None]:
+    def reading(self) -> AbstractContextManager[None]:
         """The block, in a thread, is a system call or a few."""
-        key = object()
-        self._running[key] = monotonic()
-        try:
-            yield
-        finally:
-            del self._running[key]
+        return _Operation(self._running, None)
 
-    @contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self) -> AbstractContextManager[None]:
         """As `reading`. An `OSError` becomes a `DiskFailure`. A faulty disk goes out of use."""
-        try:
-            with self.reading():
-                yield
-        except OSError as error:
-            if error.errno in (*PROCESS_LIMITS, *_FILE_SYSTEM_LIMITS):
-                raise DiskFailure(f"cannot write to {self._name}: {error.strerror}") from error
-            raise self.take_out_of_use(str(error.strerror)) from error
+        return _Operation(self._running, self._failure)
+
+    def _failure(self, error: OSError) -> DiskFailure:
+        if error.errno in (*PROCESS_LIMITS, *_FILE_SYSTEM_LIMITS):
+            return DiskFailure(f"cannot write to {self._name}: {error.strerror}")
+        return self.take_out_of_use(str(error.strerror))
 
     def take_out_of_use(self, reason: str) -> DiskFailure:
         """The disk takes no new blobs until a `probe` succeeds. Returns the error to raise."""

@@ -6,12 +6,17 @@ a peer the piece hashes. Without a cluster key, only who knows a span's root get
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import partial
+
 from blake3 import blake3
 
 from eagle_node.common.layout import Layout
 from eagle_node.common.ranges import ByteRange, IntervalSet
 
 HASH_SIZE = 32
+_PAGE = 64 * HASH_SIZE
+"""Bytes of hashes that are allocated at a time."""
 
 
 def hash_pieces(data: memoryview, piece_size: int) -> bytes:
@@ -48,7 +53,8 @@ class PieceHashes:
     def __init__(self, layout: Layout, stored: bytes = b"", *, is_complete: bool = False) -> None:
         self._piece_size = layout.piece_size
         self._layout = layout
-        self._segments: dict[int, bytearray] = {}
+        self._pages: defaultdict[int, bytearray] = defaultdict(partial(bytearray, _PAGE))
+        """By the position of their first byte among all hashes."""
         self.known = IntervalSet()
         """The bytes whose hashes are known."""
         for run in [ByteRange(0, layout.size)] if is_complete else self._runs_in(stored):
@@ -56,30 +62,26 @@ class PieceHashes:
 
     def get(self, run: ByteRange) -> bytes:
         """The hashes of ``run``, which is whole pieces; zeros for the unknown ones."""
-        found = []
-        for part in self._layout.split(run):
-            hashes, slots = self._locate(part)
-            found.append(hashes[slots])
-        return b"".join(found)
+        slots = slots_of(run, self._piece_size)
+        pages = range(slots.start - slots.start % _PAGE, slots.stop, _PAGE)
+        return b"".join(
+            [self._pages[at][max(0, slots.start - at) : slots.stop - at] for at in pages]
+        )
 
     def set(self, run: ByteRange, hashes: bytes) -> None:
         """Record the hashes of ``run``, which is whole pieces."""
-        for part in self._layout.split(run):
-            own, slots = self._locate(part)
-            own[slots] = hashes[self.slots_within(part, run)]
-        if run.length:
-            self.known.add(run)
+        first = slots_of(run, self._piece_size).start
+        done = 0
+        while done < len(hashes):
+            at = (first + done) % _PAGE
+            part = hashes[done : done + _PAGE - at]
+            self._pages[first + done - at][at : at + len(part)] = part
+            done += len(part)
+        self.known.add(run)
 
     def slots_within(self, part: ByteRange, run: ByteRange) -> slice:
         """Where the hashes of ``part`` are among those of ``run``."""
         return slots_of(ByteRange(part.start - run.start, part.stop - run.start), self._piece_size)
-
-    def _locate(self, part: ByteRange) -> tuple[bytearray, slice]:
-        segment = self._layout.at(part.start)
-        if segment.index not in self._segments:
-            size = self.slots_within(segment.range, segment.range).stop
-            self._segments[segment.index] = bytearray(size)
-        return self._segments[segment.index], self.slots_within(part, segment.range)
 
     def _runs_in(self, stored: bytes) -> list[ByteRange]:
         runs = IntervalSet()

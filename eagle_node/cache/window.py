@@ -333,12 +333,12 @@ class Window:
         It goes beyond its first segment only as far as there is space already.
         """
         with self._lock:
-            stop = self._layout.at(wanted.start).stop
+            stop = wanted.stop
             if self.is_sliding:
-                stop = min(stop, self._zones().end_of(wanted.start))
-            else:
-                room = -self.shortfall()
-                stop = max(stop, wanted.start + room - room % self._layout.piece_size)
+                stop = min(self._layout.at(wanted.start).stop, self._zones().end_of(wanted.start))
+            elif (room := -self.shortfall()) < wanted.length:
+                room -= room % self._layout.piece_size
+                stop = max(self._layout.at(wanted.start).stop, wanted.start + room)
             runs = self._pieces.unclaimed(ByteRange(wanted.start, min(wanted.stop, stop)))
         return runs[0] if runs and runs[0].start == wanted.start else None
 

@@ -98,11 +98,8 @@ class Layout:
 
     size: int
     segments: _Segments = field(repr=False, compare=False)
-
-    @property
-    def piece_size(self) -> int:
-        """Bytes of each piece but the last: a power of two, at which all segments start."""
-        return piece_size_of(self.size)
+    piece_size: int
+    """Bytes of each piece but the last: a power of two, at which all segments start."""
 
     def aligned(self, wanted: ByteRange) -> ByteRange:
         """The whole pieces that hold ``wanted``."""
@@ -154,7 +151,7 @@ def layout_of(size: int) -> Layout:
 
     `ValueError` for a size that no blob has.
     """
-    return Layout(size, _Segments(size))
+    return Layout(size, _Segments(size), piece_size_of(size))
 
 
 @lru_cache(maxsize=256)

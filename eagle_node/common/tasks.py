@@ -291,6 +291,11 @@ class RateLimit:
 
     def take_blocking(self, count: int) -> None:
         """`take` for threads."""
+        if not self._rate:
+            with self._lock:
+                self.taken += count
+                self._allowed += count
+            return
         with self._turn(count) as turn:
             while (delay_s := self._delay_s(turn)) > 0:
                 time.sleep(min(self._RECHECK_S, delay_s))

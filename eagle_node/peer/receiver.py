@@ -389,6 +389,8 @@ class _Stream:
                 part = ByteRange(start, start + writer.left)
                 hashes = batch.hashes[slots_of(part, file.layout.piece_size)]
                 self._replies.write(writer, batch.data[part.start : part.stop], hashes)
+            if writer.run.stop == batch.run.stop:
+                break
         return 0
 
 

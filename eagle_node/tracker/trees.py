@@ -32,7 +32,7 @@ FAST_HOP_S = 0.01
 """A hop on fast links: the shortest batch of a receiver, or 1 MiB at about 1 Gbit/s."""
 FAST_LEVEL_S = 0.02
 """A level on fast links. Two children share an uplink, so a batch takes twice as long."""
-_BATCH_S = (0.01, 0.05)
+_BATCH_S = (0.01, 0.06)
 """Bounds of the time for one batch. Shorter ones cost CPU time, and longer ones save little."""
 _BATCH_SHARE = 0.03
 """All hops to a node together may add this share to the time of its download."""

@@ -189,5 +189,5 @@ def test_in_one_tree_no_parent_is_behind_its_child(
 def test_batches_shrink_along_a_chain_and_stay_within_their_times(size: int, rate: int) -> None:
     sizes = [batch_size_for(hops, size, rate) for hops in range(1, 46)]
     assert all(parent % child == 0 for parent, child in pairwise(sizes))
-    assert 0.007 < sizes[-1] / rate <= sizes[0] / rate < 0.071
+    assert 0.007 < sizes[-1] / rate <= sizes[0] / rate < 0.085
     assert sum(sizes) <= 0.015 * rate * len(sizes) + 0.15 * size
