@@ -22,6 +22,7 @@ from eagle_node.common.values import digest_of
 from tests.bench.usage import peak_rss_mib
 from tests.hostile import floods
 from tests.support import MIB, ROOT, http
+from tests.support.fleet import until_converged
 from tests.support.node import ELECTED, Node, cluster_key, problems
 from tests.support.origin import Origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, traffic
@@ -120,8 +121,9 @@ async def test_a_member_joins_and_pulls_beside_a_strangers_handshakes(tmp_path: 
     ):
         digest = here.registry.add_random(3 * MIB)
         await pull_blob(node, digest)
-        member = await here.node("member", "--role=auto", f"--join=127.0.0.1:{node.port('peer')}")
-        await node.until_status(lambda status: len(status["cluster"]["members"]) == 2)
+        join = f"--join=127.0.0.1:{node.port('peer')}"
+        member = await here.node("member", "--role=auto", "--exclude-role=seeder,tracker", join)
+        await until_converged(node, member, excluded=1)
         await pull_blob(member, digest)
         assert (await traffic(member))["registry_bytes"] == 0
 

@@ -80,11 +80,15 @@ class Fleet:
         await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
 
 
-async def until_converged(*nodes: Node, timeout: float = 60.0) -> list[dict[str, Any]]:
+async def until_converged(
+    *nodes: Node, excluded: int = 0, timeout: float = 60.0
+) -> list[dict[str, Any]]:
     """The statuses of ``nodes``, once they satisfy `is_converged`. A failure prints their logs."""
     try:
         return await until_value(
-            lambda: asyncio.gather(*map(Node.status, nodes)), is_converged, timeout=timeout
+            lambda: asyncio.gather(*map(Node.status, nodes)),
+            lambda statuses: is_converged(statuses, excluded=excluded),
+            timeout=timeout,
         )
     except Exception:
         print("\n".join(f"--- {node.host}\n{node.process.log_tail(30)}" for node in nodes))

@@ -15,9 +15,10 @@ import pytest
 from eagle_node.cache import files
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.disk import Disk
+from eagle_node.common import threads
 from eagle_node.common.errors import DiskFailure, Overloaded
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.threads import start_thread, started_executor
+from eagle_node.common.threads import started_executor
 from eagle_node.common.values import digest_of
 from tests.support.process import run
 from tests.support.waiting import until
@@ -118,16 +119,14 @@ async def test_a_lack_of_descriptors_does_not_take_the_disk_out_of_use(cache: Bl
 
 @contextmanager
 def no_threads() -> Iterator[None]:
-    """No thread can start in the block, and the idle ones are taken."""
-    may_end = threading.Event()
-    before = threading.stack_size(1 << 48)
+    """No thread can start in the block. Its pool is new, so no earlier thread becomes idle."""
+    stack_size = threading.stack_size(1 << 48)
     try:
-        while not start_thread(may_end.wait).done():
-            pass
-        yield
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(threads, "_pool", threads._Pool())  # noqa: SLF001
+            yield
     finally:
-        threading.stack_size(before)
-        may_end.set()
+        threading.stack_size(stack_size)
 
 
 async def test_a_thread_that_cannot_start_fails_one_request_and_no_task(root: Path) -> None:
