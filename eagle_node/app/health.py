@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from eagle_node.cluster.fitness import FitnessHistory, Impairment
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.errors import Finding, warning
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet, monotonic
@@ -44,7 +44,7 @@ _MAX_CHECKERS = 200
 _MAX_PATHS = 32
 _MAX_LISTED = 3
 _STARVED = 0.35
-"""From this `patience.lateness` on, a node gives up its roles. Timers are then 0.25 s late."""
+"""From this `clock.stall_share` on, a node gives up its roles. Timers are then 0.25 s overdue."""
 
 
 class _Fault(enum.Enum):
@@ -242,12 +242,12 @@ async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor)
     history = FitnessHistory()
     while True:
         observed = {
-            Impairment.CPU: patience.lateness() >= _STARVED,
+            Impairment.CPU: clock.stall_share() >= _STARVED,
             Impairment.DISK: bool(parts.cache.problem),
             Impairment.NETWORK: network.is_cut_off or cluster.is_unreachable,
             Impairment.REGISTRY: bool(parts.registry.health.unusable()),
         }
         severe = {each for each, is_present in observed.items() if is_present}
-        mild = {Impairment.CPU} if patience.is_late() else set()
+        mild = {Impairment.CPU} if clock.is_overloaded() else set()
         cluster.note_fitness(history.observe(severe, mild, monotonic()))
         await asyncio.sleep(_TICK_S)

@@ -16,8 +16,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from eagle_node.common import clock
 from eagle_node.common.errors import DiskFailure
-from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 
 log = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ class _Operation:
         self._translate = translate
 
     def __enter__(self) -> None:
-        self._running[self] = monotonic()
+        self._running[self] = clock.now()
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         del self._running[self]
@@ -76,7 +76,7 @@ class Disk:
     @property
     def waited_s(self) -> float:
         """How long the oldest running operation has taken so far; 0 if none runs."""
-        now = monotonic()
+        now = clock.now()
         return now - min(self._running.copy().values(), default=now)
 
     def check(self) -> None:
@@ -120,11 +120,8 @@ class Disk:
 
     async def wait(self, running: asyncio.Future[Any]) -> None:
         """Wait until ``running`` is done. Raises `DiskFailure` at a stall."""
-        is_late = False
         while not (await asyncio.wait([running], timeout=self._stall_s / _POLLS))[0]:
-            if is_late:  # only the second time: the whole process may have been paused
-                self.check()
-            is_late = bool(self._stall())
+            self.check()
 
     async def probe(self) -> None:
         """Take the disk into use again if a write succeeds. Raises `DiskFailure`."""

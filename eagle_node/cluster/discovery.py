@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Self
 from msgspec import Struct
 
 from eagle_node import __version__
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address, is_of_this_host, parse_ip
@@ -127,7 +127,7 @@ async def resolve_names(targets: Sequence[JoinTarget], dns_server: Address | Non
 
     async def resolve(dns: Dns, target: Address | DnsTarget) -> None:
         with suppress(Unavailable, TimeoutError):
-            async with patience.timeout(_DNS_TIMEOUT_S):
+            async with clock.timeout(_DNS_TIMEOUT_S):
                 found.update(await dns.find(target))
 
     async with aclosing(Dns(dns_server)) as dns:

@@ -30,7 +30,7 @@ from eagle_node.cluster.lease_store import (
     uptime,
 )
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import error_text, new_session, read_body
 from eagle_node.common.text import printable
@@ -119,7 +119,7 @@ class _EtcdClient:
             try:
                 headers = await self._authorization() if method != _LOG_IN else {}
                 post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
-                async with patience.timeout(_REQUEST_TIMEOUT_S), post as response:
+                async with clock.timeout(_REQUEST_TIMEOUT_S), post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)

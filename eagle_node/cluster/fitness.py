@@ -11,14 +11,13 @@ from collections.abc import Collection, Set
 
 from msgspec import Struct
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.tasks import monotonic
 
 MAX_GRACE_S = 10.0
 """The most that starvation adds to a timeout of SWIM, raft or a lease."""
-_PUNCTUAL = 0.02
-"""Up to this `patience.lateness` there is no grace. Timers are then 10 ms late."""
-_GRACE_PER_LATENESS_S = 100.0
+_GRACE_PER_SHARE_S = 100.0
+"""The grace is at its maximum when timers are 70 ms overdue."""
 _GRACE_KEPT_S = 20.0
 """The hosts of a roll-out do not all recover at the same moment."""
 _ONSET_S = 3.0
@@ -74,7 +73,7 @@ class FitnessHistory:
 
 
 class Grace:
-    """The seconds that this node adds to its timeouts of others, because it is late itself."""
+    """The seconds that this node adds to its timeouts of others, because it is overloaded."""
 
     def __init__(self) -> None:
         self._peak_s = 0.0
@@ -83,8 +82,8 @@ class Grace:
     def seconds(self) -> float:
         """The highest value of the last `_GRACE_KEPT_S`; 0 on a host with enough CPU."""
         now = monotonic()
-        excess = max(0.0, patience.lateness() - _PUNCTUAL)
-        current_s = min(MAX_GRACE_S, excess * _GRACE_PER_LATENESS_S)
+        excess = max(0.0, clock.stall_share() - clock.OVERLOADED)
+        current_s = min(MAX_GRACE_S, excess * _GRACE_PER_SHARE_S)
         if current_s >= self._peak_s or now - self._peak_at > _GRACE_KEPT_S:
             self._peak_s = current_s
             self._peak_at = now

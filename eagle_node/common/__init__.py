@@ -10,7 +10,7 @@
 ``text``           size formats, masking of secrets
 ``bencode``        the encoding of BitTorrent
 ``tasks``          background tasks, shared work, rate limits
-``patience``       timeouts that do not count the time in which this process is late
+``clock``          time and timeouts without this process's stalls; whether it is overloaded
 ``budget``         the node's memory and threads, with a share for each host
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses

@@ -22,7 +22,7 @@ from contextlib import closing, suppress
 
 from msgspec import Struct
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.accepted import unproven
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
@@ -135,7 +135,7 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 async def _connect(node: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    async with patience.timeout(_CONNECT_S):
+    async with clock.timeout(_CONNECT_S):
         return await asyncio.open_connection(node.host, node.port)
 
 
@@ -159,13 +159,13 @@ async def _echo(
 async def _small_echo(node: Address) -> None:
     reader, writer = await _connect(node)
     with closing(writer):
-        async with patience.timeout(_ECHO_S):
+        async with clock.timeout(_ECHO_S):
             await _echo(reader, writer, 0, 0)
 
 
 async def _ends_within(task: asyncio.Task[None], timeout_s: float) -> bool:
     with suppress(TimeoutError):
-        async with patience.timeout(timeout_s):
+        async with clock.timeout(timeout_s):
             await asyncio.wait([task])
     return task.done()
 
@@ -173,7 +173,7 @@ async def _ends_within(task: asyncio.Task[None], timeout_s: float) -> bool:
 async def _read_report(reader: asyncio.StreamReader) -> PathCheck:
     report = b""
     with suppress(OSError):
-        async with patience.timeout(_CONNECT_S + _ECHO_S):
+        async with clock.timeout(_CONNECT_S + _ECHO_S):
             report = await reader.read(1 + _MAX_ADDRESS)
     seen_as = parse_ip(report[1:].decode("ascii", "replace").partition("%")[0])
     return PathCheck(Outcome.WORKS, str(seen_as or ""), is_reached=report[:1] == b"\1")

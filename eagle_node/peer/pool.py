@@ -20,7 +20,7 @@ from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.tasks import TaskSet
 from eagle_node.peer.liveness import MAX_SILENCE_S
 from eagle_node.security.connections import MemberConnector
@@ -109,7 +109,7 @@ class CallPool(MemberConnector):
     async def _shake_hands(self, key: ConnectionKey, dial: _Dial) -> None:
         queue = self._queues[key]
         try:
-            async with patience.timeout(MAX_SILENCE_S):
+            async with clock.timeout(MAX_SILENCE_S):
                 connection = await dial()
         except Exception as error:  # noqa: BLE001 - the calls raise it
             queue.fail(error)

@@ -21,13 +21,13 @@ from msgspec.structs import asdict
 
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
 from eagle_node.common.net import Address, error_text, limit_receive_buffer
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import monotonic, retrieve_error
+from eagle_node.common.tasks import retrieve_error
 from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import IdleConnections
 from eagle_node.common.threads import start_thread
@@ -169,14 +169,12 @@ class Receiver:
 
     async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> TransferSocket:
         try:
-            async with patience.timeout(_CONNECT_S):
+            async with clock.timeout(_CONNECT_S):
                 connection = TransferSocket(await connect(peer, Preface.TRANSFER))
             try:
                 limit_receive_buffer(connection.socket, self.traffic.download.rate)
                 if self._identity is not None:
-                    async with patience.timeout(
-                        self.timeout_s, unless=is_alive, max_s=MAX_SILENCE_S
-                    ):
+                    async with clock.timeout(self.timeout_s, unless=is_alive, max_s=MAX_SILENCE_S):
                         await connection.secure(self._identity, server=False)
             except BaseException:
                 connection.close()
@@ -573,9 +571,9 @@ class _Replies:
 
     def _wait(self, count: int) -> None:
         self._meter.is_working = False
-        began = monotonic()
+        began = clock.now()
         self._connection.wait_readable(count, _POLL_S)
-        waited_s = min(monotonic() - began, _POLL_S)  # this process may have been paused
+        waited_s = clock.now() - began
         self._silent_s += waited_s
         self._slow_s += waited_s
         if self._silent_s >= _PING_AFTER_S:
@@ -617,13 +615,13 @@ class _Replies:
             raise Unreachable(f"node {self.peer} does not answer: {error_text(error)}") from error
 
     def _wait_for_end(self, probe: socket.socket) -> None:
-        began = monotonic()
+        began = clock.now()
         try:
             probe.recv(1)
         except TimeoutError:
             if self._late_s >= MAX_SILENCE_S or not self._is_alive():
                 raise
-        waited_s = min(monotonic() - began, _CONNECT_S)
+        waited_s = clock.now() - began
         if waited_s > _POLL_S and self._late_s < MAX_SILENCE_S and self._is_alive():
             self._late_s += waited_s + _PING_AFTER_S
             self._slow_s = 0.0

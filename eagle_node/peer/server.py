@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common import json, patience
+from eagle_node.common import clock, json
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import is_host_local, is_of_this_host, peer_address
 from eagle_node.common.tasks import background, monotonic
@@ -56,8 +56,6 @@ Replies = AsyncGenerator[Reply, None]
 """The replies to one call. An `EagleError` is raised again at the caller."""
 _FIRST_HEARTBEAT_S = 0.05
 """The caller's further calls wait for the first reply (`liveness.Backlog`)."""
-_LATE = 0.1
-"""The `patience.lateness` above which heartbeats say so."""
 
 
 class Caller(Struct, frozen=True):
@@ -191,7 +189,7 @@ class _Response:
         if isinstance(reply, Heartbeat) and self.is_origin_slow():
             reply = replace(reply, is_queued=True)
         self._heartbeat_at = monotonic() + HEARTBEAT_S
-        if isinstance(reply, Heartbeat) and patience.lateness() > _LATE:
+        if isinstance(reply, Heartbeat) and clock.is_overloaded():
             reply = replace(reply, is_late=True)
         await self.stream.prepare(self._request)
         await self.stream.write(encode_reply(reply))

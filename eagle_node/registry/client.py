@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from yarl import URL
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
@@ -384,7 +384,7 @@ class RegistryClient(RegistryApi):
             return None
         with suppress(Unavailable, TimeoutError):
             headers = {**request.headers, **wanted.headers()}
-            async with patience.timeout(self._transport.timeout_s):
+            async with clock.timeout(self._transport.timeout_s):
                 reply = await self._transport.open(replace(request, headers=headers))
             if reply.status == 206:
                 return reply

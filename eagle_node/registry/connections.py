@@ -18,7 +18,7 @@ from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.budget import current_budget
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.net import Address, first_line
@@ -129,11 +129,11 @@ class Connections:
         try:
             if proxy is not None:
                 headers = {"Host": str(server), **proxy.headers}
-                async with patience.timeout(self._timeout_s):
+                async with clock.timeout(self._timeout_s):
                     _, head = await _exchange(connection, "CONNECT", str(server), headers)
                 if not 200 <= head.status_code < 300:
                     raise ProxyRefusal(head.status_code, head.reason.decode(errors="replace"))
-            async with patience.timeout(self._timeout_s):
+            async with clock.timeout(self._timeout_s):
                 await connection.start_tls(route.tls, server=False, name=server.host.rstrip("."))
         except BaseException:
             connection.close()
@@ -240,7 +240,7 @@ class ThreadResponse:
             return filled
         with self._connection.in_use():
             began = monotonic()
-            silent_s = 0.0
+            silence = clock.Stopwatch()
             while filled < len(buffer) and (self._unread or not self._has_arrived):
                 try:
                     count = self._take_unread(buffer[filled:]) or self._receive(buffer[filled:])
@@ -256,9 +256,9 @@ class ThreadResponse:
                     self._connection.wait_readable(wanted, collect_s)
                 elif filled:
                     break
-                elif not self._connection.wait_readable(1, min(_POLL_S, timeout_s)):
-                    silent_s += _POLL_S  # this process may have been paused
-                    if silent_s >= timeout_s:
+                else:
+                    is_readable = self._connection.wait_readable(1, min(_POLL_S, timeout_s))
+                    if not is_readable and silence.elapsed_s >= timeout_s:
                         raise TimeoutError
         return filled
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, error_text, is_loopback
@@ -303,7 +303,7 @@ class DockerCredentials:
         except OSError as error:
             raise Unavailable(f"cannot run {program}: {error.strerror}") from error
         try:
-            async with patience.timeout(self._helper_timeout_s):
+            async with clock.timeout(self._helper_timeout_s):
                 output, _ = await process.communicate(server.encode())
         except TimeoutError:
             raise Unavailable(

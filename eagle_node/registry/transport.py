@@ -33,7 +33,7 @@ from multidict import CIMultiDict, MultiMapping
 from yarl import URL
 
 from eagle_node import __version__
-from eagle_node.common import patience, tracing
+from eagle_node.common import clock, tracing
 from eagle_node.common.budget import Claim, Pace, bytes_of, current_budget
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
@@ -214,7 +214,7 @@ class _Connector(aiohttp.TCPConnector):
 
     async def connect(self, *arguments: Any, **options: Any) -> Connection:
         try:
-            async with patience.timeout(self._connect_s):
+            async with clock.timeout(self._connect_s):
                 connection = await super().connect(*arguments, **options)
         except TimeoutError as error:
             raise aiohttp.ConnectionTimeoutError from error
@@ -267,7 +267,7 @@ class Reply:
             timeout_s *= _BODY_TIMEOUTS
         while True:
             with self._waiting(timeout_s):
-                async with patience.timeout(timeout_s):
+                async with clock.timeout(timeout_s):
                     chunk = await self._response.read_some()
             if not chunk:
                 return
@@ -453,7 +453,7 @@ class Transport:
             for family, (host, _, *scope) in found
         ]
         try:
-            async with patience.timeout(self._connect_s):
+            async with clock.timeout(self._connect_s):
                 return await aiohappyeyeballs.start_connection(
                     infos,
                     happy_eyeballs_delay=_NEXT_ADDRESS_S,

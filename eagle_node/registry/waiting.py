@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.errors import EagleError, NoResponse
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict
@@ -163,7 +163,7 @@ class Waiter:
 
     async def _send_ping(self, request: RegistryRequest) -> None:
         with suppress(EagleError, TimeoutError):
-            async with patience.timeout(self._down_s):
+            async with clock.timeout(self._down_s):
                 (await self._transport.open(ping_of(request))).close()
             self._health.heard(request.endpoint.name)
 

@@ -15,7 +15,7 @@ from urllib.parse import urlencode, urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.net import Address, error_text, new_session, read_body
@@ -378,7 +378,7 @@ class TrackerClient:
         is_excused = partial(self._is_excused, url)
         try:
             async with (
-                patience.timeout(timeout_s, unless=is_excused, max_s=timeout_s + _MAX_GRACE_S),
+                clock.timeout(timeout_s, unless=is_excused, max_s=timeout_s + _MAX_GRACE_S),
                 session.request(
                     "POST" if body else "GET",
                     url + path,
@@ -409,7 +409,7 @@ class TrackerClient:
         raise Unavailable(f"tracker {url}: {why}")
 
     def _is_excused(self, url: str) -> bool:
-        return patience.is_late() or self._is_slow(url)
+        return clock.is_overloaded() or self._is_slow(url)
 
     def _is_slow(self, url: str) -> bool:
         """Whether a silent tracker is alive, and has answered the last call."""

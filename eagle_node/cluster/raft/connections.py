@@ -24,7 +24,7 @@ from eagle_node.cluster.raft.messages import (
     parse,
     parse_message,
 )
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.accepted import host_of
 from eagle_node.common.budget import STALLED, Claim, current_budget
 from eagle_node.common.dial import is_peer
@@ -320,7 +320,7 @@ class RaftConnections:
             self._dial_failed(node)
             return
         try:
-            async with patience.timeout(_DIAL_S):
+            async with clock.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, node),
                     sock=await connect(address, Preface.RAFT),

@@ -53,7 +53,7 @@ from eagle_node.cluster.swim.transport import (
     answer,
     dial,
 )
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.accepted import unproven
 from eagle_node.common.budget import Claim
 from eagle_node.common.dial import is_peer
@@ -382,7 +382,7 @@ class Membership:
     async def _check_process(self, member: Member) -> None:
         """Report a refused connection. Success proves nothing: the process may be paused."""
         try:
-            async with patience.timeout(_CHECK_TIMEOUT_S):
+            async with clock.timeout(_CHECK_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(member.address.host, member.address.port)
         except ConnectionRefusedError:
             self._perform(self._swim.connection_refused(member, monotonic()))

@@ -41,7 +41,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Literal
 
 from eagle_node.cluster.swim.messages import MAX_PUSH_PULL, PushPull, decode, encode
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.budget import UNKNOWN_PACE, Claim
 from eagle_node.common.errors import EagleError, Malformed, Unavailable
 from eagle_node.common.http_server import SocketHandler
@@ -240,7 +240,7 @@ Count = Callable[[str, int], None]
 async def dial(address: Address, request: PushPull, cipher: PacketCipher, count: Count) -> PushPull:
     """Send a push-pull and return the reply; raises `Unavailable` or `RejectedPacket`."""
     try:
-        async with patience.timeout(_TIMEOUT_S):
+        async with clock.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
             with closing(writer):
                 writer.write(Preface.SWIM.value)
@@ -270,7 +270,7 @@ async def answer(
     """
     try:
         ours = secrets.token_bytes(_CHALLENGE)
-        async with patience.timeout(_TIMEOUT_S):
+        async with clock.timeout(_TIMEOUT_S):
             writer.write(ours)
             received = await _read(reader, count, claim)
             try:
@@ -280,7 +280,7 @@ async def answer(
                 raise
         claim.pace = UNKNOWN_PACE
         reply = encode(await on_push_pull(await _decoded(asked[_CHALLENGE:])))
-        async with patience.timeout(_TIMEOUT_S):
+        async with clock.timeout(_TIMEOUT_S):
             await _write(writer, cipher.seal(reply, _ANSWER + asked[:_CHALLENGE]), count)
     except (OSError, EOFError) as error:
         raise Unavailable(f"a push-pull was interrupted: {error}") from error
