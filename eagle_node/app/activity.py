@@ -18,9 +18,10 @@ from eagle_node.api.rollouts import MAX_TEXT
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
 from eagle_node.app.images import KnownImages, traffic_status
 from eagle_node.app.parts import Parts
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.peer.traffic import PeerBytes
 from eagle_node.preheat.jobs import ENDED
@@ -324,8 +325,7 @@ class PullReports:
 
     def __init__(self, events: EventLog, clock: Clock = monotonic) -> None:
         self._events = events
-        self._clock = clock
-        self._failed: BoundedDict[str, tuple[str, float]] = BoundedDict(_MAX_FAILED_PULLS)
+        self._failed = ExpiringDict[str, str](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
 
     def publish(self, pull: ImagePull) -> None:
         """A client's pull has ended."""
@@ -335,9 +335,8 @@ class PullReports:
         if not pull.error:
             self._failed.pop(pull.image, None)
         elif pull.error not in (CLIENT_GONE, NODE_STOPPED) and _REFERRERS not in pull.image:
-            self._failed[pull.image] = pull.error, self._clock()
+            self._failed[pull.image] = pull.error
 
     def failed(self) -> Mapping[str, str]:
         """Why the last pull of an image failed, for `_FAILURE_TTL_S` seconds; latest first."""
-        since = self._clock() - _FAILURE_TTL_S
-        return {image: why for image, (why, at) in reversed(self._failed.items()) if at > since}
+        return dict(reversed(list(self._failed.items())))

@@ -1,6 +1,7 @@
 """Helpers for all other packages.
 
 ``values``         digests, ids, rendezvous hashing
+``expiring``       the dictionary whose entries expire
 ``layout``         how a blob is cut into segments and pieces
 ``ranges``         byte ranges and sets of bytes
 ``errors``         errors that several packages handle; results of checks

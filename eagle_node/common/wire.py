@@ -16,8 +16,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from eagle_node.common.errors import Finding, Unavailable, warning
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import BoundedDict
 
 Version = Annotated[int, Meta(ge=0, le=255)]
 VERSIONS_HEADER = "Eagle-Wire-Versions"
@@ -87,12 +87,11 @@ class IncompatibleNodes:
 
     def __init__(self, consequence: str, clock: Clock = monotonic) -> None:
         self._consequence = consequence
-        self._clock = clock
-        self._seen = BoundedDict[str, tuple[Versions, float]](_MAX_REPORTED)
+        self._seen = ExpiringDict[str, Versions](_MAX_REPORTED, _REPORTED_S, clock=clock)
 
     def add(self, node: str, theirs: Versions) -> None:
         """``node`` has just sent a message with these versions."""
-        self._seen[node] = theirs, self._clock()
+        self._seen[node] = theirs
 
     def check(self, node: str, headers: Mapping[str, str]) -> None:
         """Judge the headers of a response. Raises `Unavailable` if ``node`` is incompatible."""
@@ -105,10 +104,8 @@ class IncompatibleNodes:
 
     def problems(self) -> Iterator[Finding]:
         """One warning for each node that was heard of lately."""
-        oldest = self._clock() - _REPORTED_S
-        for node, (theirs, at) in self._seen.items():
-            if at > oldest:
-                yield warning("version", self._describe(node, theirs), upgrade_advice(theirs))
+        for node, theirs in self._seen.items():
+            yield warning("version", self._describe(node, theirs), upgrade_advice(theirs))
 
     def _describe(self, node: str, theirs: Versions) -> str:
         return f"{self._consequence.format(node)}: it {mismatch(theirs)}"

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
@@ -123,8 +124,8 @@ class TrackerClient:
         self._listed: dict[str, frozenset[str]] = {}
         """By configured URL: the trackers behind it, as the latest reply has listed them."""
         self._unreachable: BoundedDict[NodeId, float] = BoundedDict(MAX_UNREACHABLE)
-        self._planned_by: BoundedDict[Digest, tuple[str, float]] = BoundedDict(_MAX_STICKY)
-        """The tracker that planned each blob last, and when."""
+        self._planned_by = ExpiringDict[Digest, str](_MAX_STICKY, _STICKY_S, clock=clock)
+        """The tracker that planned each blob last."""
 
     async def __aenter__(self) -> Self:
         self._session = self._open_session()
@@ -160,7 +161,7 @@ class TrackerClient:
                 continue
             if plan is None:
                 return await self.plan(request, segments_done=segments_done)
-            self._planned_by[request.digest] = url, self._clock()
+            self._planned_by[request.digest] = url
             return replace(plan, stripes=tuple(_dialable(s, request.node) for s in plan.stripes))
         raise _no_answer(errors.values())
 
@@ -312,10 +313,9 @@ class TrackerClient:
         """The trackers to ask for a plan, in order."""
         now = self._clock()
         order = self.order(digest)
-        last, planned_at = self._planned_by.get(digest, ("", 0.0))
+        last = self._planned_by.get(digest, "")
         if (
             last in order
-            and now - planned_at < _STICKY_S
             and now - self._status(last).known_since >= _MIN_KNOWN_S
             and not self._is_backing_off(last)
         ):

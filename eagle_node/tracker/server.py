@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import math
 import random
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import BadDigest, EagleError, Malformed, Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import error_text, is_loopback
@@ -143,12 +143,12 @@ class TrackerServer:
         self._long_polls: dict[tuple[SwarmKey, NodeId], asyncio.Event] = {}
         self._summaries: dict[NodeId, tuple[str, float]] = {}
         """Each node's latest summary, and its time."""
-        self._callers: BoundedDict[NodeId, tuple[Caller, float]] = BoundedDict(MAX_NODES)
-        """Where each node announces from, and until when no other caller can take its id."""
+        self._callers = ExpiringDict[NodeId, Caller](MAX_NODES, clock=clock)
+        """Where each node announces from. No other caller can take its id meanwhile."""
         self._logged_addresses: BoundedDict[NodeId, None] = BoundedDict(_MAX_LOGGED)
         """Nodes that were logged for calling from another address than they advertise."""
-        self._left_addresses: BoundedDict[tuple[NodeId, str, int], float] = BoundedDict(_MAX_MOVES)
-        """Hosts and ports that ids have left, and until when a return shows a second node."""
+        self._left_addresses = ExpiringDict[tuple[NodeId, str, int], None](_MAX_MOVES, clock=clock)
+        """Hosts and ports that ids have just left. A return shows a second node."""
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -263,9 +263,9 @@ class TrackerServer:
         now = self._clock()
         interval_s = self._state.interval_s
         caller = Caller.of(request)
-        owner = self._caller_of(node_id)
+        owner = self._callers.get(node_id)
         if owner is None or owner.is_same(caller):
-            self._callers[node_id] = caller, now + MISSED_INTERVALS * interval_s
+            self._callers.set(node_id, caller, ttl_s=MISSED_INTERVALS * interval_s)
         reply = AnnounceReply(
             resend_all=resend_all,
             has_preheat_tasks=self._preheat_tasks.waits_for(node_id),
@@ -285,10 +285,9 @@ class TrackerServer:
         if record is None or (record.info.host, record.info.port) == (node.host, node.port):
             return None
         other = record.info
-        now = self._clock()
-        until = now + MISSED_INTERVALS * self._state.interval_s
-        self._left_addresses[node.node_id, other.host, other.port] = until
-        if now > self._left_addresses.get((node.node_id, node.host, node.port), -math.inf):
+        ttl_s = MISSED_INTERVALS * self._state.interval_s
+        self._left_addresses.set((node.node_id, other.host, other.port), None, ttl_s=ttl_s)
+        if (node.node_id, node.host, node.port) not in self._left_addresses:
             return None
         return TrackerAddress(other.host, other.port)
 
@@ -375,13 +374,9 @@ class TrackerServer:
             )
         return replace(call, node=replace(node, host=host))
 
-    def _caller_of(self, node_id: NodeId) -> Caller | None:
-        known = self._callers.get(node_id)
-        return known[0] if known is not None and self._clock() <= known[1] else None
-
     def _check_caller(self, request: web.Request, node_id: NodeId) -> None:
         """Refuse a caller that acts for another node."""
-        owner = self._caller_of(node_id)
+        owner = self._callers.get(node_id)
         if owner is None or not owner.is_same(Caller.of(request)):
             raise web.HTTPForbidden(text="only the node itself may, after it has announced itself")
 
