@@ -20,7 +20,7 @@ from eagle_node.common.dial import peer_filter
 from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp, receive_buffer_size
-from eagle_node.common.tasks import TaskSet, run_in_thread, wait_for_event
+from eagle_node.common.tasks import TaskSet, run_to_end, wait_for_event
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
@@ -259,7 +259,7 @@ class TorrentSession:
             self.remove(torrent)
         last = [self._session]
         self._session = None
-        await run_in_thread(_destroy, last)
+        await run_to_end(asyncio.to_thread(_destroy, last), name="libtorrent's end")
         for end in self._alert_pipe:
             os.close(end)
 

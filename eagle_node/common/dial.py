@@ -20,14 +20,15 @@ import socket
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 
 from msgspec import Struct
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address, error_text, is_loopback, is_of_this_host, parse_ip
-from eagle_node.common.tasks import Clock, monotonic, start_daemon_thread
+from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.threads import start_thread
 
 DNS_TIMEOUT_S = 7.0
 """Longer than the 5 s after which a second server is asked (resolv.conf(5), ``timeout``)."""
@@ -123,10 +124,9 @@ class Resolver:
                 f"host name {host} cannot be looked up: {_MAX_THREADS} others still wait for "
                 f"{_dns_servers()}"
             )
-        try:
-            outcome = start_daemon_thread(partial(self._look_up, host), name=f"look-up-{host}")
-        except RuntimeError as error:
-            raise DnsTimeout(f"host name {host} cannot be looked up: {error}") from error
+        outcome = start_thread(self._look_up, host)
+        if outcome.done():  # a thread's result would arrive in a later turn of the event loop
+            raise DnsTimeout(f"host name {host} cannot be looked up: {outcome.exception()}")
         self._lookups[host] = _Lookup(outcome, now)
         return self._lookups[host]
 

@@ -23,7 +23,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.tasks import start_daemon_thread
+from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import Attributes, SpanKind
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
     finally:
         if exporter.is_failing:
             exporter.shutdown()
-        flushed = start_daemon_thread(queue.shutdown, name="last-spans")
+        flushed = start_thread(queue.shutdown)
         await asyncio.wait([flushed], timeout=_FLUSH_TIMEOUT_S)
         if not flushed.done():
             log.info("the trace collector did not accept the last spans in time: dropped them")

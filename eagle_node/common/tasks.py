@@ -1,4 +1,4 @@
-"""Background tasks, threads, single flight, batching and rate limits."""
+"""Background tasks, single flight and rate limits."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hasha
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 K = TypeVar("K", bound=Hashable)
-P = ParamSpec("P")
 Clock = Callable[[], float]
 """Returns monotonic seconds."""
 monotonic: Clock = time.monotonic
@@ -174,33 +173,6 @@ def first_error(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
-
-
-async def run_in_thread(work: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> T:
-    """Like `asyncio.to_thread`, but a caller that is cancelled waits until the thread is done.
-
-    Use it for files that the caller closes next: otherwise the thread could write to a reused file
-    descriptor.
-    """
-    loop = asyncio.get_running_loop()
-    return await wait_to_end(loop.run_in_executor(None, partial(work, *arguments, **named)))
-
-
-def start_daemon_thread(work: Callable[[], T], *, name: str) -> asyncio.Future[T]:
-    """Start ``work``, which may hang but does not raise. The process can exit without it.
-
-    Wait for the result with `asyncio.wait`: it must not be cancelled.
-    """
-    loop = asyncio.get_running_loop()
-    result: asyncio.Future[T] = loop.create_future()
-
-    def run() -> None:
-        value = work()
-        with suppress(RuntimeError):  # the loop has ended meanwhile
-            loop.call_soon_threadsafe(result.set_result, value)
-
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return result
 
 
 class SingleFlight(Generic[K, T]):

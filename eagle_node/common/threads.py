@@ -1,4 +1,14 @@
-"""Threads for work that may block for ever, and a signal from threads to the event loop."""
+"""Threads for work that may block for ever, and a signal from threads to the event loop.
+
+There are two ways into a thread, and both are bounded:
+
+- `asyncio.to_thread` is for short work of the node itself, such as reading a key file. It has a
+  few threads (`started_executor`), so work may queue, but it is never refused.
+- `start_thread` is for work that waits for a disk, a socket or DNS. It never queues behind work
+  that hangs, and is refused beyond `MAX_THREADS`.
+
+A database keeps threads of its own, to which its connections belong.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +32,34 @@ _IDLE_S = 5.0
 _NO_THREAD = (
     "this node cannot start a thread; raise its limit of tasks (TasksMax, pids.max, ulimit -u)"
 )
+MAX_THREADS = 1024
+"""Four times what `common.budget` grants, so only calls that hang can reach it."""
 _CORES = len(os.sched_getaffinity(0))
 
 
 class _Pool:
-    """Daemon threads, as many as there is work. So one that hangs holds up nothing."""
+    """Daemon threads, one for each piece of work. So one that hangs holds up nothing."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
+        self._room = threading.Semaphore(MAX_THREADS)
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Raises `Overloaded` if it needs another thread, and the system gives none."""
+        """Raises `Overloaded` if it needs another thread, and none can start."""
         with self._lock:
             if self._idle:
                 self._idle.pop().put(work)
                 return
+        if not self._room.acquire(blocking=False):
+            raise Overloaded(f"{MAX_THREADS} threads of this node wait; check its disk and network")
         inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         inbox.put(work)
         thread = threading.Thread(target=self._serve, args=(inbox,), name="blocking", daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
+            self._room.release()
             raise Overloaded(_NO_THREAD) from error
 
     def _serve(self, inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
@@ -54,6 +70,7 @@ class _Pool:
                 with self._lock:
                     if inbox in self._idle:
                         self._idle.remove(inbox)
+                        self._room.release()
                         return
             else:
                 with self._lock:

@@ -10,7 +10,8 @@ import weakref
 
 import pytest
 
-from eagle_node.common.threads import Signal, start_thread
+from eagle_node.common.errors import Overloaded
+from eagle_node.common.threads import MAX_THREADS, Signal, start_thread
 
 
 async def test_threads_that_hang_hold_up_no_other() -> None:
@@ -21,6 +22,16 @@ async def test_threads_that_hang_hold_up_no_other() -> None:
     assert await start_thread(sum, (1, 2)) == 3
     may_end.set()
     assert all(await asyncio.gather(*hanging))
+
+
+async def test_work_beyond_the_limit_of_threads_is_refused_until_some_have_ended() -> None:
+    may_end = threading.Event()
+    hanging = [start_thread(may_end.wait) for _ in range(MAX_THREADS + 1)]
+    may_end.set()
+    await asyncio.wait(hanging)
+    with pytest.raises(Overloaded, match=f"{MAX_THREADS} threads"):
+        await asyncio.gather(*hanging)
+    assert await start_thread(sum, (1, 2)) == 3
 
 
 async def test_an_error_reaches_the_waiter_and_keeps_no_local_alive() -> None:
