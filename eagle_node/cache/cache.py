@@ -510,7 +510,7 @@ class BlobCache:
             )
         except Overloaded:
             raise
-        except Unavailable as error:
+        except (DiskFailure, Unavailable) as error:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
             self._lose_external(digest)
             return None
@@ -698,7 +698,7 @@ class BlobCache:
         while True:
             await asyncio.sleep(_MIN_SCRUB_BYTES / self._scrub_rate)
             for digest in list(self._blobs):
-                with suppress(Unavailable):
+                with suppress(DiskFailure, Unavailable):
                     if digest in self._blobs:
                         await self.verify(digest, self._scrub_rate)
 

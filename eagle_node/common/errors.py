@@ -68,7 +68,7 @@ class Denied(EagleError):
 
 
 class Unavailable(EagleError):
-    """A source cannot deliver now (down, stalled, broken answer, disk full); another one may."""
+    """A source cannot deliver now (down, stalled, broken answer); another one may."""
 
 
 class NoResponse(Unavailable):
@@ -107,12 +107,16 @@ class Unverifiable(EagleError):
     """A manifest that cannot be verified or kept here; its registry's own answer is passed on."""
 
 
-class DiskFailure(Unavailable):
-    """The cache's disk is full, refuses writes, or does not answer."""
+class DiskFailure(EagleError):
+    """The cache's disk is full, refuses writes, or does not answer. No other source would help."""
 
 
 class NoSpace(DiskFailure):
     """The cache limit or the disk reserve leaves no room for a blob."""
+
+
+class DatabaseFull(Unavailable):
+    """A write to SQLite has failed, because its disk is full."""
 
 
 class Level(enum.StrEnum):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 import msgspec
 
-from eagle_node.common.errors import NoSpace, StartError, Unavailable
+from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.files import set_aside
 from eagle_node.common.tasks import retrieve_error
 
@@ -79,8 +79,8 @@ class Database:
     ``migrations`` is append-only: a file at version ``n`` (``PRAGMA user_version``) gets those
     after the n-th, each in one transaction with its number. A file of a newer version is used if
     the unknown migrations have only added tables or indexes; else it is treated like a damaged one.
-    SQLite's own errors are `NoSpace` when the disk is full, else `Unavailable`; while opening they
-    are `StartError`.
+    SQLite's own errors are `DatabaseFull` when the disk is full, else `Unavailable`; while opening
+    they are `StartError`.
 
     A damaged file is set aside when the damage is noticed. The work then runs on an empty one.
 
@@ -160,7 +160,7 @@ class Database:
             return await queued
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
-                raise NoSpace(f"the disk is full: cannot write {self._name}") from error
+                raise DatabaseFull(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
     def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:

@@ -279,8 +279,6 @@ class _Sources:
         try:
             await self._from_peers.fetch()
             return True
-        except DiskFailure:
-            raise
         except NotShared as reason:
             log.debug("%s comes from its origin: %s", download.digest, reason)
         except Unavailable as error:

@@ -12,7 +12,7 @@ from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.common import patience
-from eagle_node.common.errors import Denied, DiskFailure, Unavailable
+from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, background, monotonic
 from eagle_node.common.tracing import note, span
@@ -198,8 +198,6 @@ class OriginFetch:
                 if not stream.has_ranges:
                     raise Unavailable("its origin ignores ranges")
                 await self._write_all(self._download.file, stream)
-        except DiskFailure:
-            raise
         except (Unavailable, Denied) as error:
             if self._parallelism.limit > 1:
                 log.info("%s continues over one connection: %s", self._download.digest, error)
@@ -354,8 +352,6 @@ class OriginSource:
                 pause_s = _KEEPALIVE_S
                 try:
                     await fetch.fetch_one_segment()
-                except DiskFailure:
-                    raise
                 except Unavailable as error:
                     log.info("%s is no longer queued behind others: %s", download.digest, error)
                     return
@@ -385,8 +381,6 @@ class OriginSource:
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
         try:
             await self._fetch_from("", download, stored).run(permission.age_s)
-        except DiskFailure:
-            raise
         except (BlobNotFound, Unavailable) as error:
             log.warning(
                 "%s: the blob store failed; falling back to the registry: %s", request.blob, error

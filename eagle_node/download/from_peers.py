@@ -24,7 +24,7 @@ from itertools import filterfalse
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile, WrongPiece
-from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unreachable
+from eagle_node.common.errors import EagleError, Unavailable, Unreachable
 from eagle_node.common.ranges import ByteRange, joined
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.download.download import Download
@@ -168,8 +168,6 @@ class PeerSource:
         try:
             await torrents.download(self._download, answer.header, root, credentials, plan)
             log.debug("%s: BitTorrent has sent it", self._download.digest)
-        except DiskFailure:
-            raise
         except Unavailable as error:
             log.info("%s: BitTorrent does not send it: %s", self._download.digest, error)
             trace.note_change(f"BitTorrent does not send it: {error}")
@@ -322,8 +320,6 @@ class _Stripes:
                 async with transfer:
                     await self._stream(transfer, stripe)
                     await self._request_spans(transfer, stripe)
-        except DiskFailure:
-            raise
         except (Unavailable, WrongPiece) as error:
             self._parent_failed(parent, error)
 

@@ -23,7 +23,7 @@ from msgspec import Struct
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DiskFailure, EagleError, Unavailable
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
 from eagle_node.config.values import RegistryConfig
@@ -104,7 +104,7 @@ class ResolveHandler(Struct, frozen=True):
                         record = TrustedDigest(digest=reply.digest, size=reply.size, at=now)
                         await self.store.trust(file.name, record)
                     yield _line(digest=reply.digest, size=reply.size, trust=trust)
-        except Unavailable:
+        except (DiskFailure, Unavailable):
             # The client is still authorized before it gets the first byte.
             if trusted is None or trust_new:
                 raise

@@ -24,6 +24,7 @@ from eagle_node.common.errors import (
     BadDigest,
     Denied,
     DigestMismatch,
+    DiskFailure,
     EagleError,
     Unavailable,
     Unverifiable,
@@ -422,6 +423,6 @@ def _status_and_code(error: EagleError) -> tuple[int, str]:
             return 502, "DIGEST_INVALID"
         case RefusedAddress():
             return 403, "DENIED"
-        case Unavailable() | Unverifiable():
+        case Unavailable() | DiskFailure() | Unverifiable():
             return 502, "UNAVAILABLE"
     return 500, "UNKNOWN"

@@ -34,7 +34,14 @@ from eagle_node.cache.external import (
 )
 from eagle_node.cache.files import FORMAT, FileHasher
 from eagle_node.cache.hashes import slots_of
-from eagle_node.common.errors import EagleError, Finding, Overloaded, Unavailable, warning
+from eagle_node.common.errors import (
+    DiskFailure,
+    EagleError,
+    Finding,
+    Overloaded,
+    Unavailable,
+    warning,
+)
 from eagle_node.common.layout import MAX_SIZE, piece_size_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
@@ -330,7 +337,7 @@ class ExternalFiles:
         try:
             if external is not None and (await self._hash(external)).digest == digest:
                 return True
-        except Unavailable as error:
+        except (DiskFailure, Unavailable) as error:
             log.warning("%s: %s", digest, error)
         self.file_changed(digest)
         return False

@@ -16,7 +16,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.errors import DiskFailure, Unavailable
 from eagle_node.common.files import write_atomically
 from eagle_node.common.tasks import wait_for_event
 from eagle_node.security.cluster_key import KeyRing
@@ -107,7 +107,7 @@ class KeyRemoval:
 async def _succeeds(forgetting: Awaitable[None]) -> bool:
     try:
         await forgetting
-    except Unavailable as error:
+    except (DiskFailure, Unavailable) as error:
         log.warning("answers of other nodes are still on disk, but are not used: %s", error)
         return False
     return True

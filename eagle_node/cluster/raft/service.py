@@ -29,7 +29,14 @@ from eagle_node.cluster.raft.messages import PersistentState, Request, Response,
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
-from eagle_node.common.errors import Finding, NoSpace, StartError, Unavailable, UsageError, warning
+from eagle_node.common.errors import (
+    DatabaseFull,
+    Finding,
+    StartError,
+    Unavailable,
+    UsageError,
+    warning,
+)
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import wait_for_event
@@ -273,7 +280,7 @@ class RaftLeases(LeaseStore):
                 if len(self._failures) >= _MAX_FAILURES:
                     await self._storage.set_aside(f"the log makes this node fail: {error}")
                     self._failures.clear()
-                if not isinstance(error, NoSpace):
+                if not isinstance(error, DatabaseFull):
                     await self._storage.open()
                 await self._storage.probe()
                 await self._restore()

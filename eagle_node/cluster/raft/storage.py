@@ -70,7 +70,7 @@ class RaftStorage:
         await self._put(raft=encoded, checksum=_checksum(encoded))
 
     async def probe(self) -> None:
-        """Raise `NoSpace` unless there is room for a write."""
+        """Raise `DatabaseFull` unless there is room for a write."""
         await self._put(probe=bytes(_PROBE_BYTES))
         await self._put(probe=b"")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from eagle_node.common.errors import NoSpace, StartError, Unavailable
+from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database, OptionalStore
 from eagle_node.common.tasks import background
 from tests.unit.common.virtual_time import run_virtually
@@ -134,7 +134,7 @@ async def test_both_connections_use_the_file_that_replaces_a_damaged_one(path: P
     [
         ("\ud800", UnicodeError, "surrogate"),
         ("INSERT INTO first VALUES (1)", Unavailable, "UNIQUE"),
-        ("CREATE TABLE large AS SELECT zeroblob(1000000)", NoSpace, "disk is full"),
+        ("CREATE TABLE large AS SELECT zeroblob(1000000)", DatabaseFull, "disk is full"),
     ],
 )
 async def test_a_transaction_that_fails_leaves_nothing(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from eagle_node.cluster.raft.messages import ClusterId, PersistentState, Snapshot
 from eagle_node.cluster.raft.storage import RaftStorage
-from eagle_node.common.errors import NoSpace
+from eagle_node.common.errors import DatabaseFull
 from tests.unit.cluster.raft.builders import entry, member, node_id, voters
 
 SNAPSHOT = Snapshot(index=1, configuration=voters(1, 2))
@@ -97,7 +97,7 @@ async def test_each_file_that_is_set_aside_is_kept(storage: RaftStorage, tmp_pat
 async def test_a_full_disk_keeps_what_was_stored(storage: RaftStorage) -> None:
     """Writes succeed again when there is space."""
     await pragma(storage, "max_page_count = 1")
-    with pytest.raises(NoSpace, match="disk is full"):
+    with pytest.raises(DatabaseFull, match="disk is full"):
         await storage.probe()
     assert await storage.load() == STORED
     await pragma(storage, "max_page_count = 9999")
