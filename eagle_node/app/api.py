@@ -29,7 +29,7 @@ from eagle_node.api.server import (
 )
 from eagle_node.app.control import NodeControl
 from eagle_node.app.parts import Parts
-from eagle_node.common import http_server
+from eagle_node.common import http_server, yamux
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, is_loopback, new_session
 from eagle_node.common.tasks import TaskSet
@@ -136,7 +136,7 @@ async def serve_peer_port(
 async def _accept_member(
     tls: TlsServer, server: http_server.HttpServer, connection: socket.socket
 ) -> None:
-    add_transport(await tls.accept(connection, server))
+    add_transport(await tls.accept(connection, server, {yamux.ALPN: server.new_session}))
 
 
 async def _start_server(

@@ -29,6 +29,7 @@ from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader
+from eagle_node.common import yamux
 from eagle_node.common.budget import free_garbage
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
@@ -204,7 +205,7 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
     keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
     keys.add_to(app)
     await add_forwarded_api(parts, app)
-    tls = identity.ssl_context(server=True)
+    tls = identity.ssl_context(server=True, alpn=yamux.ALPN)
     listener.add_handler(Preface.JOIN, keys.answer_join, counts_as_idle=True)
     server = await serve_peer_port(parts, app, tls)
     identity.on_change.append(server.end_keep_alive)

@@ -41,7 +41,6 @@ from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.liveness import Liveness
 from eagle_node.peer.paths import Paths
-from eagle_node.peer.pool import CallPool
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.traffic import Limits, PeerTraffic
@@ -54,6 +53,7 @@ from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest
 from eagle_node.registry.names import BlobRef
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.connections import MemberConnector
 from eagle_node.security.removal import KeyRemoval
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
@@ -195,7 +195,7 @@ class Parts:
         self.tracker = await self.open(
             TrackerClient(
                 self.own.trackers(),
-                open_session=self._http,
+                open_session=self._tracker_session,
                 trust=self.trust,
                 is_alive=self.seeder_client.liveness.is_alive,
             )
@@ -486,11 +486,17 @@ class Parts:
             return ()
         return self.seeder_client.live_first(self.own.owners(repository))
 
+    def _tracker_session(self) -> ClientSession:
+        """With a cluster key, one connection to a node carries the calls to all its roles."""
+        if self.identity is None:
+            return self._http()
+        return new_session(self.seeder_client.connector, connector_owner=False)
+
     def _http(self) -> ClientSession:
-        """A new HTTP session to other nodes."""
+        """A new HTTP session to other nodes, with connections of its own."""
         context: ssl.SSLContext | bool = True
         if self.identity is not None:
             context = self.identity.ssl_context(server=False)
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
-        return new_session(CallPool(ssl=context))
+        return new_session(MemberConnector(ssl=context, limit=0))

@@ -26,6 +26,7 @@ from typing import Any, Self
 
 from aiohttp import typedefs, web
 
+from eagle_node.common import yamux
 from eagle_node.common.accepted import (
     UNREAD_S,
     TcpPace,
@@ -189,6 +190,46 @@ def listener_limits() -> Connections:
     return Connections(file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS))
 
 
+class Sessions:
+    """Open yamux sessions. One without streams is an idle connection of ``connections``."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+        self._open: set[yamux.Session] = set()
+
+    def new(
+        self,
+        accept: Callable[[], asyncio.Protocol] | None = None,
+        on_close: Callable[[], None] = lambda: None,
+    ) -> yamux.Session:
+        """The protocol for a new connection. A server has ``accept``, as in `yamux.Session`."""
+        return yamux.Session(accept, partial(self._follow, on_close))
+
+    def go_away(self) -> None:
+        """Later streams need a new connection."""
+        for session in list(self._open):
+            session.go_away()
+
+    def abort(self) -> None:
+        """End all of them at once."""
+        for session in list(self._open):
+            session.abort()
+
+    def _follow(self, on_close: Callable[[], None], session: yamux.Session) -> None:
+        if session.is_closed:
+            self._open.discard(session)
+            self._connections.closed(session)
+            on_close()
+        elif session not in self._open:
+            self._open.add(session)
+            host = host_of(session.transport.get_extra_info("socket"))
+            self._connections.opened(session, host, session.abort, size=0)
+        elif session.has_streams:
+            self._connections.mark_active(session)
+        else:
+            self._connections.mark_idle(session, session.abort)
+
+
 class HttpProtocol(web.RequestHandler):
     """One HTTP connection. It tells ``connections`` how many bytes it keeps.
 
@@ -313,11 +354,16 @@ class HttpServer(web.Server):
         self._open = connections
         self._streamed = streamed
         self._is_for_nodes = is_for_nodes
+        self._sessions = Sessions(connections)
         self._abort_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> HttpProtocol:
         """The protocol of a new connection."""
         return HttpProtocol(self, self._open, loop=self._loop, **self._kwargs)
+
+    def new_session(self) -> yamux.Session:
+        """The protocol of a new connection whose streams are HTTP connections."""
+        return self._sessions.new(self)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Count a new connection for its client's address; aiohttp calls this."""
@@ -349,9 +395,16 @@ class HttpServer(web.Server):
 
     def end_keep_alive(self) -> None:
         """Close the idle connections now, and the others after their responses."""
+        self._sessions.go_away()
         for connection in self.connections:
             connection.close()
         self._open.close_waiting()
+
+    async def shutdown(self, timeout: float | None = None) -> None:
+        """Give running requests ``timeout`` seconds, and close all connections."""
+        self._sessions.go_away()
+        await super().shutdown(timeout)
+        self._sessions.abort()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol

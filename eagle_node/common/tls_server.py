@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast
 
@@ -18,6 +18,7 @@ from eagle_node.common.net import detached
 from eagle_node.common.threads import start_thread
 
 T = TypeVar("T")
+_Factory = Callable[[], asyncio.BaseProtocol]
 _MAX_THREADS = 2
 """Handshakes that are computed at a time. No thread waits for the network."""
 _READ_SIZE = 16 << 10
@@ -31,14 +32,19 @@ class TlsServer:
         self._threads = asyncio.Semaphore(_MAX_THREADS)
 
     async def accept(
-        self, connection: socket.socket, protocol: Callable[[], asyncio.BaseProtocol]
+        self,
+        connection: socket.socket,
+        protocol: _Factory,
+        by_alpn: Mapping[str, _Factory] | None = None,
     ) -> asyncio.Transport:
         """Give a non-blocking connection to a new ``protocol`` after the handshake.
 
-        Raises `OSError` if that fails. The caller limits its duration.
+        If both ends agree on a name in ``by_alpn``, that protocol gets it. Raises `OSError` if the
+        handshake fails. The caller limits its duration.
         """
         async with unproven(connection):
             established = await self._shake_hands(connection)
+        protocol = (by_alpn or {}).get(established.selected_alpn_protocol(), protocol)
         context = cast("ssl.SSLContext", established)
         loop = asyncio.get_running_loop()
         transport, _ = await loop.connect_accepted_socket(

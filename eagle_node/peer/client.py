@@ -111,7 +111,7 @@ class SeederClient:
     ) -> None:
         self._node_id = node_id
         self.trust = trust
-        self._tls = identity.ssl_context(server=False) if identity else None
+        self._identity = identity
         self.liveness = liveness or Liveness()
         self._backlog = Backlog()
         self._clock = clock
@@ -120,8 +120,14 @@ class SeederClient:
         self.incompatible = IncompatibleNodes("seeder {} cannot be used", clock)
 
     async def __aenter__(self) -> Self:
+        self.connector = (
+            CallPool(self._identity, socket_factory=_new_socket)
+            if self._identity is not None
+            else aiohttp.TCPConnector(limit=0, socket_factory=_new_socket)
+        )
+        """With a cluster key, calls to trackers use it too."""
         self._session = new_session(
-            CallPool(ssl=self._tls or True, socket_factory=_new_socket),
+            self.connector,
             timeout=aiohttp.ClientTimeout(total=None),
             auto_decompress=False,
             response_class=_Response,
@@ -261,7 +267,7 @@ class SeederClient:
             body = msgspec.json.encode(call)
         except UnicodeError as error:
             raise Unavailable(f"a request that is not Unicode cannot go to {node}") from error
-        url = f"{'https' if self._tls else 'http'}://{node}{call.PATH}"
+        url = f"{'https' if self._identity else 'http'}://{node}{call.PATH}"
         headers = {"Content-Type": "application/json", **trace_headers()}
         if identifier := request_id.get():
             headers[REQUEST_ID_HEADER] = identifier

@@ -1,130 +1,117 @@
-"""The pool of HTTP connections for calls to seeders and trackers.
+"""The HTTP connections for calls to seeders and trackers, with a cluster key.
 
-A new connection takes two round trips before its first request. On a full link these wait in
-queues, and each lost packet adds up to a second. With a cluster key, it also costs more CPU time
-than a small blob. So a handshake belongs to the pool, and not to the call that has caused it:
+All connections to one node are streams of one TLS connection (`common.yamux`). So only the first
+call waits for a handshake, whose packets queue behind the data on a full link. The handshake
+belongs to the pool: it goes on when that call has ended, and serves the next one.
 
-- A call takes the first connection that is ready, whether that is new or has just become idle.
-- A handshake goes on when its call has ended. The next call gets that connection.
+A node of release 0.2.0 does not agree to yamux, and gets a TLS connection for each HTTP connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from aiohttp import ClientConnectionError, ClientRequest, ClientTimeout
+from aiohttp import ClientConnectionError, ClientRequest, ClientTimeout, TCPConnector
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 
-from eagle_node.common import clock
+from eagle_node.common import clock, yamux
+from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
 from eagle_node.common.tasks import TaskSet
 from eagle_node.peer.liveness import MAX_SILENCE_S
-from eagle_node.security.connections import MemberConnector
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.connections import add_transport
 
-MAX_HANDSHAKES = 2
-"""Connections to one node that are being made at a time. Short calls end meanwhile."""
-
-_Dial = Callable[[], Awaitable[Connection]]
-
-
-class _Queue:
-    """The calls that wait for a connection to one node, and the handshakes with it."""
-
-    def __init__(self) -> None:
-        self.handshakes = 0
-        self.calls: list[asyncio.Future[Connection | None]] = []
-        """Oldest first. Each gets a new connection, or None to look for an idle one."""
-
-    def hand_over(self, connection: Connection) -> None:
-        """Give a new connection to the oldest call, or else to the pool."""
-        for call in self.calls:
-            if not call.done():
-                call.set_result(connection)
-                return
-        connection.release()
-
-    def wake(self) -> None:
-        """Have all calls look again."""
-        for call in self.calls:
-            if not call.done():
-                call.set_result(None)
-
-    def fail(self, error: Exception) -> None:
-        """Raise ``error`` in all calls."""
-        for call in self.calls:
-            if not call.done():
-                call.set_exception(error)
+_IDLE_S = 15.0
+"""A connection without streams is kept so long, as aiohttp keeps an idle stream."""
 
 
-class CallPool(MemberConnector):
-    """A connector without a limit of connections. ``options`` are those of aiohttp's."""
+class CallPool(TCPConnector):
+    """A connector to members, without a limit of connections. ``options`` are aiohttp's."""
 
-    def __init__(self, **options: Any) -> None:
-        super().__init__(limit=0, **options)
-        self._queues: dict[ConnectionKey, _Queue] = {}
-        self._handshakes = TaskSet()
+    def __init__(self, identity: NodeIdentity, **options: Any) -> None:
+        tls = identity.ssl_context(server=False, alpn=yamux.ALPN)
+        super().__init__(limit=0, ssl=tls, **options)
+        self._sessions = Sessions(Connections(LISTENER_CONNECTIONS, wait_s=_IDLE_S))
+        self._latest: dict[ConnectionKey, yamux.Session] = {}
+        self._handshakes: dict[ConnectionKey, asyncio.Task[Exception | None]] = {}
+        self._tasks = TaskSet()
+        identity.on_change.append(self._sessions.go_away)
 
     async def connect(
         self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
     ) -> Connection:
         """A connection for ``req``. Raises the error of a handshake that fails meanwhile."""
         key = req.connection_key
-        dial = partial(super().connect, req, traces, timeout)
-        connection = None
-        while connection is None:
-            connection = await self._get(key, traces) or await self._wait(key, dial)
-        connection.add_callback(partial(self._wake, key))
-        return connection
+        if (idle := await self._get(key, traces)) is not None:
+            return idle
+        if self._session_for(key) is None:
+            if key not in self._handshakes:
+                shaking_hands = self._shake_hands(req, timeout)
+                self._handshakes[key] = self._tasks.spawn(shaking_hands, name="handshake")
+            handshake = self._handshakes[key]
+            await asyncio.wait([handshake])
+            if handshake.cancelled():
+                raise ClientConnectionError("this node is stopping")
+            if (error := handshake.result()) is not None:
+                raise error
+        return await super().connect(req, traces, timeout)
 
     async def close(self, *, abort_ssl: bool = False) -> None:
         """End the handshakes, and close the connections."""
-        for queue in self._queues.values():
-            queue.fail(ClientConnectionError("this node is stopping"))
-        await self._handshakes.cancel()
+        await self._tasks.cancel()
+        self._sessions.abort()
         await super().close(abort_ssl=abort_ssl)
 
-    async def _wait(self, key: ConnectionKey, dial: _Dial) -> Connection | None:
-        """A new connection; None if there may be an idle one."""
-        queue = self._queues.setdefault(key, _Queue())
-        call: asyncio.Future[Connection | None] = asyncio.get_running_loop().create_future()
-        queue.calls.append(call)
-        waiting = sum(not each.done() for each in queue.calls)
-        if queue.handshakes < min(waiting, MAX_HANDSHAKES):
-            queue.handshakes += 1
-            self._handshakes.spawn(self._shake_hands(key, dial), name="handshake")
-        try:
-            return await call
-        except asyncio.CancelledError:
-            if not (call.cancelled() or call.exception()) and (unused := call.result()):
-                queue.hand_over(unused)
-            raise
-        finally:
-            queue.calls.remove(call)
-            self._forget_if_unused(key)
+    async def _create_connection(
+        self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
+    ) -> ResponseHandler:
+        """A new HTTP connection; aiohttp calls this."""
+        made = self._session_for(req.connection_key) or await self._dial(req, timeout)
+        if isinstance(made, ResponseHandler):
+            return made
+        protocol = ResponseHandler(self._loop)
+        made.open(protocol)
+        return protocol
 
-    async def _shake_hands(self, key: ConnectionKey, dial: _Dial) -> None:
-        queue = self._queues[key]
+    def _session_for(self, key: ConnectionKey) -> yamux.Session | None:
+        session = self._latest.get(key)
+        return session if session is not None and session.takes_streams else None
+
+    async def _shake_hands(self, req: ClientRequest, timeout: ClientTimeout) -> Exception | None:
+        """Put a new connection into the pool. Returns the error, for all calls that wait."""
         try:
             async with clock.timeout(MAX_SILENCE_S):
-                connection = await dial()
+                made = await self._dial(req, timeout)
         except Exception as error:  # noqa: BLE001 - the calls raise it
-            queue.fail(error)
-        else:
-            queue.hand_over(connection)
+            return error
         finally:
-            queue.handshakes -= 1
-            queue.wake()
-            self._forget_if_unused(key)
+            del self._handshakes[req.connection_key]
+        if isinstance(made, ResponseHandler):
+            self._release(req.connection_key, made)
+        return None
 
-    def _wake(self, key: ConnectionKey) -> None:
-        if key in self._queues:
-            self._queues[key].wake()
+    async def _dial(
+        self, req: ClientRequest, timeout: ClientTimeout
+    ) -> yamux.Session | ResponseHandler:
+        """A new TLS connection: a session, or for an older node one HTTP connection."""
+        protocol = await super()._create_connection(req, [], timeout)
+        transport = protocol.transport
+        if transport is None or not req.is_ssl() or transport.is_closing():
+            return protocol
+        add_transport(transport)
+        if transport.get_extra_info("ssl_object").selected_alpn_protocol() != yamux.ALPN:
+            return protocol
+        session = self._sessions.new(on_close=partial(self._forget, req.connection_key))
+        transport.set_protocol(session)
+        session.connection_made(transport)
+        self._latest[req.connection_key] = session
+        return session
 
-    def _forget_if_unused(self, key: ConnectionKey) -> None:
-        queue = self._queues[key]
-        if not (queue.calls or queue.handshakes):
-            del self._queues[key]
+    def _forget(self, key: ConnectionKey) -> None:
+        if key in self._latest and self._latest[key].is_closed:
+            del self._latest[key]

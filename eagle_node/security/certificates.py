@@ -214,13 +214,14 @@ class NodeIdentity:
         for callback in self.on_change:
             callback()
 
-    def ssl_context(self, *, server: bool) -> ssl.SSLContext:
+    def ssl_context(self, *, server: bool, alpn: str = "") -> ssl.SSLContext:
         """TLS 1.3 in which both ends must be nodes of this cluster. It follows `use`.
 
-        Names are not checked: every member is trusted alike, at whatever address.
+        Names are not checked: every member is trusted alike, at whatever address. It offers
+        the protocol ``alpn`` (RFC 7301).
         """
         context = _CurrentContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-        context.current = partial(self.current_context, server=server)
+        context.current = partial(self.current_context, server=server, alpn=alpn)
         return context
 
     def join_context(self) -> ssl.SSLContext:
@@ -250,7 +251,7 @@ class NodeIdentity:
         return grpc.ssl_channel_credentials(self.trusted, self.key, self.certificate)
 
     def current_context(self, *, server: bool, alpn: str = "") -> ssl.SSLContext:
-        """As `ssl_context`, but with the keys of this moment. It offers ``alpn`` (RFC 7301)."""
+        """As `ssl_context`, but with the keys of this moment."""
         if (server, alpn) not in self._contexts:
             protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
             context = MemberContext(protocol)

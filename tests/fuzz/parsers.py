@@ -6,6 +6,7 @@ of its input (`tests/unit/test_parsers.py`).
 
 from __future__ import annotations
 
+import asyncio
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -33,7 +34,7 @@ from eagle_node.cache.files import Header
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cluster.arp import announcements, parse_advertisement, parse_arp
 from eagle_node.cluster.discovery import MDNS_SERVICE, addresses_of, cluster_token
-from eagle_node.common import json
+from eagle_node.common import json, yamux
 from eagle_node.common.errors import EagleError
 from eagle_node.common.http_server import csrf_error
 from eagle_node.common.layout import layout_of
@@ -439,6 +440,34 @@ def _request_records(data: bytes) -> object:
     return requests
 
 
+class _Sink(asyncio.Transport):
+    """A connection that loses what is written to it."""
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        pass
+
+    def abort(self) -> None:
+        pass
+
+
+def _yamux_frames(data: bytes) -> object:
+    """What a server makes of a session's bytes: whether it stays open. None if it does not."""
+
+    async def receive() -> bool | None:
+        session = yamux.Session(asyncio.Protocol)
+        session.connection_made(_Sink())
+        session.data_received(data)
+        await asyncio.sleep(0)
+        return None if session.is_closed else True
+
+    return asyncio.run(receive())
+
+
+_YAMUX = (
+    yamux.HEAD.pack(0, yamux.Type.DATA, yamux.SYN, 1, 3) + b"GET",
+    yamux.HEAD.pack(0, yamux.Type.WINDOW_UPDATE, yamux.FIN, 1, 9),
+    yamux.HEAD.pack(0, yamux.Type.PING, yamux.SYN, 0, 7),
+)
 _TRANSFER = protocol.TransferRequest(
     digest=_DIGEST, size=_SIZE, root=protocol.Root(0, _SIZE, bytes(32)), wanted=ByteRange(0, _SIZE)
 )
@@ -450,6 +479,7 @@ _PEER: Mapping[str, Parser] = {
     **{f"reply-{kind.__name__}": _reply(kind) for kind in _REPLIES},
     "transfer-request": Parser(read=_transfer_request, seeds=(_TRANSFER.encode(),), refuses=()),
     "stream-request": Parser(read=_stream_request, seeds=(msgspec.json.encode(_STREAM),)),
+    "yamux": Parser(read=_yamux_frames, seeds=(b"".join(_YAMUX),), refuses=()),
     "records": Parser(
         read=_request_records,
         seeds=(b"".join(map(_record_codec().encode_request, _REQUESTS)),),

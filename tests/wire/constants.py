@@ -11,6 +11,7 @@ from eagle_node.api.routes import ROUTES
 from eagle_node.cache.hashes import hash_pieces, root_of
 from eagle_node.cluster.raft import messages as raft
 from eagle_node.cluster.swim.transport import PacketCipher
+from eagle_node.common import yamux
 from eagle_node.common.layout import MAX_SIZE, piece_size_of, segment_runs
 from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import Metrics
@@ -56,6 +57,7 @@ def _wire() -> Iterator[tuple[str, str]]:
             yield f"path of {call.__name__}", call.PATH
     yield "header of the versions", VERSIONS_HEADER
     yield "transfer request", _TRANSFER.encode().hex()
+    yield "ALPN of calls", yamux.ALPN
     yield "ALPN of records", records.ALPN
     yield "second record, after a new key", _second_record().hex()
     yield "bytes for one key of records", str(records.MAX_KEY_BYTES)

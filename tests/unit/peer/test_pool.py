@@ -1,88 +1,162 @@
-"""Calls share the connections and the handshakes of their pool."""
+"""All calls to a member share one TLS connection, and do not hold each other up."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.test_utils import BaseTestServer, RawTestServer
 
+from eagle_node.common import yamux
+from eagle_node.common.http_server import HttpServer, accept, listener_limits
 from eagle_node.common.net import new_session
-from eagle_node.peer.pool import MAX_HANDSHAKES, CallPool
+from eagle_node.common.tasks import background
+from eagle_node.common.tls_server import TlsServer
+from eagle_node.peer.pool import CallPool
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import new_key
+from tests.support import MIB
 from tests.support.waiting import until
 
 
-class _Link(AbstractResolver):
-    """A new connection to the server waits for `allow`, as it would for a full link."""
+class _Member:
+    """An HTTP server as on the peer port, and a client's session to it."""
 
-    def __init__(self, server: BaseTestServer) -> None:
-        self.port = server.port or 0
-        self.attempts = 0
-        self._allowed = asyncio.Semaphore(0)
-        self.session = new_session(CallPool(resolver=self, use_dns_cache=False))
+    def __init__(self, listener: socket.socket, alpn: str) -> None:
+        key = new_key()
+        self.limits = listener_limits()
+        self.server = HttpServer(self._answer, self.limits, streamed=False, is_for_nodes=True)
+        self.session = new_session(CallPool(NodeIdentity(key)))
+        self.url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        self.accepted = 0
+        self.transports: list[asyncio.Transport] = []
+        self.may_shake_hands = asyncio.Event()
+        self.may_shake_hands.set()
+        self.is_refusing = False
+        self.sent = 0
+        """Bytes of endless responses."""
+        self.has_lost_reader = False
+        self._tls = TlsServer(NodeIdentity(key).ssl_context(server=True, alpn=alpn))
 
-    def allow(self, count: int) -> None:
-        for _ in range(count):
-            self._allowed.release()
+    async def call(self, path: str = "/echo", body: bytes = b"hello") -> bytes:
+        async with self.session.post(self.url + path, data=_chunks(body)) as response:
+            return await response.read()
 
-    async def call(self) -> str:
-        """The port from which the server has got the call."""
-        async with self.session.post("http://node.test/") as response:
-            return await response.text()
+    async def serve(self, connection: socket.socket) -> None:
+        self.accepted += 1
+        await self.may_shake_hands.wait()
+        if self.is_refusing:
+            raise ConnectionRefusedError
+        by_alpn = {yamux.ALPN: self.server.new_session}
+        self.transports.append(await self._tls.accept(connection, self.server, by_alpn))
 
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        self.attempts += 1
-        await self._allowed.acquire()
-        return [
-            ResolveResult(
-                hostname=host, host="127.0.0.1", port=self.port, family=family, proto=0, flags=0
-            )
-        ]
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        body = await request.content.read()
+        response = web.StreamResponse()
+        if request.path == "/close":
+            response.force_close()
+        await response.prepare(request)
+        await response.write(body)
+        try:
+            while request.path == "/endless":
+                await response.write(bytes(10_000))
+                self.sent += 10_000
+        except ConnectionError:
+            self.has_lost_reader = True
+        return response
 
-    async def close(self) -> None:
-        """It holds nothing."""
+
+async def _chunks(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+@asynccontextmanager
+async def _member(alpn: str) -> AsyncIterator[_Member]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        made = _Member(listener, alpn)
+        async with background(accept(listener, made.limits, made.serve), name="listener"):
+            async with made.session:
+                yield made
+            await made.server.shutdown(1)
+            made.limits.close_waiting()
 
 
 @pytest.fixture
-async def link() -> AsyncIterator[_Link]:
-    async def tell_port(request: web.BaseRequest) -> web.Response:
-        return web.Response(text=str(request.get_extra_info("peername")))
-
-    async with RawTestServer(tell_port) as server:
-        made = _Link(server)
-        async with made.session:
-            yield made
+async def member() -> AsyncIterator[_Member]:
+    async with _member(yamux.ALPN) as made:
+        yield made
 
 
-async def test_calls_take_an_idle_connection_while_handshakes_are_stuck(link: _Link) -> None:
-    link.allow(1)
-    ports = await asyncio.gather(*(link.call() for _ in range(20)))
-    assert len(set(ports)) == 1
-    assert link.attempts <= 1 + MAX_HANDSHAKES
+async def test_calls_of_any_size_share_one_connection(member: _Member) -> None:
+    bodies = [os.urandom(size) for size in (1, yamux.WINDOW, 3 * MIB + 1, *range(100, 150))]
+    assert await asyncio.gather(*(member.call(body=each) for each in bodies)) == bodies
+    assert member.accepted == 1
 
 
-async def test_the_handshake_of_a_cancelled_call_serves_the_next_one(link: _Link) -> None:
-    first = asyncio.create_task(link.call())
-    await until(lambda: link.attempts)
-    first.cancel()
-    await asyncio.wait([first])
-    second = asyncio.create_task(link.call())
-    link.allow(1)
-    await second
-    assert link.attempts == 1
+async def test_a_node_without_yamux_gets_connections_of_its_own_and_none_is_wasted() -> None:
+    async with _member("") as older:
+        assert await older.call() == b"hello"
+        assert older.accepted == 1
+        assert await asyncio.gather(*(older.call() for _ in range(5))) == 5 * [b"hello"]
+        assert older.accepted <= 5
 
 
-async def test_a_failed_handshake_fails_the_waiting_calls_and_no_later_one(link: _Link) -> None:
-    open_port, link.port = link.port, 1
-    link.allow(100)
-    errors = await asyncio.gather(*(link.call() for _ in range(10)), return_exceptions=True)
+async def test_an_unread_response_holds_up_only_its_writer(member: _Member) -> None:
+    async with member.session.post(member.url + "/endless") as response:
+        before = -1
+        while before < member.sent:
+            before = member.sent
+            for _ in range(20):
+                assert await member.call() == b"hello"
+        assert member.sent < 2 * MIB
+        assert await response.content.readexactly(8 * MIB) == bytes(8 * MIB)
+    await until(lambda: member.has_lost_reader)
+    assert (await member.call(), member.accepted) == (b"hello", 1)
+
+
+async def test_the_handshake_of_a_cancelled_call_serves_the_next_one(member: _Member) -> None:
+    member.may_shake_hands.clear()
+    async with background(member.call(), name="call"):
+        await until(lambda: member.accepted)
+    member.may_shake_hands.set()
+    assert (await member.call(), member.accepted) == (b"hello", 1)
+
+
+async def test_a_failed_handshake_fails_the_waiting_calls_and_no_later_one(member: _Member) -> None:
+    member.is_refusing = True
+    errors = await asyncio.gather(*(member.call() for _ in range(10)), return_exceptions=True)
     assert all(isinstance(each, aiohttp.ClientConnectorError) for each in errors)
-    link.port = open_port
-    assert await link.call()
+    member.is_refusing = False
+    assert (await member.call(), member.accepted) == (b"hello", 2)
+
+
+async def test_a_lost_connection_fails_its_calls_and_no_later_one(member: _Member) -> None:
+    async with member.session.post(member.url + "/endless") as response:
+        member.transports[0].abort()
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await response.read()
+    assert (await member.call(), member.accepted) == (b"hello", 2)
+
+
+async def test_a_server_that_closes_the_last_stream_is_rid_of_the_connection(
+    member: _Member,
+) -> None:
+    """A tracker of a large site does that, because each TLS connection takes 300 KB."""
+    assert await member.call("/close") == b"hello"
+    await until(member.transports[0].is_closing, timeout=10)
+
+
+async def test_after_a_change_of_keys_running_calls_go_on_and_new_ones_shake_hands(
+    member: _Member,
+) -> None:
+    async with member.session.post(member.url + "/endless") as response:
+        member.server.end_keep_alive()
+        assert await response.content.readexactly(4 * MIB) == bytes(4 * MIB)
+        assert (await member.call(), member.accepted) == (b"hello", 2)
+    await until(member.transports[0].is_closing, timeout=10)
