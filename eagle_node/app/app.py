@@ -144,7 +144,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     rollouts = follow_rollouts(parts)
     prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
     await serve_nodes(parts, prefetcher)
-    network = NetworkMonitor(own, parts.paths)
+    network = NetworkMonitor(own, parts.health)
     parts.work["network"] = network.run
     if own.cluster is not None:  # only now can this node answer in the roles that it may get
         await parts.open(own.cluster)
@@ -367,12 +367,10 @@ async def _prefetch(
         for blob in blobs:
             own.note(BlobRef(repository, blob.digest), blob.size, effective)
     elif parts.own.shares(repository.registry):
-        forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
         first = BlobRef(repository, blobs[0].digest)
-        if not await parts.forwarding.may_ask_for(seeder, first, forwardable):
-            return
-        forwarded = parts.forwarding.for_node(forwardable, seeder)
-        await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
+        forwarded = await parts.forwarding.credentials_for_blob(seeder, first, credentials)
+        if forwarded is not None:
+            await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
 
 
 async def move(parts: Parts, host: str) -> None:

@@ -21,7 +21,8 @@ from eagle_node.common.errors import Finding, warning
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.download.own_node import OwnNode
-from eagle_node.peer.paths import Outcome, PathCheck, Paths, check_path
+from eagle_node.peer.health import PeerHealth
+from eagle_node.peer.paths import Outcome, PathCheck, check_path
 
 if TYPE_CHECKING:
     from eagle_node.app.parts import Parts
@@ -101,11 +102,11 @@ class _Path(Struct):
 
 
 class NetworkMonitor:
-    """Finds the paths to other nodes that do not work, and keeps ``paths`` informed."""
+    """Finds the paths to other nodes that do not work, and keeps ``health`` informed."""
 
-    def __init__(self, own: OwnNode, paths: Paths) -> None:
+    def __init__(self, own: OwnNode, health: PeerHealth) -> None:
         self._own = own
-        self._paths = paths
+        self._health = health
         self._known: dict[Address, _Path] = {}
 
     async def run(self) -> None:
@@ -119,7 +120,7 @@ class NetworkMonitor:
                     regular_at = now + _INTERVAL_S / 4
                     self._need(self._regular_targets(), now, within_s=_INTERVAL_S)
                 self._need(
-                    [*self._paths.take_suspects(), *self._silent()], now, within_s=_RECHECK_S
+                    [*self._health.take_suspects(), *self._silent()], now, within_s=_RECHECK_S
                 )
                 self._forget(now)
                 for node, path in self._known.items():
@@ -227,7 +228,7 @@ class NetworkMonitor:
             for node, path in self._known.items()
             if path.fault is not None and path.is_broken
         }
-        self._paths.set_broken(broken)
+        self._health.set_broken(broken)
 
 
 def _describe(fault: _Fault, nodes: Collection[object]) -> str:

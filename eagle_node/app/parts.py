@@ -39,10 +39,10 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.download.seeders import Peers
 from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
-from eagle_node.peer.liveness import Liveness
-from eagle_node.peer.paths import Paths
+from eagle_node.peer.health import PeerHealth
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
+from eagle_node.peer.seeder_calls import SeederCalls
 from eagle_node.peer.traffic import Limits, PeerTraffic
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
@@ -95,7 +95,6 @@ class Parts:
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
-        self.paths = Paths()
         self.images = KnownImages()
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
@@ -134,6 +133,7 @@ class Parts:
         self.peer_listener = self._open_ports()
         cluster = self._new_cluster(identifier, host) if config.in_cluster else None
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
+        self.health = PeerHealth(self.own.is_member)
         self.tracer = await self._open_tracer() if config.otlp_endpoint else None
         saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics)
         self.saved = await self.open(saved)
@@ -169,7 +169,7 @@ class Parts:
                 self.own.node_id,
                 identity=self.identity,
                 trust=self.trust,
-                liveness=Liveness(self.own.is_member, paths=self.paths),
+                health=self.health,
             )
         )
         self.forwarding = CredentialForwarding(
@@ -179,15 +179,15 @@ class Parts:
             is_own=self.own.is_self,
             named=frozenset(config.seeder),
         )
+        self._calls = SeederCalls(self.forwarding, self.seeder_client.refusals, self.metrics)
         via_seeder = RegistryViaSeeder(
             self.registry,
             self.upstreams,
             self.seeder_client,
             self.gateway,
             order=self.seeders_for,
-            forwarding=self.forwarding,
+            calls=self._calls,
             tags=config.tag_ttl > 0,
-            metrics=self.metrics,
         )
         self.authorizations = AuthorizationCache(
             via_seeder, config, self._permissions, self.metrics
@@ -197,7 +197,7 @@ class Parts:
                 self.own.trackers(),
                 open_session=self._tracker_session,
                 trust=self.trust,
-                is_alive=self.seeder_client.liveness.is_alive,
+                is_alive=self.health.is_alive,
             )
         )
 
@@ -241,7 +241,7 @@ class Parts:
             retries=config.registry_retries,
         )
         self.files_via_seeder = FilesViaSeeder(
-            self.file_resolver, self.seeder_client, self.seeders_for, self.forwarding
+            self.file_resolver, self.seeder_client, self.seeders_for, self._calls
         )
         self._documents = self._hub_documents(self.authorizations)
         self.models = Models(
@@ -417,7 +417,7 @@ class Parts:
 
     async def _open_peers(self) -> Peers:
         receiver = Receiver(
-            self.traffic, self.identity, timeout_s=self.config.source_timeout, paths=self.paths
+            self.traffic, self.identity, timeout_s=self.config.source_timeout, health=self.health
         )
         return Peers(
             own_node=self.own,
@@ -484,7 +484,7 @@ class Parts:
         """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
         if not self.own.shares(repository.partition("/")[0]):
             return ()
-        return self.seeder_client.live_first(self.own.owners(repository))
+        return self.health.live_first(self.own.owners(repository))
 
     def _tracker_session(self) -> ClientSession:
         """With a cluster key, one connection to a node carries the calls to all its roles."""

@@ -5,7 +5,6 @@
 ``downloads``         runs one task for each file that lacks pieces, and ends it in time
 ``from_peers``        fetches from other nodes: ``roots`` from ``seeders``, bytes along the ``plan``
 ``swarm``             what a download knows of these nodes, and which of them it trusts
-``admission``         limits the downloads from other nodes while CPU time is short
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them
 ``download``          what these share; its ``trace`` records sources and waits, for people

@@ -14,7 +14,7 @@ from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.values import Origin
 from eagle_node.download.trace import Trace
-from eagle_node.peer.refusals import Question
+from eagle_node.peer.seeder_calls import Question
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
 

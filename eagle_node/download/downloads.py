@@ -34,7 +34,7 @@ from eagle_node.download.download import BlobRequest, Download
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.from_peers import PeerSource
 from eagle_node.download.seeders import NotShared, Peers
-from eagle_node.peer.refusals import Refusals
+from eagle_node.peer.seeder_calls import Refusals
 
 log = logging.getLogger(__name__)
 DEADLINE_S = 60.0

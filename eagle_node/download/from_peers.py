@@ -17,7 +17,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import filterfalse
 
@@ -33,11 +33,11 @@ from eagle_node.download.roots import RootFetch
 from eagle_node.download.seeders import MAX_HOLDERS, Peers, Torrents, find_holders
 from eagle_node.download.swarm import Swarm
 from eagle_node.download.trace import SourceUse
+from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import HEARTBEAT_S, MAX_RUNS, Child, Header
 from eagle_node.peer.receiver import (
     DamagedPiece,
     Disconnected,
-    Missing,
     NeedsRoots,
     Transfer,
     TransferTerms,
@@ -77,7 +77,7 @@ class PeerSource:
         """
         download = self._download
         await self._swarm.prepare()
-        async with self._slot(), Subtasks() as tasks:
+        async with Subtasks() as tasks:
             if not download.has_begun:
                 self._start_whole(tasks)
                 await asyncio.wait([download.opened])
@@ -90,15 +90,6 @@ class PeerSource:
                         self._start_range(tasks, run)
                 if not (self._is_fetching_whole or self._ranges or file.window.wanted()):
                     return
-
-    def _slot(self) -> AbstractAsyncContextManager[None]:
-        """A range does not queue. Nor does the first seeder: others may wait for it."""
-        request = self._download.request
-        owners = self._peers.owners(request.blob)
-        has_seeder = bool(owners) and not self._peers.own_node.is_self(owners[0])
-        if has_seeder and request.is_whole and not self._download.received:
-            return self._peers.admission.slot(self._peers.client.liveness.is_any_late)
-        return nullcontext()
 
     @property
     def _is_fetching_whole(self) -> bool:
@@ -160,7 +151,7 @@ class PeerSource:
         if (answer := roots.answer) is None or root is None:
             return
         plan.seeder = answer.header.node.node_id
-        credentials = self._swarm.credentials_for(answer.source.address)
+        credentials = await self._swarm.credentials_for(answer.source.address)
         trace = self._download.trace
         trace.parent = answer.header.node
         trace.uses_torrent = True

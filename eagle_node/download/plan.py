@@ -14,7 +14,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import NodeId
 from eagle_node.download.own_node import OwnNode
-from eagle_node.peer.liveness import SILENCE_S
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest, UnreachablePeer
 from eagle_node.tracker.nodes import COMPLAINT_TTL_S

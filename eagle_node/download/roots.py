@@ -30,6 +30,7 @@ from eagle_node.common.tasks import Subtasks, background, monotonic
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.seeders import NotShared, RootSource
 from eagle_node.download.swarm import Swarm
+from eagle_node.peer.health import MIN_PROGRESS, Missing
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     BlobName,
@@ -40,7 +41,7 @@ from eagle_node.peer.protocol import (
     Roots,
     Verdict,
 )
-from eagle_node.peer.receiver import MIN_PROGRESS, Missing
+from eagle_node.registry.credentials import Credentials
 from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
@@ -148,7 +149,7 @@ class RootFetch:
         answer = self.answer
         if answer is None or parent.address != answer.header.node.address:
             return False
-        return self._swarm.peers.client.liveness.is_alive(answer.source.address)
+        return self._swarm.peers.client.health.is_alive(answer.source.address)
 
     def parent_failed(self, parent: PeerAddress, error: EagleError) -> None:
         """If that is the node that has answered, ask it again, or else the next one."""
@@ -192,12 +193,13 @@ class RootFetch:
                     raise
                 self._last_error = error
                 return
+            credentials = await swarm.credentials_for(source.address)
             try:
-                if await self._read_in_time(source):
+                if await self._read_in_time(source, credentials):
                     return
             except EagleError as error:
                 self.answer = None
-                self._raise_if_final(source, error)
+                self._raise_if_final(source, credentials, error)
                 self._give_up(source, error)
 
     def _has_arrived(self) -> bool:
@@ -206,7 +208,7 @@ class RootFetch:
         is_whole = self._run is None and download.has_begun and download.received > 0
         return is_whole and not download.file.missing(download.file.range)
 
-    def _raise_if_final(self, source: RootSource, error: EagleError) -> None:
+    def _raise_if_final(self, source: RootSource, sent: Credentials, error: EagleError) -> None:
         """Raise if no other node would help."""
         if isinstance(error, DiskFailure):
             raise error
@@ -217,7 +219,7 @@ class RootFetch:
         refusals = self._swarm.peers.client.refusals
         question = self._swarm.request.question
         if isinstance(error, Denied):
-            if self._swarm.hides_credentials(source.address):
+            if self._swarm.hides_credentials(sent):
                 raise NotShared(f"it is private: {error}")
             if refusals.is_final(question, error):
                 raise error
@@ -232,23 +234,25 @@ class RootFetch:
         kind = Unreachable if isinstance(error, Unreachable) else Unavailable
         self._swarm.seeders.failed(source, kind(reason))
 
-    async def _read_in_time(self, source: RootSource) -> bool:
+    async def _read_in_time(self, source: RootSource, sent: Credentials) -> bool:
         """As `_read`. Raises `Unavailable` if the node stalls, whatever it sends meanwhile."""
-        await self._swarm.check_may_ask(source.address)
         log.debug("%s: asking %s", self._download.digest, source)
         patience = _Patience(self._swarm, source)
         about = {**self._swarm.request.blob.attributes, **peer_attributes(source.address)}
         with span("seeder stream", "client", about):
-            async with background(self._read(source, patience), name="seeder stream") as reading:
+            async with background(
+                self._read(source, sent, patience), name="seeder stream"
+            ) as reading:
                 while not (await asyncio.wait([reading], timeout=_TICK_S))[0]:
                     patience.tick()
                 return reading.result()
 
-    async def _read(self, source: RootSource, patience: _Patience) -> bool:
+    async def _read(
+        self, source: RootSource, credentials: Credentials, patience: _Patience
+    ) -> bool:
         """Make one call. False after a referral. Raises the node's error, or `Unavailable`."""
         swarm = self._swarm
         call = self._call(source)
-        credentials = swarm.credentials_for(source.address)
         replies = swarm.peers.client.stream(source.address, call, credentials)
         has_header = False
         async with aclosing(replies):
@@ -347,7 +351,7 @@ class _Patience:
         is_recent = monotonic() - self._renewed_at < _UNTRUSTED_TIMEOUTS * self._timeout_s
         if not (self._swarm.trusts(self._source) or is_recent):
             return
-        is_busy = heartbeat.is_queued or heartbeat.is_late
+        is_busy = heartbeat.is_queued or heartbeat.is_overloaded
         if is_busy or heartbeat.received not in (0, self._its_bytes):
             self._its_bytes = heartbeat.received
             self._note_progress()

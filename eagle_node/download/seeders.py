@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Protocol
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from eagle_node.common import patience
 from eagle_node.common.dial import is_peer
@@ -22,7 +22,6 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import Digest
-from eagle_node.download.admission import Admission
 from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.plan import PlanFollower
@@ -85,7 +84,6 @@ class Peers(Struct, frozen=True, kw_only=True):
     """``--parallel-segments``."""
     torrents: Torrents | None = None
     election_s: float = ELECTION_S
-    admission: Admission = field(default_factory=Admission)
 
     @property
     def can_stream(self) -> bool:
@@ -186,7 +184,7 @@ class Seeders:
         while True:
             owners = self._owners()
             before = list(takewhile(lambda each: not self._peers.own_node.is_self(each), owners))
-            seeders = [RootSource(each) for each in self._peers.client.live_first(before)]
+            seeders = [RootSource(each) for each in self._peers.client.health.live_first(before)]
             holders = (self._holders or []) if may_use_holders else []
             for source in (*holders, *seeders):
                 if source not in self._failed:

@@ -19,8 +19,8 @@ from eagle_node.common.text import is_signed
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.seeders import NotShared, Peers, RootSource, Seeders
+from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import Header, Root
-from eagle_node.peer.receiver import Missing
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.security.trust import Trust
 from eagle_node.tracker.messages import PeerAddress
@@ -43,7 +43,7 @@ class Swarm:
         self.request = download.request
         self.seeders = Seeders(peers, download)
         self._trust = peers.client.trust
-        self._forwardable: Credentials = ANONYMOUS
+        self._is_anonymous = True
         self._roots: dict[int, list[Root]] = {}
         """By segment, the latest last."""
         self._skipped: dict[Address, _Skip] = {}
@@ -56,7 +56,7 @@ class Swarm:
         if self._trust is Trust.NONE and not self._can_use_untrusted():
             raise NotShared("without a cluster key, only whole blobs of a known size are shared")
         forwarding = self.peers.forwarding
-        self._forwardable = await forwarding.forwardable(registry, self.request.credentials)
+        self._is_anonymous = await forwarding.is_anonymous(registry, self.request.credentials)
         if self._would_reveal_private_roots():
             raise NotShared("without a cluster key, only public blobs are repaired by peers")
 
@@ -69,23 +69,23 @@ class Swarm:
 
     # Credentials
 
-    def credentials_for(self, node: Address) -> Credentials:
-        """The credentials that ``node`` may see."""
-        return self.peers.forwarding.for_node(self._forwardable, node)
-
-    async def check_may_ask(self, node: Address) -> None:
-        """Raise `NotShared` if ``node`` must not learn the blob's name."""
-        if not await self.peers.forwarding.may_ask_for(node, self.request.blob, self._forwardable):
+    async def credentials_for(self, node: Address) -> Credentials:
+        """The credentials that ``node`` may see. `NotShared` if it must not learn the name."""
+        forwarding = self.peers.forwarding
+        request = self.request
+        found = await forwarding.credentials_for_blob(node, request.blob, request.credentials)
+        if found is None:
             raise NotShared("without a cluster key, only public blobs are shared")
+        return found
 
-    def hides_credentials(self, node: Address) -> bool:
-        """Whether ``node`` is called anonymously, though the client has credentials."""
-        return self.peers.forwarding.would_hide(self._forwardable, node)
+    def hides_credentials(self, sent: Credentials) -> bool:
+        """Whether a node is called anonymously, though the client has credentials."""
+        return sent == ANONYMOUS and not self._is_anonymous
 
     def _would_reveal_private_roots(self) -> bool:
         """A repair shows this node's own roots to its parents, and a root gives access."""
         is_repair = self.download.has_begun and self.download.file.is_verified
-        may_be_private = self._forwardable != ANONYMOUS or is_signed(self.request.blob.url_path)
+        may_be_private = not self._is_anonymous or is_signed(self.request.blob.url_path)
         return is_repair and may_be_private and self._trust is not Trust.KEY
 
     # Trust

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from typing import Self, TypeVar
 
@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 
 from eagle_node.common.errors import Malformed, Unavailable, Unreachable
 from eagle_node.common.net import Address, error_text, new_session, peer_address
-from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import (
     REQUEST_ID_HEADER,
     peer_attributes,
@@ -26,7 +26,7 @@ from eagle_node.common.tracing import (
 )
 from eagle_node.common.values import Digest
 from eagle_node.common.wire import SPOKEN, IncompatibleNodes
-from eagle_node.peer.liveness import SILENCE_S, Backlog, Liveness, require_acknowledgements
+from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S, PeerHealth
 from eagle_node.peer.pool import CallPool
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
@@ -48,7 +48,7 @@ from eagle_node.peer.protocol import (
     SeedCall,
     decode_reply,
 )
-from eagle_node.peer.refusals import Refusals
+from eagle_node.peer.seeder_calls import CallLimit, Refusals, Slot
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
 from eagle_node.registry.hub import HubQuery
@@ -59,17 +59,15 @@ from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.trust import Trust
 
 R = TypeVar("R", bound=Reply)
-AVOID_S = 5.0
-"""An unreachable seeder is tried last for this long."""
-CALL_TIMEOUT_S = 40.0
-"""The deadline of a call with one reply, from the first line. It starts anew while the seeder waits
-for its origin or for CPU time."""
+CALL_TIMEOUT_S = 2 * MAX_SILENCE_S
+"""The deadline of a call with one reply, from its first heartbeat. It is longer than the 30 s for
+which the seeder waits for a silent origin. It starts anew while the seeder says that it waits for
+a slow origin or for CPU time."""
 _END_S = 0.5
-"""The end of a response is waited for so long after its last reply."""
-_MAX_TURN_S = 5.0
-"""While a node is late, a call keeps its turn so long. The next one reuses its connection."""
+"""The end of a response is waited for so long after its last reply. That allows for one lost
+packet, which Linux sends again after 0.2 s."""
 _CONNECT_S = 2.0
-"""Time for the other host's kernel to accept a connection."""
+"""Time for the other host to accept a connection. It allows for one lost SYN (RFC 6298)."""
 
 
 class _Response(aiohttp.ClientResponse):
@@ -81,15 +79,26 @@ class _Response(aiohttp.ClientResponse):
         if connection.transport is not None:
             self.server = peer_address(connection.transport.get_extra_info("peername"))
             with suppress(OSError, AttributeError):  # it has just been closed
-                require_acknowledgements(connection.transport.get_extra_info("socket"), SILENCE_S)
+                _require_acknowledgements(connection.transport.get_extra_info("socket"), SILENCE_S)
         return await super().start(connection)
 
 
 def _new_socket(info: aiohttp.AddrInfoType) -> socket.socket:
     family, kind, protocol, _, _ = info
     connection = socket.socket(family, kind, protocol)
-    require_acknowledgements(connection, _CONNECT_S)
+    _require_acknowledgements(connection, _CONNECT_S)
     return connection
+
+
+def _require_acknowledgements(connection: socket.socket, within_s: float) -> None:
+    """The kernel ends ``connection`` if the other host does not acknowledge in time (tcp(7)).
+
+    That holds for the connection attempt too. An idle connection is probed twice in `SILENCE_S`.
+    """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(SILENCE_S / 2))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * within_s))
 
 
 class SeederClient:
@@ -106,18 +115,15 @@ class SeederClient:
         *,
         identity: NodeIdentity | None = None,
         trust: Trust = Trust.CONFIGURED,
-        liveness: Liveness | None = None,
-        clock: Clock = monotonic,
+        health: PeerHealth | None = None,
     ) -> None:
         self._node_id = node_id
         self.trust = trust
         self._identity = identity
-        self.liveness = liveness or Liveness()
-        self._backlog = Backlog()
-        self._clock = clock
-        self._failed_at: dict[Address, float] = {}
-        self.refusals = Refusals(clock)
-        self.incompatible = IncompatibleNodes("seeder {} cannot be used", clock)
+        self.health = health or PeerHealth()
+        self.limit = CallLimit(self.health)
+        self.refusals = Refusals()
+        self.incompatible = IncompatibleNodes("seeder {} cannot be used", monotonic)
 
     async def __aenter__(self) -> Self:
         self.connector = (
@@ -136,12 +142,6 @@ class SeederClient:
 
     async def __aexit__(self, *_: object) -> None:
         await self._session.close()
-
-    def live_first(self, seeders: Sequence[Address]) -> list[Address]:
-        """``seeders`` in order, with recently unreachable ones moved to the end."""
-        oldest = self._clock() - AVOID_S
-        self._failed_at = {each: at for each, at in self._failed_at.items() if at > oldest}
-        return sorted(seeders, key=lambda each: each in self._failed_at)
 
     async def prefetch(
         self,
@@ -191,32 +191,41 @@ class SeederClient:
     async def stream(
         self, node: Address, call: Call, credentials: Credentials
     ) -> AsyncGenerator[Reply, None]:
-        """Make a call, and yield its replies. Closing the generator ends the call.
+        """Wait for a slot at ``node``, then as `replies`."""
+        async with (
+            self.limit.slot(node) as slot,
+            aclosing(self.replies(slot, call, credentials)) as replies,
+        ):
+            async for reply in replies:
+                yield reply
+
+    async def replies(
+        self, slot: Slot, call: Call, credentials: Credentials
+    ) -> AsyncGenerator[Reply, None]:
+        """Make a call to the node of ``slot``, and yield its replies. Closing ends the call.
 
         A `Header` has the address at which the node has answered.
         """
-        authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
-        call = replace(call, versions=SPOKEN, node_id=self._node_id, authorization=authorization)
-        self.liveness.paths.require(node)
-        call = replace(call, served_elsewhere=self.refusals.take_reports(node))
-        async with AsyncExitStack() as turn:
-            await turn.enter_async_context(self._backlog.attempt(node))
-            with self._translated(node):
-                async with self.liveness.timeout(node):
-                    response = await self._post(node, call)
-            answered_at = self._clock()
-            async with response, aclosing(self._replies(node, response)) as replies:
-                async for reply in replies:
-                    is_short = self._clock() - answered_at < _MAX_TURN_S
-                    if isinstance(reply, Header) or not (is_short and self.liveness.is_any_late()):
-                        await turn.aclose()
-                    yield reply
+        node = slot.node
+        call = replace(
+            call,
+            versions=SPOKEN,
+            node_id=self._node_id,
+            authorization=authorization_of(credentials).encode("utf-8", "surrogateescape"),
+            served_elsewhere=self.refusals.take_reports(node),
+        )
+        with self._translated(node):
+            async with self.health.timeout(node):
+                response = await self._post(node, call)
+        async with response, aclosing(self._replies(node, response)) as replies:
+            async for reply in replies:
+                self.limit.answered(slot)
+                yield reply
 
     async def _replies(self, node: Address, response: _Response) -> AsyncGenerator[Reply, None]:
         self.incompatible.check(str(node), response.headers)
         if response.status != 200:
             raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
-        self._failed_at.pop(node, None)
         unread = bytearray()
         while line := await self._read_line(node, response, unread):
             reply = self._decode(node, line)
@@ -224,8 +233,8 @@ class SeederClient:
                 await _wait_for_end(response)
             if isinstance(reply, Error):
                 raise self.trust.accept_error(reply.exception())
-            if isinstance(reply, Heartbeat) and reply.is_late:
-                self.liveness.note_late()
+            if isinstance(reply, Heartbeat) and reply.is_overloaded:
+                self.health.note_overloaded(node)
             if isinstance(reply, Header) and (server := response.server) is not None:
                 dialled = replace(reply.node, host=server.host, port=server.port)
                 reply = replace(reply, node=dialled)
@@ -258,7 +267,7 @@ class SeederClient:
         return last
 
     def _is_excused(self, reply: Reply) -> bool:
-        is_busy = isinstance(reply, Heartbeat) and (reply.is_queued or reply.is_late)
+        is_busy = isinstance(reply, Heartbeat) and (reply.is_queued or reply.is_overloaded)
         return is_busy and self.trust.believes_nodes
 
     async def _post(self, node: Address, call: Call) -> _Response:
@@ -283,27 +292,26 @@ class SeederClient:
 
     async def _read_line(self, node: Address, response: _Response, unread: bytearray) -> bytes:
         """The next line, with its end; empty after the last one."""
-        searched = 0
-        deadline = self._clock() + CALL_TIMEOUT_S
-        while (end := unread.find(b"\n", searched)) < 0:
-            searched = len(unread)
-            if searched > MAX_REPLY:
-                raise Unavailable(f"seeder {node} sent a reply of more than {MAX_REPLY} bytes")
-            if self._clock() > deadline:
-                raise Unavailable(f"seeder {node} needs over {CALL_TIMEOUT_S:g} s for one reply")
+        if b"\n" not in unread and not response.content.at_eof():
             with self._translated(node):
-                async with self.liveness.timeout(node):
-                    more = await response.content.readany()
-            if more:
-                self.liveness.heard(node)
-            if not more and unread:
-                raise Unavailable(f"seeder {node} sent a broken reply: it is cut")
-            if not more:
-                return b""
-            unread += more
-        line = bytes(unread[: end + 1])
-        del unread[: end + 1]
+                async with self.health.timeout(node):
+                    await self._receive_line(node, response, unread)
+        length = unread.find(b"\n") + 1
+        if unread and not length:
+            raise Unavailable(f"seeder {node} sent a broken reply: it is cut")
+        line = bytes(unread[:length])
+        del unread[:length]
         return line
+
+    async def _receive_line(self, node: Address, response: _Response, unread: bytearray) -> None:
+        """Add to ``unread`` until it has the end of a line, or the response ends."""
+        while more := await response.content.readany():
+            self.health.heard(node)
+            unread += more
+            if b"\n" in more:
+                return
+            if len(unread) > MAX_REPLY:
+                raise Unavailable(f"seeder {node} sent a reply of more than {MAX_REPLY} bytes")
 
     def _decode(self, node: Address, line: bytes) -> Reply:
         """An unknown reply counts as a heartbeat, so the caller can give up on endless ones."""
@@ -318,9 +326,9 @@ class SeederClient:
         try:
             yield
         except (aiohttp.ClientError, OSError) as error:  # a `TimeoutError` is an `OSError`
-            self._failed_at[node] = self._clock()
-            self.liveness.paths.suspect(node)
-            raise Unreachable(f"seeder {node} does not answer: {_reason(error)}") from error
+            failure = Unreachable(f"seeder {node} does not answer: {_reason(error)}")
+            self.health.note_unreachable(node, failure)
+            raise failure from error
 
 
 async def _wait_for_end(response: _Response) -> None:

@@ -1,4 +1,4 @@
-"""Checks the network path to another node, and remembers the paths that do not work.
+"""Checks the network path to another node. `PeerHealth` remembers the broken ones.
 
 A check is an echo over TCP, without TLS. It holds no secret, and the reply is hardly longer than
 the request::
@@ -17,14 +17,12 @@ import asyncio
 import enum
 import socket
 import struct
-from collections.abc import Mapping
 from contextlib import closing, suppress
 
 from msgspec import Struct
 
 from eagle_node.common import clock
 from eagle_node.common.accepted import unproven
-from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, parse_ip, peer_address
 from eagle_node.common.tasks import background
@@ -35,10 +33,11 @@ _MAX_PADDING = 16 << 10
 _CONNECT_S = 3.5
 """Allows for two lost SYNs (RFC 6298)."""
 _ECHO_S = 2.0
+"""Time for an echo. It allows for three retransmissions, from 0.2 s on."""
 _OVERTAKEN_S = 1.0
-"""A large echo is lost if a small one that was sent later has been back for this long."""
+"""A large echo is lost if a small one that was sent later has been back for this long. That
+allows for two more retransmissions."""
 _MAX_ADDRESS = 64
-_MAX_SUSPECTS = 64
 
 
 class Outcome(enum.Enum):
@@ -60,37 +59,6 @@ class PathCheck(Struct, frozen=True):
     """This host's IP address as the other node sees it; empty if it has not told."""
     is_reached: bool = False
     """Whether the other node could connect to this node's port at that address."""
-
-
-class Paths:
-    """The nodes that this one cannot exchange data with, and those that may be such nodes."""
-
-    def __init__(self) -> None:
-        self._broken: Mapping[Address, str] = {}
-        self._suspects: set[Address] = set()
-
-    def is_broken(self, node: Address) -> bool:
-        """Whether checks have shown that the path does not work. Threads may call it."""
-        return node in self._broken
-
-    def require(self, node: Address) -> None:
-        """Raise `Unavailable` if the path is broken, so that nobody waits for its timeouts."""
-        if (why := self._broken.get(node)) is not None:
-            self.suspect(node)
-            raise Unavailable(f"node {node} is not asked: {why}")
-
-    def suspect(self, node: Address) -> None:
-        """Have the path checked soon. Threads may call it."""
-        if len(self._suspects) < _MAX_SUSPECTS:
-            self._suspects.add(node)
-
-    def take_suspects(self) -> list[Address]:
-        """The nodes that were suspected since the last call."""
-        return [self._suspects.pop() for _ in range(len(self._suspects))]
-
-    def set_broken(self, reasons: Mapping[Address, str]) -> None:
-        """Replace the broken paths."""
-        self._broken = reasons
 
 
 async def check_path(node: Address, own_port: int) -> PathCheck:

@@ -22,7 +22,7 @@ from aiohttp.tracing import Trace
 from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
 from eagle_node.common.tasks import TaskSet
-from eagle_node.peer.liveness import MAX_SILENCE_S
+from eagle_node.peer.health import MAX_SILENCE_S
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.connections import add_transport
 

@@ -81,6 +81,7 @@ from eagle_node.tracker.messages import (
 )
 
 HEARTBEAT_S = 1.0
+"""A call gets a reply at least so often. Callers of all releases rely on that."""
 MAX_CALL = 256 << 10
 """Bytes of a call."""
 MAX_REPLY = 2 * MAX_MANIFEST
@@ -94,7 +95,7 @@ MAX_PREFETCHED = 256
 MAX_REPORTED = 8
 """Registries in `Call.served_elsewhere`."""
 EXPIRED_S = 1e9
-"""The age of a permission that grants nothing."""
+"""The age of a permission that grants nothing: longer than any ``--authorization-ttl``."""
 _MAX_ERROR_TEXT = 1000
 _NO_VERSIONS = Versions(0, 0)
 
@@ -131,7 +132,7 @@ class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
     authorization: Annotated[bytes, Meta(max_length=MAX_FIELD)] = b""
     """The client's ``Authorization`` header. Without it the client is anonymous."""
     served_elsewhere: Annotated[tuple[RegistryName, ...], Meta(max_length=MAX_REPORTED)] = ()
-    """Registries that have served the caller after this seeder had failed (`peer.refusals`)."""
+    """Registries that have served the caller after this seeder had failed (`Refusals`)."""
 
     @property
     def origin(self) -> str:
@@ -234,7 +235,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A line of a response. Its field ``type`` has the name of its class."""
 
 
-@from_anybody("received", "is_queued", "is_late")
+@from_anybody("received", "is_queued", "is_overloaded")
 class Heartbeat(Reply, frozen=True, kw_only=True):
     """The seeder is alive."""
 
@@ -242,7 +243,7 @@ class Heartbeat(Reply, frozen=True, kw_only=True):
     """It grows while bytes arrive at the seeder."""
     is_queued: bool = False
     """It waits for a slow origin, or behind other downloads that make progress."""
-    is_late: bool = False
+    is_overloaded: bool = msgspec.field(default=False, name="is_late")
     """The seeder is short of CPU, so all that it does takes longer."""
     available: Size = 0
     """In place of roots: the seeder has had the wanted bytes before this offset."""
@@ -450,7 +451,7 @@ class Frame(enum.IntEnum):
 FRAME_HEAD = struct.Struct("!BI")
 """Kind and length."""
 WAITING_S = 0.5
-"""A sender that waits says so at this interval."""
+"""A sender that waits says so at this interval. Receivers of all releases rely on that."""
 MAX_FRAME = MAX_BATCH + (2 << 10)
 """Bytes of a frame's payload: a batch of the smallest pieces, and their hashes."""
 MAX_REQUEST = 64 << 10

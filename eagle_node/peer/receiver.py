@@ -3,8 +3,8 @@
 A stream is one request, and its thread returns to the event loop only for more space in the cache.
 Requests for spans are pipelined, so they follow each other without a gap.
 
-The thread also judges the peer. Only the time in which it waits for the network counts, so a slow
-disk, a download limit or a busy event loop is never the peer's fault.
+The thread tells a `StallDetector` what arrives and how long it waits, and pings the peer when that
+says so. It ends with the detector's error.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import IdleConnections
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Origin
-from eagle_node.peer.liveness import MAX_SILENCE_S
-from eagle_node.peer.paths import Paths
+from eagle_node.peer.health import MAX_SILENCE_S, Missing, PeerHealth, StallDetector
 from eagle_node.peer.protocol import (
     FRAME_HEAD,
     MAX_FRAME,
     MAX_ORIGIN_NAMES,
+    WAITING_S,
     Child,
     Frame,
     Request,
@@ -49,27 +49,16 @@ from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
-MIN_PROGRESS = 48 << 10
-"""Bytes that all peers together must send in a timeout. So one at 10 kB/s is replaced."""
-_WAITS = 2
-"""Timeouts for which a peer may say that it waits. Its faulty ancestor is replaced after one."""
-_FIRST_WAITS = 5
-"""The same before the blob's first byte, which may pass through a long chain."""
 _CONNECT_S = 1.5
 """Allows for one lost SYN (RFC 6298)."""
-_PING_AFTER_S = 1.0
-"""A silent peer is pinged: a frozen process keeps its connections."""
-_POLL_S = 0.25
+_POLL_S = WAITING_S / 2
+"""A wait for bytes is counted in such steps, so a ping is at most so much overdue."""
 _MAX_TEXT = 1000
 _KNOWN_FRAMES = frozenset(Frame)
 _MAX_SKIPPED = 16
 """Frames of unknown kinds in one reply."""
 _LONG_FRAMES = frozenset({Frame.HASHES, Frame.DATA, Frame.PIECES})
 """Others have at most `_MAX_TEXT` bytes."""
-
-
-class Missing(Unavailable):
-    """The peer works, but does not have the pieces, or has waited too long for them."""
 
 
 class Disconnected(Unavailable):
@@ -112,9 +101,9 @@ class Receiver:
         identity: NodeIdentity | None = None,
         *,
         timeout_s: float,
-        paths: Paths | None = None,
+        health: PeerHealth | None = None,
     ) -> None:
-        self.paths = paths or Paths()
+        self.health = health or PeerHealth()
         self.traffic = traffic
         self.timeout_s = timeout_s
         self._identity = identity
@@ -154,7 +143,7 @@ class Receiver:
 
         Raises `Unreachable`, or `Unavailable` if the path is known to be broken.
         """
-        self.paths.require(peer)
+        self.health.require_reachable(peer)
         connection = self._idle.take(peer) or await self._dial(peer, is_alive)
         self.active += 1
         return connection
@@ -180,7 +169,7 @@ class Receiver:
                 connection.close()
                 raise
         except OSError as error:
-            self.paths.suspect(peer)
+            self.health.suspect(peer)
             raise Unreachable(f"node {peer} does not answer: {error_text(error)}") from error
         return connection
 
@@ -196,8 +185,8 @@ class Transfer:
     """Fills a file from one peer, by `stream` or by `request`; an async context manager.
 
     Leaving it closes the writers that are left. The file's ``changed`` signal follows requests.
-    The peer is at fault for `Unreachable`, `Missing`, `Disconnected`, `WrongPiece` and
-    `Unavailable`; not for `DiskFailure` and other kinds of `DigestMismatch`.
+    The peer is at fault for `Unreachable`, `Missing`, `Disconnected`, `WrongPiece`, `Stalled`
+    and `Unavailable`; not for `DiskFailure` and other kinds of `DigestMismatch`.
     """
 
     def __init__(
@@ -460,7 +449,7 @@ class _Spans:
 
 
 class _Replies:
-    """The frames of one connection, and the judge of its peer. Its methods block."""
+    """The frames of one connection. Its methods block."""
 
     def __init__(
         self,
@@ -485,15 +474,7 @@ class _Replies:
         self._head = bytearray(FRAME_HEAD.size)
         self._body = Buffer()
         self._payload = Buffer()
-        self._silent_s = 0.0
-        """Seconds since the last byte or ping."""
-        self._slow_s = 0.0
-        """Seconds in which the peer had pieces, and has sent `_slow_bytes`."""
-        self._slow_bytes = 0
-        self._waited_s = 0.0
-        """Seconds for which the peer has said that it waits."""
-        self._late_s = 0.0
-        """Seconds for which a living peer has not answered pings."""
+        self._stalls = StallDetector(peer, receiver.timeout_s)
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -522,7 +503,8 @@ class _Replies:
                 reason = printable(bytes(payload).decode(errors="replace"))
                 raise Missing(f"node {self.peer}: {reason}")
             if kind == Frame.WAITING and not payload:
-                self._note_waiting(is_at_seeder=is_at_seeder())
+                has_received = self._file.received > 0
+                self._stalls.note_waiting(is_at_seeder=is_at_seeder(), has_received=has_received)
             elif kind not in _KNOWN_FRAMES and skipped < _MAX_SKIPPED:
                 skipped += 1
             else:
@@ -561,44 +543,20 @@ class _Replies:
         while buffer:
             step = buffer[: limit.step(len(buffer))]
             if count := self._connection.read_into(step):
-                self._note_bytes(count)
+                self._meter.is_working = True
+                self._stalls.note_bytes(count, transfers=self._receiver.active)
                 limit.take_blocking(count)
                 buffer = buffer[count:]
             else:
                 self._wait(len(step))
 
-    # Judging the peer
-
     def _wait(self, count: int) -> None:
         self._meter.is_working = False
         began = clock.now()
         self._connection.wait_readable(count, _POLL_S)
-        waited_s = clock.now() - began
-        self._silent_s += waited_s
-        self._slow_s += waited_s
-        if self._silent_s >= _PING_AFTER_S:
-            self._silent_s = 0.0
+        if self._stalls.note_wait(clock.now() - began):
             self._ping()
-        if self._slow_s >= max(self._receiver.timeout_s, _PING_AFTER_S):
-            what = f"only {self._slow_bytes} bytes" if self._slow_bytes else "nothing"
-            raise Unavailable(f"node {self.peer} sent {what} in {self._slow_s:.0f} s")
-
-    def _note_bytes(self, count: int) -> None:
-        self._meter.is_working = True
-        self._silent_s = 0.0
-        self._slow_bytes += count
-        if self._slow_bytes * self._receiver.active >= MIN_PROGRESS:
-            self._slow_s = 0.0
-            self._slow_bytes = 0
-            self._waited_s = 0.0
-            self._late_s = 0.0
-
-    def _note_waiting(self, *, is_at_seeder: bool) -> None:
-        self._waited_s = self._waited_s + max(self._slow_s, _POLL_S) if is_at_seeder else 0.0
-        self._slow_s = 0.0
-        allowed = _WAITS if self._file.received else _FIRST_WAITS
-        if self._waited_s >= allowed * self._receiver.timeout_s:
-            raise Missing(f"node {self.peer} has waited {self._waited_s:.0f} s for a piece")
+        self._stalls.check()
 
     def _ping(self) -> None:
         """Raise `Unreachable` unless the peer's process ends a connection that says nothing.
@@ -606,7 +564,7 @@ class _Replies:
         To connect proves nothing: the kernel also accepts for a stopped process. A peer that is
         known to be alive is only short of CPU, so its time starts anew.
         """
-        self._receiver.paths.suspect(self.peer)
+        self._receiver.health.suspect(self.peer)
         try:
             with socket.create_connection((self.peer.host, self.peer.port), _CONNECT_S) as probe:
                 probe.shutdown(socket.SHUT_WR)
@@ -619,9 +577,11 @@ class _Replies:
         try:
             probe.recv(1)
         except TimeoutError:
-            if self._late_s >= MAX_SILENCE_S or not self._is_alive():
+            if not self._excuse(clock.now() - began):
                 raise
-        waited_s = clock.now() - began
-        if waited_s > _POLL_S and self._late_s < MAX_SILENCE_S and self._is_alive():
-            self._late_s += waited_s + _PING_AFTER_S
-            self._slow_s = 0.0
+        else:
+            if (waited_s := clock.now() - began) > _POLL_S:
+                self._excuse(waited_s)
+
+    def _excuse(self, waited_s: float) -> bool:
+        return self._is_alive() and self._stalls.excuse_slow_ping(waited_s)

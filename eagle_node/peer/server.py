@@ -55,7 +55,8 @@ C = TypeVar("C", bound=Call)
 Replies = AsyncGenerator[Reply, None]
 """The replies to one call. An `EagleError` is raised again at the caller."""
 _FIRST_HEARTBEAT_S = 0.05
-"""The caller's further calls wait for the first reply (`liveness.Backlog`)."""
+"""The caller's further calls wait for the first reply (`CallLimit`). With this delay, a caller
+starts 160 slow calls a second, and a quick call needs no heartbeat."""
 
 
 class Caller(Struct, frozen=True):
@@ -190,7 +191,7 @@ class _Response:
             reply = replace(reply, is_queued=True)
         self._heartbeat_at = monotonic() + HEARTBEAT_S
         if isinstance(reply, Heartbeat) and clock.is_overloaded():
-            reply = replace(reply, is_late=True)
+            reply = replace(reply, is_overloaded=True)
         await self.stream.prepare(self._request)
         await self.stream.write(encode_reply(reply))
 

@@ -24,7 +24,7 @@ from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
 from eagle_node.registry.files import FileRef
-from eagle_node.registry.names import DOCKER_HUB, BadName, BlobRef, parse_registry
+from eagle_node.registry.names import DOCKER_HUB, BadName, BlobRef, Repository, parse_registry
 
 log = logging.getLogger(__name__)
 
@@ -340,7 +340,10 @@ def credentials_in(paths: Iterable[Path], registry: str) -> Credentials:
 
 
 class CredentialForwarding(Struct, kw_only=True):
-    """Which credentials and private names go to which node: with a cluster key all, else none."""
+    """Which credentials and private names go to which node: with a cluster key all, else none.
+
+    The whole rule is in this class. Its coroutines raise as ``own_login`` does.
+    """
 
     own_login: Callable[[str], Awaitable[RegistryLogin | None]]
     """Returns this node's login for a registry. Raises like `DockerCredentials.get`."""
@@ -363,42 +366,53 @@ class CredentialForwarding(Struct, kw_only=True):
         """Whether ``name`` may be sent to ``seeder``. A signed URL is a credential."""
         return self.may_see_credentials(seeder) or not is_signed(name.url_path)
 
-    async def may_ask_for(self, node: Address, blob: BlobRef, credentials: Credentials) -> bool:
-        """Whether ``node`` may learn the name of a blob; ``credentials`` are `forwardable`.
+    async def credentials_for(
+        self, node: Address, name: Repository | BlobRef | FileRef, credentials: Credentials
+    ) -> Credentials | None:
+        """What ``node`` gets for a client's ``credentials``; None if they stay on this node.
 
-        For an anonymous client, a seeder of ``--seeder`` is asked in the place of the origin.
+        `NODE_CREDENTIALS` become the node's login, because a seeder does not use its own. That
+        stays here for a `FileRef`, whose server may never ask for it. An identity token always
+        stays, because it allows more than reading. Without a cluster key, only calls for blobs
+        carry credentials, and only within this host.
         """
-        if self.may_see_credentials(node) or (credentials == ANONYMOUS and node in self.named):
-            return True
-        if await self.is_public(blob, credentials):
-            return True
-        self._warn_once(credentials)
-        return False
-
-    async def forwardable(self, registry: str, credentials: Credentials) -> Credentials:
-        """Replace `NODE_CREDENTIALS` with the node's login: a seeder does not use its own.
-
-        An identity token is not replaced, because it allows more than reading.
-        """
-        if credentials != NODE_CREDENTIALS:
+        if not isinstance(name, Repository) and not self.may_see_name(node, name):
+            return None
+        if credentials == NODE_CREDENTIALS:
+            if (login := await self.own_login(name.registry)) is None:
+                return ANONYMOUS
+            if isinstance(name, FileRef) or not login.authorization:
+                return None
+            credentials = ClientCredentials(login.authorization)
+        may_see = self.may_see_credentials(node) if isinstance(name, BlobRef) else self.is_encrypted
+        if credentials == ANONYMOUS or may_see:
             return credentials
-        if (login := await self.own_login(registry)) is None:
-            return ANONYMOUS
-        return ClientCredentials(login.authorization) if login.authorization else credentials
+        self._warn_once()
+        return None
 
-    def for_node(self, credentials: Credentials, node: Address) -> Credentials:
-        """The credentials to send to ``node``."""
-        if self.may_see_credentials(node):
-            return forwarded_credentials(authorization_of(credentials))
-        self._warn_once(credentials)
-        return ANONYMOUS
+    async def credentials_for_blob(
+        self, node: Address, blob: BlobRef, credentials: Credentials
+    ) -> Credentials | None:
+        """As `credentials_for`, but a blob that may be public is asked for anonymously.
 
-    def would_hide(self, credentials: Credentials, node: Address) -> bool:
-        """Whether there are credentials that are not sent to ``node``."""
-        return credentials != ANONYMOUS and self.for_node(credentials, node) == ANONYMOUS
+        None if ``node`` must not learn the blob's name. For an anonymous client, a seeder of
+        ``--seeder`` is asked in the place of the origin.
+        """
+        if not self.may_see_name(node, blob):
+            return None
+        forwarded = await self.credentials_for(node, blob, credentials)
+        if self.may_see_credentials(node) or (forwarded == ANONYMOUS and node in self.named):
+            return forwarded or ANONYMOUS
+        return ANONYMOUS if await self.is_public(blob, forwarded or credentials) else None
 
-    def _warn_once(self, credentials: Credentials) -> None:
-        if credentials != ANONYMOUS and not self._has_warned:
+    async def is_anonymous(self, registry: str, credentials: Credentials) -> bool:
+        """Whether the origin would see no credentials at all."""
+        if credentials == NODE_CREDENTIALS:
+            return await self.own_login(registry) is None
+        return credentials == ANONYMOUS
+
+    def _warn_once(self) -> None:
+        if not self._has_warned:
             self._has_warned = True
             log.warning(
                 "credentials stay on this node, because traffic between nodes is not encrypted: "

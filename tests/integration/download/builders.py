@@ -37,7 +37,7 @@ from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.reader import BlobReader
 from eagle_node.download.seeders import Peers, Torrents
 from eagle_node.peer.client import SeederClient
-from eagle_node.peer.liveness import Liveness
+from eagle_node.peer.health import PeerHealth
 from eagle_node.peer.protocol import FetchCall
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.sender import Sender
@@ -506,7 +506,7 @@ class LocalNode:
         return Peers(
             own_node=self.own,
             client=await enter(
-                SeederClient(self.own.node_id, trust=options.trust, liveness=Liveness(silence_s=30))
+                SeederClient(self.own.node_id, trust=options.trust, health=PeerHealth(silence_s=30))
             ),
             receiver=await enter(
                 Receiver(self.traffic, self.identity, timeout_s=options.timeout_s)

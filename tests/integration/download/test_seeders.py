@@ -150,7 +150,7 @@ async def test_a_seeder_that_says_that_it_is_late_is_waited_for(nodes: Nodes) ->
 
     async def answer_late(call: FetchCall, caller: Caller) -> Replies:
         for _ in range(20):
-            yield Heartbeat(is_late=True)
+            yield Heartbeat(is_overloaded=True)
             await asyncio.sleep(HASTY_S / 4)
         async for reply in seeder.roots.fetch(call, caller):
             yield reply

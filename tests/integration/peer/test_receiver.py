@@ -12,8 +12,9 @@ from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unreachable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
+from eagle_node.peer.health import Missing, Stalled
 from eagle_node.peer.protocol import Frame, TransferRequest
-from eagle_node.peer.receiver import DamagedPiece, Disconnected, Missing
+from eagle_node.peer.receiver import DamagedPiece, Disconnected
 from tests.integration.peer.builders import Peers
 from tests.support.scripted_sender import Script, frame, scripted_sender
 from tests.support.waiting import until
@@ -105,10 +106,10 @@ async def test_the_reason_of_a_refusal_cannot_control_a_terminal(peers: Peers) -
 @pytest.mark.parametrize(
     ("script", "error", "why"),
     [
-        pytest.param(repeating(b"", b"", 3600), Unavailable, "sent nothing", id="silent"),
+        pytest.param(repeating(b"", b"", 3600), Stalled, "sent nothing", id="silent"),
         pytest.param(
             repeating(HASHES + frame(Frame.DATA, length=len(DATA)), b"0", 0.05),
-            Unavailable,
+            Stalled,
             "sent only",
             id="trickle",
         ),

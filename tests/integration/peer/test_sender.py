@@ -20,8 +20,9 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import digest_of
 from eagle_node.common.wire import Versions
+from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
-from eagle_node.peer.receiver import DamagedPiece, Missing, TransferTerms
+from eagle_node.peer.receiver import DamagedPiece, TransferTerms
 from eagle_node.security.cluster_key import KeyRing, new_key
 from tests.integration.peer.builders import Peer, Peers, root_for
 from tests.support.listener import open_stream

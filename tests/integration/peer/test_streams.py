@@ -14,8 +14,9 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet, background
 from eagle_node.common.values import Origin, digest_of
+from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest
-from eagle_node.peer.receiver import DamagedPiece, Disconnected, Missing, NeedsRoots
+from eagle_node.peer.receiver import DamagedPiece, Disconnected, NeedsRoots
 from eagle_node.peer.records import TAG_SIZE
 from tests.integration.peer.builders import Peer, Peers
 from tests.support.scripted_sender import frame, scripted_sender

@@ -17,8 +17,8 @@ from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, U
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
 from eagle_node.common.wire import SPOKEN
-from eagle_node.peer.client import AVOID_S, SeederClient
-from eagle_node.peer.liveness import Liveness
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.health import BACK_OFF_S, PeerHealth
 from eagle_node.peer.protocol import (
     EXPIRED_S,
     MAX_PREFETCHED,
@@ -66,7 +66,7 @@ HEADER = Header(
 
 @pytest.fixture
 async def client() -> AsyncIterator[SeederClient]:
-    async with SeederClient("caller", liveness=Liveness(silence_s=3600)) as client:
+    async with SeederClient("caller", health=PeerHealth(silence_s=3600)) as client:
         yield client
 
 
@@ -227,7 +227,7 @@ async def test_a_caller_that_leaves_is_no_error_in_the_log(
 async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
     async with (
         sending([encode_reply(FIRST)], hangs=True) as at,
-        SeederClient(liveness=Liveness(silence_s=0.5)) as client,
+        SeederClient(health=PeerHealth(silence_s=0.5)) as client,
     ):
         with pytest.raises(Unreachable, match=f"{at} does not answer"):
             await fetch_all(client, at)
@@ -235,18 +235,18 @@ async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
 
 async def test_a_silent_seeder_is_waited_for_while_the_gossip_has_it_as_alive() -> None:
     """Its first heartbeat comes after a second."""
-    liveness = Liveness(lambda _: True, silence_s=0.5)
+    health = PeerHealth(lambda _: True, silence_s=0.5)
     async with (
         serving(Seeder(hangs=True)) as at,
-        SeederClient(liveness=liveness) as client,
+        SeederClient(health=health) as client,
         aclosing(client.stream(at, FETCH, RIGHT)) as replies,
     ):
         assert isinstance(await anext(replies), Heartbeat)
 
 
 async def test_a_connection_to_a_living_seeder_is_not_silent_for_ever() -> None:
-    liveness = Liveness(lambda _: True, silence_s=0.1)
-    async with sending([], hangs=True) as at, SeederClient(liveness=liveness) as client:
+    health = PeerHealth(lambda _: True, silence_s=0.1)
+    async with sending([], hangs=True) as at, SeederClient(health=health) as client:
         with pytest.raises(Unreachable):
             await fetch_all(client, at)
 
@@ -269,10 +269,9 @@ async def test_a_broken_reply_ends_the_call(
 
 
 async def test_a_reply_that_trickles_has_a_deadline() -> None:
-    seconds = itertools.count()
-    client = SeederClient(clock=lambda: next(seconds))
+    client = SeederClient(health=PeerHealth(silence_s=0.1))
     async with sending(itertools.repeat(b" ")) as at, client:
-        with pytest.raises(Unavailable, match="for one reply"):
+        with pytest.raises(Unreachable, match="does not answer"):
             await fetch_all(client, at)
 
 
@@ -295,20 +294,20 @@ async def test_a_redirect_is_not_followed(client: SeederClient) -> None:
 async def test_a_frozen_seeder_is_unreachable_and_comes_last() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         frozen = Address(*listener.getsockname())
-        async with SeederClient(liveness=Liveness(silence_s=0.2)) as client:
+        async with SeederClient(health=PeerHealth(silence_s=0.2)) as client:
             with pytest.raises(Unreachable):
                 await client.manifest(frozen, QUERY)
-            assert client.live_first([frozen, OTHER]) == [OTHER, frozen]
+            assert client.health.live_first([frozen, OTHER]) == [OTHER, frozen]
 
 
 async def test_a_dead_seeder_comes_last_for_some_seconds() -> None:
     now = 0.0
-    async with SeederClient(clock=lambda: now) as client:
+    async with SeederClient(health=PeerHealth(clock=lambda: now)) as client:
         with pytest.raises(Unreachable):
             await fetch_all(client, NOBODY)
-        assert client.live_first([NOBODY, OTHER]) == [OTHER, NOBODY]
-        now = AVOID_S
-        assert client.live_first([NOBODY, OTHER]) == [NOBODY, OTHER]
+        assert client.health.live_first([NOBODY, OTHER]) == [OTHER, NOBODY]
+        now = BACK_OFF_S
+        assert client.health.live_first([NOBODY, OTHER]) == [NOBODY, OTHER]
 
 
 @pytest.mark.parametrize("failed_calls", [0, 3])
@@ -323,4 +322,4 @@ async def test_a_seeder_is_unreachable_only_until_its_restart(
             await fetch_all(client, at)
     async with serving(Seeder(FIRST), port=at.port):
         assert await fetch_all(client, at) == [FIRST]
-        assert client.live_first([at, OTHER]) == [at, OTHER]
+        assert client.health.live_first([at, OTHER]) == [at, OTHER]

@@ -20,8 +20,8 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
-from eagle_node.peer.refusals import Refusals
 from eagle_node.peer.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
+from eagle_node.peer.seeder_calls import Refusals, SeederCalls
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
@@ -93,7 +93,6 @@ class Seeders(list[Gateway]):
     """The client of the gateways at `SEEDERS`."""
 
     trust = Trust.CONFIGURED
-    refusals: Refusals
 
     async def check_blob(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> Any:
         return await self[SEEDERS.index(seeder)].check_blob(blob, credentials)
@@ -124,21 +123,20 @@ class Node:
         self.direct = Gateway(direct, login)
         self.gateways = Seeders(map(Gateway, (*answers, *[ALLOWED] * 3)[:3]))
         self.now, self.metrics = 7.0, Metrics()
-        self.gateways.refusals = Refusals(lambda: self.now)
         self.keys: list[str] = []
         trust = {"is_encrypted": False, "named": SEEDERS, "is_public": all_are_public, **trust}
         self.trust = CredentialForwarding(
             own_login=self.direct.own_login, is_own=lambda at: SEEDERS.index(at) == own, **trust
         )
+        self.calls = SeederCalls(self.trust, Refusals(lambda: self.now), self.metrics)
         self.registry = RegistryViaSeeder(
             cast(RegistryClient, self.direct),
             cast(Upstreams, self.direct),
             cast(SeederClient, self.gateways),
             self.gateways[own or 0],
             order=self._order,
-            forwarding=self.trust,
+            calls=self.calls,
             tags=tags,
-            metrics=self.metrics,
             clock=lambda: self.now,
         )
 
@@ -168,7 +166,7 @@ class Node:
         self, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
     ) -> object:
         client = cast(SeederClient, self.gateways)
-        files = FilesViaSeeder(self.direct, client, self._order, self.trust)
+        files = FilesViaSeeder(self.direct, client, self._order, self.calls)
         try:
             return [reply async for reply in files.resolve(file, credentials)][-1]
         except EagleError as error:
@@ -239,7 +237,7 @@ async def test_a_seeder_is_told_only_if_the_registry_has_since_served_another_no
 ) -> None:
     node = Node(DOWN, second, direct=DOWN)
     await node.check()
-    assert node.gateways.refusals.take_reports(SEEDERS[0]) == reports
+    assert node.calls.refusals.take_reports(SEEDERS[0]) == reports
 
 
 @pytest.mark.parametrize(
@@ -337,7 +335,10 @@ async def test_client_credentials_and_signed_urls_need_a_cluster_key_and_the_log
     node = Node(login=login, is_encrypted=is_encrypted, named=())
     await node.resolve(credentials, file)
     assert node.asked == ("1" if is_forwarded else "d")
-    assert node.gateways[0].asked + node.direct.asked == [credentials]
+    is_anonymous = is_forwarded and credentials == NODE_CREDENTIALS
+    assert node.gateways[0].asked + node.direct.asked == [
+        ANONYMOUS if is_anonymous else credentials
+    ]
 
 
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:

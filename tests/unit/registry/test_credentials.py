@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
+from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     HELPER_TTL_S,
@@ -31,6 +32,7 @@ from eagle_node.registry.credentials import (
     parse_helper_reply,
 )
 from eagle_node.registry.files import FileRef
+from eagle_node.registry.names import BlobRef, Repository
 from tests.support.origin import all_are_public
 
 Install = Callable[[str], None]
@@ -269,6 +271,7 @@ def test_problems_with_the_file_are_logged_at_the_start_and_a_missing_one_once(
 
 HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
 OWN = basic("node", "own")
+BLOB = BlobRef(Repository("r.test", "team/app"), digest_of(b""))
 
 
 def trust_of(own: RegistryLogin | None = None, *, encrypted: bool = False) -> CredentialForwarding:
@@ -294,9 +297,8 @@ async def test_credentials_are_forwarded_over_protected_connections(
         (OWN, ClientCredentials("Bearer x"), ClientCredentials("Bearer x")),
     ):
         ours = trust_of(own, encrypted=encrypted)
-        reader = await ours.forwardable("r.test", shown)
-        assert ours.for_node(reader, node) == expected
-        assert not ours.would_hide(reader, node)
+        assert await ours.credentials_for(node, BLOB, shown) == expected
+        assert await ours.credentials_for_blob(node, BLOB, shown) == expected
 
 
 async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_once(
@@ -304,13 +306,12 @@ async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_on
 ) -> None:
     nobody = trust_of()
     for nothing in (NODE_CREDENTIALS, ANONYMOUS):
-        assert not nobody.would_hide(await nobody.forwardable("r.test", nothing), THERE)
+        assert await nobody.credentials_for(THERE, BLOB, nothing) == ANONYMOUS
     assert not caplog.records
     ours = trust_of(OWN)
     for shown in (NODE_CREDENTIALS, ClientCredentials("Basic x"), ClientCredentials("Bearer x")):
-        reader = await ours.forwardable("r.test", shown)
-        assert ours.for_node(reader, THERE) == ANONYMOUS
-        assert ours.would_hide(reader, THERE)
+        assert await ours.credentials_for(THERE, BLOB.repository, shown) is None
+        assert await ours.credentials_for_blob(THERE, BLOB, shown) == ANONYMOUS
     (reported,) = caplog.records
     assert "with a cluster key" in reported.getMessage()
 
@@ -327,9 +328,8 @@ def test_a_signed_url_is_a_credential() -> None:
 async def test_an_identity_token_goes_to_no_other_node() -> None:
     for encrypted in (True, False):
         ours = trust_of(RegistryLogin(identity_token="refresh"), encrypted=encrypted)
-        reader = await ours.forwardable("r.test", NODE_CREDENTIALS)
-        assert ours.for_node(reader, HERE) == ANONYMOUS
-        assert ours.would_hide(reader, HERE)
+        assert await ours.credentials_for(HERE, BLOB, NODE_CREDENTIALS) is None
+        assert await ours.credentials_for_blob(HERE, BLOB, NODE_CREDENTIALS) == ANONYMOUS
 
 
 def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() -> None:
