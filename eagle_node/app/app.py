@@ -42,6 +42,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import find_holders
+from eagle_node.hub.files import FileSender, Mismatches
 from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.lag import LagReporter
 from eagle_node.peer.paths import answer_check
@@ -53,7 +54,6 @@ from eagle_node.preheat.keeper import Keeper
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
-from eagle_node.proxy.hub_files import FileSender, Mismatches
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls

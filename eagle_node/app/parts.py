@@ -33,10 +33,11 @@ from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.models import Models
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.seeders import Peers
+from eagle_node.hub.documents import HubDocuments
+from eagle_node.hub.models import Models
 from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import PeerHealth
@@ -48,7 +49,6 @@ from eagle_node.registry.authorization import AuthorizationCache, AuthorizationS
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, CredentialForwarding, Credentials
 from eagle_node.registry.files import FileStore
-from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.registry.names import BlobRef
 from eagle_node.security.certificates import NodeIdentity

@@ -24,10 +24,10 @@ from eagle_node.common.files import read_findings
 from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.wire import IncompatibleNodes
+from eagle_node.hub.names import is_model
 from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.health import remedy_for
-from eagle_node.registry.hub import is_model
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.trust import Trust
 

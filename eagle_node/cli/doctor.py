@@ -45,8 +45,8 @@ from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import RegistryConfig, Role
+from eagle_node.hub.names import MIRROR_PATH
 from eagle_node.registry.endpoints import RegistryEndpoint
-from eagle_node.registry.hub import MIRROR_PATH
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes import ports
 from eagle_node.runtimes.check import check

@@ -21,8 +21,8 @@ from eagle_node.cli.download_image import (
 )
 from eagle_node.common.errors import EagleError
 from eagle_node.common.values import Digest
+from eagle_node.hub.names import MIRROR_PATH, HubFile, HubReference, parse_revision, parse_tree
 from eagle_node.registry.endpoints import next_link
-from eagle_node.registry.hub import MIRROR_PATH, HubFile, HubReference, parse_revision, parse_tree
 
 
 def hub_token(environment: Mapping[str, str] = os.environ) -> str:

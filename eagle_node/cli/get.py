@@ -28,7 +28,7 @@ from eagle_node.common.errors import BadDigest, EagleError, Unavailable, UsageEr
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
-from eagle_node.registry.hub import HubReference, is_model, model_digest, parse_model
+from eagle_node.hub.names import HubReference, is_model, model_digest, parse_model
 from eagle_node.registry.images import parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName, ImageReference
 

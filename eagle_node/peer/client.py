@@ -51,7 +51,7 @@ from eagle_node.peer.protocol import (
 from eagle_node.peer.seeder_calls import CallLimit, Refusals, Slot
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
-from eagle_node.registry.hub import HubQuery
+from eagle_node.hub.names import HubQuery
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings

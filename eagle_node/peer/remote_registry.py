@@ -25,6 +25,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, background, monotonic
 from eagle_node.common.values import BoundedDict, digest_of
+from eagle_node.hub.names import HubQuery, repository_of_file
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat, ResolveCall, Resolved
@@ -36,7 +37,6 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.files import FileDigest, FileRef
-from eagle_node.registry.hub import HubQuery, repository_of_file
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest

@@ -24,7 +24,8 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import KeepEntry
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.models import HubClient, Models
+from eagle_node.hub.models import HubClient, Models
+from eagle_node.hub.names import HubReference, is_model, parse_model
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -32,7 +33,6 @@ from eagle_node.registry.credentials import (
     Credentials,
     credentials_in,
 )
-from eagle_node.registry.hub import HubReference, is_model, parse_model
 from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,

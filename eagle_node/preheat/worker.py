@@ -11,15 +11,15 @@ from msgspec import Struct, field
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
-from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
-from eagle_node.registry.files import FileRef, GitBlob
-from eagle_node.registry.hub import (
+from eagle_node.hub.names import (
     HubReference,
     hub_blob,
     is_model,
     parse_model,
     repository_of_file,
 )
+from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
+from eagle_node.registry.files import FileRef, GitBlob
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import (
     BadName,

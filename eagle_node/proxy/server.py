@@ -40,7 +40,9 @@ from eagle_node.common.tracing import (
 )
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
-from eagle_node.proxy import files, hub
+from eagle_node.hub import mirror as hub
+from eagle_node.hub.files import FileSender
+from eagle_node.proxy import files
 from eagle_node.proxy.blobs import (
     API_VERSION,
     BlobHandler,
@@ -52,7 +54,6 @@ from eagle_node.proxy.blobs import (
 )
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import UrlRules, requested_url
-from eagle_node.proxy.hub_files import FileSender
 from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint

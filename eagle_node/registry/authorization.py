@@ -34,6 +34,7 @@ from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
+from eagle_node.hub.names import HubQuery, repository_path_of_file
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -41,7 +42,6 @@ from eagle_node.registry.credentials import (
     Credentials,
     identity_of,
 )
-from eagle_node.registry.hub import HubQuery, repository_path_of_file
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 

@@ -38,8 +38,8 @@ from eagle_node.common.net import Address, error_text, is_host_local, is_of_this
 from eagle_node.common.text import register_secret
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import NO_PROXY, RegistryConfig
+from eagle_node.hub.names import Hub
 from eagle_node.registry.credentials import basic
-from eagle_node.registry.hub import Hub
 from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, check_path, parse_registry
 
 log = logging.getLogger(__name__)

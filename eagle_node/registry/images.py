@@ -20,10 +20,10 @@ from msgspec import Struct
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
+from eagle_node.hub.names import MAIN, is_commit, is_model, parse_model
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.hub import MAIN, is_commit, is_model, parse_model
 from eagle_node.registry.names import (
     DOCKER_HUB,
     BadName,

@@ -36,8 +36,9 @@ from eagle_node.common.files import is_directory
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, Origin
 from eagle_node.config.config import Config
+from eagle_node.hub.names import Hub, HubReference, HubRepository, is_commit, is_repository_name
+from eagle_node.hub.upstream import hub_origin
 from eagle_node.registry.endpoints import hub_of
-from eagle_node.registry.hub import Hub, HubReference, HubRepository, is_commit, is_repository_name
 from eagle_node.registry.images import manifest_content
 from eagle_node.runtimes.containerd_store import ContainerdStore
 from eagle_node.runtimes.external_files import (
@@ -48,7 +49,6 @@ from eagle_node.runtimes.external_files import (
     reading_store,
     why_unusable,
 )
-from eagle_node.upstream.hub import hub_origin
 
 T = TypeVar("T")
 _REPOSITORY = re.compile(r"(models|datasets|spaces)--(.+)")

@@ -31,13 +31,13 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
 from eagle_node.common.values import Digest, Origin
 from eagle_node.download.resuming_stream import ResumingStream
+from eagle_node.hub.documents import HubDocuments
+from eagle_node.hub.names import HubQuery
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
-from eagle_node.registry.hub import HubQuery
-from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.images import ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository

@@ -28,6 +28,7 @@ from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import MAX_HOLDERS, find_holders
+from eagle_node.hub.names import HubQuery
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     MAX_BODY,
@@ -54,7 +55,6 @@ from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.peer.server import Caller, CallServer, Replies
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
-from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.client import TrackerClient

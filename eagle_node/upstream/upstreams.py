@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from eagle_node.common.values import Origin
+from eagle_node.hub.names import HubQuery
+from eagle_node.hub.upstream import HubUpstream
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.hub import HubQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.upstream.hub import HubUpstream
 from eagle_node.upstream.interface import ByteSource, Name, Upstream
 from eagle_node.upstream.oci import OciUpstream
 from eagle_node.upstream.web import WebUpstream

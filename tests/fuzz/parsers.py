@@ -43,6 +43,7 @@ from eagle_node.common.ranges import ByteRange, TooManyRanges, Unsatisfiable, re
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.common.wire import VERSIONS_HEADER, versions_in
+from eagle_node.hub import names as hub
 from eagle_node.peer import protocol
 from eagle_node.peer.records import SECRET_SIZE, BadFrame, FrameCodec, RecordCipher
 from eagle_node.peer.server import Caller
@@ -50,7 +51,7 @@ from eagle_node.preheat import webhooks
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.proxy.files import HEADER, parse_url
 from eagle_node.proxy.tls_intercept import parse_head
-from eagle_node.registry import hub, images, names, responses
+from eagle_node.registry import images, names, responses
 from eagle_node.registry.authenticator import parse_challenge, parse_token
 from eagle_node.registry.credentials import ANONYMOUS, parse_docker_config, parse_helper_reply
 from eagle_node.registry.endpoints import with_mirror_links

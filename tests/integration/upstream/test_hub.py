@@ -7,10 +7,10 @@ from functools import partial
 from eagle_node.common.values import digest_of
 from eagle_node.config.values import RegistryConfig
 from eagle_node.download.resuming_stream import ResumingStream
+from eagle_node.hub.upstream import HubUpstream
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.responses import RequestedRange
-from eagle_node.upstream.hub import HubUpstream
 from tests.integration.registry.builders import CONTENT, client_for
 from tests.support.hub import running_hub
 from tests.support.origin import NAME

@@ -21,11 +21,12 @@ from eagle_node.common.errors import EagleError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
-from eagle_node.download.models import Models
+from eagle_node.hub.documents import HubDocuments
+from eagle_node.hub.files import FileSender, Mismatches
+from eagle_node.hub.models import Models
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
-from eagle_node.proxy.hub_files import FileSender, Mismatches
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
@@ -33,7 +34,6 @@ from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
-from eagle_node.registry.hub_documents import HubDocuments
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
 from tests.integration.download.builders import LocalNode, local_nodes
 from tests.integration.registry.builders import at, client_for

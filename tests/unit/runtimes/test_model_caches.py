@@ -8,9 +8,9 @@ from pathlib import Path
 
 from eagle_node.common.values import digest_hex, digest_of
 from eagle_node.config.config import Config
+from eagle_node.hub.upstream import hub_origin
 from eagle_node.runtimes.external_files import Listing
 from eagle_node.runtimes.model_caches import configured_stores
-from eagle_node.upstream.hub import hub_origin
 from tests.support import write
 
 DIGEST = digest_of(b"weights")

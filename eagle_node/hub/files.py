@@ -27,12 +27,12 @@ from eagle_node.common.threads import start_thread
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.models import ModelFile, Models
 from eagle_node.download.reader import BlobReader
+from eagle_node.hub.models import ModelFile, Models
+from eagle_node.hub.names import HubReference, repository_of_file
 from eagle_node.proxy.blobs import break_off, origin_to_ask
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.files import FileStore
-from eagle_node.registry.hub import HubReference, repository_of_file
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef
 

@@ -18,21 +18,21 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import EagleError, Unverifiable
-from eagle_node.download.models import EntryNotFound, HubClient, ModelFile, Snapshot
-from eagle_node.proxy import xet
-from eagle_node.proxy.blobs import client_location, head_response
-from eagle_node.proxy.hub_files import FileSender
-from eagle_node.proxy.reverse_proxy import ReverseProxy
-from eagle_node.proxy.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
-from eagle_node.registry.credentials import forwarded_credentials
-from eagle_node.registry.endpoints import with_hub_links
-from eagle_node.registry.hub import (
+from eagle_node.hub import xet
+from eagle_node.hub.files import FileSender
+from eagle_node.hub.models import EntryNotFound, HubClient, ModelFile, Snapshot
+from eagle_node.hub.names import (
     MIRROR_PATH,
     ApiRoute,
     FileRoute,
     parse_hub_route,
     repository_of_call,
 )
+from eagle_node.hub.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
+from eagle_node.proxy.blobs import client_location, head_response
+from eagle_node.proxy.reverse_proxy import ReverseProxy
+from eagle_node.registry.credentials import forwarded_credentials
+from eagle_node.registry.endpoints import with_hub_links
 from eagle_node.registry.names import READ_METHODS, BadName, oci_error
 
 log = logging.getLogger(__name__)

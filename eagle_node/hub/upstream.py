@@ -15,11 +15,7 @@ from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavail
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import printable
 from eagle_node.common.values import Origin, digest_of
-from eagle_node.registry.client import RegistryClient, Resource
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.endpoints import next_link, same_origin
-from eagle_node.registry.files import FileRef, FileState
-from eagle_node.registry.hub import (
+from eagle_node.hub.names import (
     ANY_DIGEST,
     HubFile,
     HubQuery,
@@ -28,6 +24,10 @@ from eagle_node.registry.hub import (
     repository_of_file,
     without_commit,
 )
+from eagle_node.registry.client import RegistryClient, Resource
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.endpoints import next_link, same_origin
+from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import (
     MAX_MANIFEST,

@@ -15,9 +15,9 @@ from eagle_node.common.budget import DocumentCache, current_budget
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import digest_of
+from eagle_node.hub.names import HubQuery, parse_revision, parse_tree
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.hub import HubQuery, parse_revision, parse_tree
 from eagle_node.registry.manifests import ManifestStore, TagResponse
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest

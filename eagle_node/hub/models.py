@@ -21,12 +21,8 @@ from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.values import BoundedDict, Digest, digest_of
-from eagle_node.peer.remote_registry import FileResolverApi
-from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.files import FileDigest, FileRef, FileStore
-from eagle_node.registry.hub import (
+from eagle_node.hub.documents import STALE_AFTER_S, HubDocuments
+from eagle_node.hub.names import (
     ANY_DIGEST,
     MAX_FILES,
     HubFile,
@@ -37,10 +33,14 @@ from eagle_node.registry.hub import (
     parse_revision,
     parse_tree,
 )
-from eagle_node.registry.hub_documents import STALE_AFTER_S, HubDocuments
+from eagle_node.hub.upstream import HubUpstream
+from eagle_node.peer.remote_registry import FileResolverApi
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission
-from eagle_node.upstream.hub import HubUpstream
 
 log = logging.getLogger(__name__)
 _MAX_TREES = 8

@@ -8,8 +8,7 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.registry.endpoints import next_link, with_hub_links
-from eagle_node.registry.hub import (
+from eagle_node.hub.names import (
     ApiRoute,
     FileRoute,
     parse_hub_route,
@@ -18,6 +17,7 @@ from eagle_node.registry.hub import (
     repository_of_file,
     without_commit,
 )
+from eagle_node.registry.endpoints import next_link, with_hub_links
 from eagle_node.registry.images import split_image
 from eagle_node.registry.names import BadName
 
