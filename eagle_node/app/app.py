@@ -43,6 +43,7 @@ from eagle_node.config.values import Role
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import find_holders
 from eagle_node.hub.files import FileSender, Mismatches
+from eagle_node.hub.mirror import HubMirror
 from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.lag import LagReporter
 from eagle_node.peer.paths import answer_check
@@ -57,6 +58,7 @@ from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls
+from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import Credentials
@@ -334,6 +336,7 @@ async def start_proxy(
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)
+    model_files = FileSender(parts.models, parts.manager, mismatches, pulls, on_file)
     await parts.open(
         Proxy(
             parts.config,
@@ -343,7 +346,7 @@ async def start_proxy(
             ),
             manifests=ManifestHandler(manifests, logins, parts.metrics, pulls, on_manifest),
             resolver=ResolveHandler(parts.files_via_seeder, parts.files),
-            model_files=FileSender(parts.models, parts.manager, mismatches, pulls, on_file),
+            hub=HubMirror(model_files, ReverseProxy(parts.registry, parts.metrics)),
             registry_client=parts.registry,
             targets=parts.targets,
             tracer=parts.tracer,

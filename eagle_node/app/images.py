@@ -23,8 +23,8 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
-from eagle_node.hub.names import HubReference, model_digest, repository_of_file
-from eagle_node.registry.images import BlobDescriptor, ManifestContent, full_name
+from eagle_node.hub.names import HubReference, full_name, model_digest, repository_of_file
+from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BadName, BlobRef, Repository
 
 MAX_BLOBS = 16384

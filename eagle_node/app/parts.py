@@ -36,8 +36,9 @@ from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.seeders import Peers
-from eagle_node.hub.documents import HubDocuments
 from eagle_node.hub.models import Models
+from eagle_node.hub.names import hubs_of
+from eagle_node.hub.upstream import HubUpstream
 from eagle_node.peer.bandwidth_probe import BandwidthProbe
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import PeerHealth
@@ -45,7 +46,7 @@ from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.seeder_calls import SeederCalls
 from eagle_node.peer.traffic import Limits, PeerTraffic
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, CredentialForwarding, Credentials
 from eagle_node.registry.files import FileStore
@@ -149,8 +150,10 @@ class Parts:
         self.registry = await self.open(
             RegistryClient(config, self.metrics, self.traffic.download, self.targets)
         )
-        self.upstreams = Upstreams(self.registry)
-        permissions = AuthorizationStore(config.data_dir, config.stale_if_error)
+        self.upstreams = Upstreams(self.registry, HubUpstream(self.registry))
+        permissions = AuthorizationStore(
+            config.data_dir, config.stale_if_error, repository_of=self.upstreams.repository_of
+        )
         self._permissions = await self.open(permissions)
         max_bytes = manifest_bytes(config.cache_size)
         self.manifests = ManifestStore(config.data_dir / "manifests.sqlite", max_bytes=max_bytes)
@@ -189,9 +192,7 @@ class Parts:
             calls=self._calls,
             tags=config.tag_ttl > 0,
         )
-        self.authorizations = AuthorizationCache(
-            via_seeder, config, self._permissions, self.metrics
-        )
+        self.authorizations = self._new_authorizations(via_seeder, self.metrics)
         self.tracker = await self.open(
             TrackerClient(
                 self.own.trackers(),
@@ -243,9 +244,15 @@ class Parts:
         self.files_via_seeder = FilesViaSeeder(
             self.file_resolver, self.seeder_client, self.seeders_for, self._calls
         )
-        self._documents = self._hub_documents(self.authorizations)
-        self.models = Models(
-            self.registry, self._documents, self.authorizations, self.files_via_seeder, self.files
+        self.models = await self.open(
+            Models(
+                hubs_of(config),
+                ManifestCache(self.authorizations, self.manifests),
+                self.authorizations,
+                self.files_via_seeder,
+                self.files,
+                tag_ttl_s=config.tag_ttl,
+            )
         )
 
     async def _follow_key_removals(self) -> None:
@@ -257,8 +264,7 @@ class Parts:
             self.cache.drop_partial_blobs,
             self.cache.revoke_verdicts,
             self.authorizations.forget_all,
-            self._documents.forget_recent,
-            self.gateway.documents.forget_recent,
+            self.models.forget,
             self.seeder_client.refusals.forget,
             self.registry.forget_sizes,
         ):
@@ -377,16 +383,27 @@ class Parts:
         return await self.open(open_tracing(self.config.otlp_endpoint, about))
 
     def _new_gateway(self) -> RegistryGateway:
-        for_others = AuthorizationCache(self.upstreams, self.config, self._permissions)
+        for_others = self._new_authorizations(self.upstreams)
         manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=self.config.tag_ttl)
-        documents = self._hub_documents(for_others)
         return RegistryGateway(
-            self.registry.endpoints, for_others, manifests, documents, self.images.record_manifest
+            self.registry.endpoints,
+            for_others,
+            manifests,
+            self.upstreams,
+            self.images.record_manifest,
         )
 
-    def _hub_documents(self, authorizations: AuthorizationCache) -> HubDocuments:
-        ttl_s = self.config.tag_ttl
-        return HubDocuments(self.registry, authorizations, self.manifests, tag_ttl_s=ttl_s)
+    def _new_authorizations(
+        self, source: RegistryApi, metrics: Metrics | None = None
+    ) -> AuthorizationCache:
+        return AuthorizationCache(
+            source,
+            self.config,
+            self._permissions,
+            metrics,
+            wait=self.registry.fresh_or_stale,
+            repository_of=self.upstreams.repository_of,
+        )
 
     async def _open_bittorrent(self) -> BitTorrent:
         try:

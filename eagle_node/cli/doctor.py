@@ -45,7 +45,7 @@ from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import RegistryConfig, Role
-from eagle_node.hub.names import MIRROR_PATH
+from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
 from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes import ports
@@ -224,14 +224,15 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
         is_node = is_here and url.scheme == own.scheme and url.port in [x.port for x in addresses]
     except ValueError:
         return [error("models", f"HF_ENDPOINT={endpoint[:200]!r} is not a URL", remedy)]
-    if is_node and url.path == own.path and url.port != own.port:
+    hubs = {mirror_path(name): hub.url for name, hub in hubs_of(config).items()}
+    if is_node and url.path in hubs and url.port != own.port:
         text = "while no node runs, any user can listen at HF_ENDPOINT, and read your token"
         return [warning("models", text, remedy)]
-    if is_node and url.path == own.path:
-        return [ok("models", f"HF_ENDPOINT leads through the node to {config.hub_url}")]
+    if is_node and url.path in hubs:
+        return [ok("models", f"HF_ENDPOINT leads through the node to {hubs[url.path]}")]
     if is_node:
         return [error("models", f"HF_ENDPOINT={endpoint} lacks the path {MIRROR_PATH}", remedy)]
-    if str(url) != config.hub_url:
+    if str(url) not in map(str, hubs.values()):
         remedy += "; if the old value is a hub of your own, give it to the node as --hub-url"
     return [warning("models", "HF_ENDPOINT is not this node: models come past it", remedy)]
 

@@ -21,7 +21,8 @@ from eagle_node.cli.download_image import (
 )
 from eagle_node.common.errors import EagleError
 from eagle_node.common.values import Digest
-from eagle_node.hub.names import MIRROR_PATH, HubFile, HubReference, parse_revision, parse_tree
+from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
+from eagle_node.hub.names import HubReference, mirror_path
 from eagle_node.registry.endpoints import next_link
 
 
@@ -73,7 +74,7 @@ class Model(Struct, frozen=True):
         await gather_or_cancel(map(download_file, self.files))
 
     def _source(self, file: HubFile) -> Source:
-        path = MIRROR_PATH + self.commit.file_path(file.path)
+        path = mirror_path(self.commit.repository.hub) + self.commit.file_path(file.path)
         return Source(
             path, {}, file.digest or Digest(f"sha1:{file.etag}"), file.size, file.git_blob
         )
@@ -93,10 +94,11 @@ async def resolve_model(
     fetcher: Fetcher, reference: HubReference, patterns: Sequence[str]
 ) -> Model:
     """The files that match, as `Tree.matching` says. Raises `EagleError`."""
-    body, _ = await fetcher.document(MIRROR_PATH + reference.revision_path)
+    mirror = mirror_path(reference.repository.hub)
+    body, _ = await fetcher.document(mirror + reference.revision_path)
     commit = HubReference(reference.repository, parse_revision(body).sha)
     files = []
-    page: str | None = MIRROR_PATH + commit.tree_path
+    page: str | None = mirror + commit.tree_path
     while page is not None:
         body, links = await fetcher.document(URL(page, encoded=True).raw_path_qs)
         tree = parse_tree(body)

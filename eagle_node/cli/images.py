@@ -17,8 +17,7 @@ from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.text import format_size
-from eagle_node.hub.names import is_model
-from eagle_node.registry.images import split_image
+from eagle_node.hub.names import is_model, split_image
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

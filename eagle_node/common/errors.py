@@ -119,6 +119,11 @@ class DatabaseFull(Unavailable):
     """A write to SQLite has failed, because its disk is full."""
 
 
+def is_outage(error: BaseException | None) -> bool:
+    """Whether an origin has failed or limits requests, so that a stale answer may be used."""
+    return isinstance(error, Unavailable) or (isinstance(error, Denied) and error.status == 429)
+
+
 class Level(enum.StrEnum):
     """Severity."""
 

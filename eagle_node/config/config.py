@@ -178,11 +178,12 @@ class Config:
     default_registry: str = option(
         values.REGISTRY_NAME, "Registry for requests that name none", default="docker.io"
     )
-    hub_url: str = option(
-        values.REGISTRY_URL,
-        "Hugging Face hub that the proxy mirrors at /hf; a [[registry]] table with its URL gives "
-        "it a CA or a proxy",
-        default=PUBLIC_HUB,
+    hub_url: tuple[values.HubUrl, ...] = option(
+        values.HUB_URL,
+        "Hugging Face hub that the proxy mirrors at /hf, or with a NAME at /hf/~NAME; repeatable; "
+        f"a [[registry]] table with its URL gives it a CA or a proxy (default: {PUBLIC_HUB})",
+        many=True,
+        example='["https://huggingface.co", "team=https://hub.example"]',
     )
     only_configured_registries: bool = option(
         values.SWITCH, "Refuse registries that are not configured with --registry", default="false"

@@ -22,6 +22,7 @@ from eagle_node.common.text import parse_size
 
 HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
+HUB_NAME = r"[a-z0-9][a-z0-9.-]{0,62}"
 NO_PROXY = "none"
 """The value that disables a proxy."""
 PEER_PORT = 14301
@@ -159,6 +160,14 @@ class RegistryConfig:
     """Proxy URL; ``none`` for no proxy, empty for the global setting."""
     plain_http_storage: bool = False
     """Whether it may redirect from HTTPS to storage at plain HTTP."""
+
+
+class HubUrl(Struct, frozen=True):
+    """A value of ``--hub-url``."""
+
+    url: str
+    name: str = ""
+    """Empty for the hub of clients that name none."""
 
 
 class KeepEntry(Struct, frozen=True, kw_only=True):
@@ -483,6 +492,12 @@ def _parse_registry(text: str) -> RegistryConfig:
     return RegistryConfig(name=parse_registry_name(name), url=parse_registry_url(url))
 
 
+def _parse_hub_url(text: str) -> HubUrl:
+    if named := re.fullmatch(rf"({HUB_NAME})=(.*)", text):
+        return HubUrl(parse_registry_url(named[2]), named[1])
+    return HubUrl(parse_registry_url(text))
+
+
 def _parse_keep(text: str) -> KeepEntry:
     if not re.fullmatch(r"[!-~]{1,512}", text):
         raise ValueError(
@@ -568,6 +583,7 @@ TRACKER_URL = ValueType("URL", _parse_tracker_url)
 OTLP_URL = ValueType("URL", _parse_otlp_url, unset="")
 REGISTRY_URL = ValueType("URL", parse_registry_url)
 REGISTRY_NAME = ValueType("NAME", parse_registry_name)
+HUB_URL = ValueType("[NAME=]URL", _parse_hub_url)
 REGISTRY = ValueType("NAME=URL", _parse_registry)
 KEEP = ValueType("IMAGE|MODEL", _parse_keep)
 BLOB_STORE_URL = ValueType("URL", _parse_blob_store_url, unset="")

@@ -11,7 +11,6 @@
 
 Beside that:
 
-``models``            from a hub's revision and path to a blob
 ``prefetcher``        fetches the layers of a manifest before they are asked for
 ``announcer``         tells the trackers what this node has
 ``own_node``          this node's address and roles; the current seeders and trackers

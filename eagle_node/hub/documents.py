@@ -1,159 +1,274 @@
-"""The cache of a hub's documents: revisions, trees and refs. The hub decides who may read them.
+"""Which requests to a hub are reads that nodes share, and what their answers say.
 
-A branch is shared like a tag, for ``--tag-ttl``. A document of a commit never changes. It is served
-from the store to every client that the hub has recently shown any document of that repository.
+A branch is shared like a tag, for ``--tag-ttl``. A document of a commit never changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from functools import partial
+import fnmatch
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Annotated, ClassVar, Self
 
-from msgspec.structs import replace
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
-from eagle_node.common.budget import DocumentCache, current_budget
-from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
-from eagle_node.common.tasks import Clock, SingleFlight, monotonic
-from eagle_node.common.values import digest_of
-from eagle_node.hub.names import HubQuery, parse_revision, parse_tree
-from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.manifests import ManifestStore, TagResponse
-from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, Manifest
+from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.layout import MAX_SIZE
+from eagle_node.common.values import Digest, digest_of
+from eagle_node.hub.names import (
+    ApiRoute,
+    FileRoute,
+    HubReference,
+    is_commit,
+    is_relative_path,
+    parse_hub_route,
+)
+from eagle_node.registry.documents import MAX_PATH, DocumentQuery, Page, Revocation
+from eagle_node.registry.files import GitBlob
+from eagle_node.registry.names import BadName, BlobRef, Repository, check_path
+from eagle_node.registry.responses import Manifest
 
 STALE_AFTER_S = 2.0
 """A stale answer replaces one that takes longer. Clients wait 10 s for three of them."""
-_MAX_RECENT = 256
-_TOO_LARGE_S = 600.0
-"""A document that is too large to be kept is not asked for again for so long."""
+_SHA256 = re.compile(r"[0-9a-f]{64}")
+_URL_TEXT = re.compile(r"[!-~]+")
+_PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=,-]+)*")
 _WITHIN_REPOSITORY = ("RevisionNotFound", "EntryNotFound")
 """Codes of a 404 that says nothing about the client's access."""
+_NO_ACCESS = ("RepoNotFound", "GatedRepo")
+_OF_COMMIT = ("revision", "tree", "treesize", "paths-info", "commits")
+"""The routes whose answers depend on nothing but the commit."""
+JOINED = ("", "refs", "revision", "tree")
+"""The routes that nodes also share as bare bodies, as release 0.2.0 does."""
+_Commit = Annotated[str, Meta(pattern=r"\A[0-9a-f]{40}\Z")]
+_Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 
 
-class HubDocuments:
-    """Asks the source of ``authorizations``. Equal concurrent queries share one request."""
+class HubQuery(DocumentQuery, frozen=True):
+    """A read of the API, or the HEAD of a file, whose answer is a `FileInfo`.
 
-    def __init__(
-        self,
-        client: RegistryClient,
-        authorizations: AuthorizationCache,
-        store: ManifestStore,
-        *,
-        tag_ttl_s: float,
-        clock: Clock = monotonic,
-    ) -> None:
-        self._client = client
-        self._authorizations = authorizations
-        self._store = store
-        self._tag_ttl_s = tag_ttl_s
-        self._clock = clock
-        self._recent = DocumentCache[HubQuery, tuple[float, Manifest | EagleError]](_MAX_RECENT)
-        """The last outcomes, and until when they are used."""
-        self._in_flight = SingleFlight[HubQuery, Manifest]("hub document")
+    One permission covers all bare documents of a repository. A page needs its own, because the
+    files of a gated repository do.
+    """
 
-    async def get(self, query: HubQuery) -> Manifest:
-        """The document. It is stale while the hub is down, late or limits requests.
+    stale_after_s: ClassVar[float] = STALE_AFTER_S
 
-        Raises `Denied`, `Unavailable`, or `Unverifiable` if it is too large.
-        """
-        if (found := self._get_recent(query)) is not None:
-            return found
-        fresh = self._in_flight.run(query, partial(self._fetch, query))
-        stale = partial(self._stale, query)
-        found = await self._client.fresh_or_stale(query.repository, fresh, stale, STALE_AFTER_S)
-        if found.stale:  # or each file of a download would wait for the hub again
-            self._put_recent(query, found, self._tag_ttl_s)
-        return found
-
-    def invalidate(self, query: HubQuery) -> None:
-        """Ask the hub itself again, after a client of this node has changed the repository."""
-        self._authorizations.source.repository_changed(query.repository)
-        self.forget_recent()
-
-    async def discard(self, query: HubQuery) -> None:
-        """Delete the documents of a repository, because the hub has contradicted one."""
-        await self._store.untag(query.repository)
-        self.invalidate(query)
-
-    def forget_recent(self) -> None:
-        """Drop the answers that are in memory."""
-        self._recent.clear()
-
-    async def _fetch(self, query: HubQuery) -> Manifest:
-        if (found := self._get_recent(query)) is not None:
-            return found  # an equal request has ended since the caller looked
-        if query.route.reference.is_commit:
-            permission = self._authorizations.get(_access(query), query.credentials)
-            if (found := await self._stored(query, permission)) is not None:
-                return found
-        found = await self._ask(query, self._authorizations.source.hub_document(query))
-        self._put_recent(query, found, self._tag_ttl_s - found.age_s)
-        return found
-
-    async def _ask(self, query: HubQuery, asking: Awaitable[Manifest]) -> Manifest:
+    @classmethod
+    def of(cls, query: DocumentQuery) -> Self | None:
+        """None unless ``query`` is a read that nodes share."""
+        if not (_PREFIX.fullmatch(query.prefix) and _URL_TEXT.fullmatch(query.path)):
+            return None
         try:
-            found = await asking
-            async with current_budget().documents.charged(query.registry, len(found.body)):
-                await self._save(query, found)
-        except Unverifiable as error:
-            self._put_recent(query, error, _TOO_LARGE_S)
-            raise
-        except (Denied, Unavailable) as error:
-            if isinstance(error, Denied) and error.status != 429:
-                self._put_recent(query, error.copy(), self._tag_ttl_s)
-                if error.code not in _WITHIN_REPOSITORY:
-                    self._authorizations.revoke(_access(query), query.credentials, error)
-                raise
-            if (stale := await self._stale(query)) is None:
-                raise
-            return replace(stale, rate_limited=isinstance(error, Denied))
-        return found
-
-    async def _save(self, query: HubQuery, found: Manifest) -> None:
-        """Raises `Unavailable` if it is malformed."""
-        route = query.route
-        paths = [query.path]
-        if query.path == route.reference.revision_path:
-            commit = parse_revision(found.body).sha
-            paths.append(replace(route.reference, revision=commit).revision_path)
-        if not found.stale:
-            self._authorizations.put_allowed(_access(query), query.credentials, age_s=found.age_s)
-        if route.what == "tree" and not parse_tree(found.body).is_complete:
-            return  # another client may get more
-        digest = digest_of(found.body)
-        await self._store.put(replace(found, digest=digest), query.registry)
-        for path in dict.fromkeys(paths):
-            await self._store.tag(query.repository, path, TagResponse(digest, "", frozenset()))
-
-    async def _stale(self, query: HubQuery) -> Manifest | None:
-        permission = await self._authorizations.get_stale(_access(query), query.credentials)
-        return await self._stored(query, permission)
-
-    async def _stored(self, query: HubQuery, permission: BlobPermission | None) -> Manifest | None:
-        if permission is None or not (
-            known := await self._store.tagged(query.repository, query.path)
-        ):
+            check_path(query.prefix + query.path)
+        except BadName:
             return None
-        found = await self._store.get(known[0].digest, query.registry)
-        return found and replace(found, age_s=permission.age_s, stale=permission.stale)
+        match parse_hub_route(query.path.partition("?")[0]):
+            case FileRoute():
+                is_read = query.is_page and not query.body and "?" not in query.path
+            case ApiRoute(what="paths-info"):
+                is_read = query.is_page and bool(query.body)
+            case ApiRoute(what=what) if what != "xet-read-token":
+                is_read = not query.body and (query.is_page or what in JOINED)
+            case _:
+                is_read = False
+        return cls(*astuple(query)) if is_read and len(query.path) <= MAX_PATH else None
 
-    def _get_recent(self, query: HubQuery) -> Manifest | None:
-        until, outcome = self._recent.get(query, (0.0, None))
-        if outcome is None or (left_s := until - self._clock()) <= 0:
-            return None
-        if isinstance(outcome, EagleError):
-            raise outcome.copy() if isinstance(outcome, Denied) else Unverifiable(str(outcome))
-        return replace(outcome, age_s=max(outcome.age_s, self._tag_ttl_s - left_s))
+    @property
+    def route(self) -> ApiRoute | FileRoute:
+        """What it asks for."""
+        route = parse_hub_route(self.path.partition("?")[0])
+        assert route is not None
+        return route
 
-    def _put_recent(self, query: HubQuery, outcome: Manifest | EagleError, ttl_s: float) -> None:
-        now = self._clock()
-        self._recent[query] = now + ttl_s, outcome
-        for expired in [key for key, (until, _) in self._recent.items() if until <= now]:
-            del self._recent[expired]
+    @property
+    def repository(self) -> Repository:
+        """See `DocumentQuery.repository`."""
+        name = self.prefix + self.route.reference.repository.api_path
+        return Repository(self.registry, name.lstrip("/"), self.named_by)
+
+    @property
+    def is_immutable(self) -> bool:
+        """Whether it is about a commit."""
+        route = self.route
+        is_of_commit = isinstance(route, FileRoute) or route.what in _OF_COMMIT
+        return is_of_commit and route.reference.is_commit
+
+    def permission(self, digest: Digest) -> BlobRef:
+        """It is in the repository of the files, so that a refusal of either covers both."""
+        name = f"{self.prefix}/{self.route.reference.repository.path}".removeprefix("/")
+        repository = Repository(self.registry, name, self.named_by)
+        return BlobRef(repository, digest if self.is_page else digest_of(b""), is_manifest=True)
+
+    async def references(self, found: Manifest) -> Sequence[str]:
+        """An answer that names the commit of a branch is that for the commit too."""
+        route = self.route
+        repository = route.reference.repository
+        if isinstance(route, FileRoute):
+            commit = parse_file_info((await Page.unpack(found)).body).commit
+            path = HubReference(repository, commit).file_path(route.path)
+        elif self.path == route.reference.revision_path:
+            body = (await Page.unpack(found)).body if self.is_page else found.body
+            path = HubReference(repository, parse_revision(body).sha).revision_path
+        elif route.what == "tree" and not self.is_page:
+            return [self.reference] if parse_tree(found.body).has_all_hashes else []
+        else:
+            return [self.reference]
+        return list({self.reference, msgspec.structs.replace(self, path=path).reference})
+
+    def revocation(self, denial: Denied) -> Revocation:
+        """A hub may refuse one route of its API to a client that may read the files."""
+        if denial.code in _WITHIN_REPOSITORY:
+            return "nothing"
+        route = self.route
+        is_basic = isinstance(route, FileRoute) or route.what in ("", "revision")
+        if is_basic or denial.status == 401 or denial.code in _NO_ACCESS:
+            return "repository"
+        return "document" if self.is_page else "nothing"
 
 
-def _access(query: HubQuery) -> BlobRef:
-    """The name under which the permission for all documents of a repository is cached."""
-    repository = Repository(query.registry, query.repository_path, query.named_by)
-    return BlobRef(repository, digest_of(b""), is_manifest=True)
+class HubFile(Struct, frozen=True, kw_only=True):
+    """A file at one commit."""
+
+    path: str
+    size: _Size
+    etag: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{40}|[0-9a-f]{64})\Z")]
+    """Its SHA-256 if it is in LFS, else git's SHA-1; in hex."""
+    xet_hash: str = ""
+
+    @property
+    def digest(self) -> Digest | None:
+        """None if only the content can tell."""
+        return None if is_commit(self.etag) else Digest(f"sha256:{self.etag}")
+
+    @property
+    def git_blob(self) -> GitBlob | None:
+        """None if it is in LFS."""
+        return GitBlob(self.etag, self.size) if is_commit(self.etag) else None
+
+
+def parse_etag(header: str) -> str | None:
+    """The `HubFile.etag` in a header; None if it has something else."""
+    etag = header.strip().removeprefix("W/").strip('"')
+    return etag if is_commit(etag) or _SHA256.fullmatch(etag) else None
+
+
+class FileInfo(Struct, frozen=True):
+    """What the HEAD of a file says."""
+
+    commit: _Commit
+    file: HubFile | None
+    """None if the commit has no such file."""
+
+
+def parse_file_info(body: bytes) -> FileInfo:
+    """Raises `Unavailable`."""
+    try:
+        return msgspec.json.decode(body, type=FileInfo)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Unavailable(f"the description of a file is malformed: {error}") from error
+
+
+class Revision(Struct, frozen=True):
+    """The parts of a ``revision`` document that a node reads."""
+
+    sha: _Commit
+    gated: object = None
+    siblings: msgspec.Raw = msgspec.Raw(b"")
+
+    @property
+    def file_count(self) -> int | None:
+        """None if the hub does not name the files."""
+        with suppress(msgspec.DecodeError, RecursionError):
+            return len(msgspec.json.decode(self.siblings, type=list[msgspec.Raw]))
+        return None
+
+
+def parse_revision(body: bytes) -> Revision:
+    """Raises `Unavailable`."""
+    try:
+        return msgspec.json.decode(body, type=Revision)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Unavailable(f"the hub's answer names no commit: {error}") from error
+
+
+class _Place(Struct):
+    type: str
+    path: str
+
+
+class _Lfs(Struct):
+    oid: str
+
+
+class _Content(Struct, rename="camel"):
+    size: _Size
+    oid: str = ""
+    lfs: _Lfs | None = None
+    xet_hash: str | None = None
+
+
+class Tree(Struct, frozen=True):
+    """The files of a commit."""
+
+    files: Mapping[str, HubFile | None]
+    """By path. None: the entry has no hash that a node knows, as for a client without access."""
+    entries: Mapping[str, bytes]
+    """The JSON of files and directories as the hub has listed them, by path."""
+    is_understood: bool
+    """Whether each entry has a path, and each directory its entries."""
+
+    @property
+    def has_all_hashes(self) -> bool:
+        """If not, another client may get more."""
+        return all(self.files.values())
+
+    def matching(self, patterns: Sequence[str]) -> list[str]:
+        """The paths that match one of ``patterns``, as in ``hf download --include``; else all."""
+        globs = [f"{each}*" if each.endswith("/") else each for each in patterns] or ["*"]
+        return [path for path in self.files if any(fnmatch.fnmatchcase(path, g) for g in globs)]
+
+
+def parse_tree(body: bytes) -> Tree:
+    """A recursive ``tree`` document. An odd entry costs only itself.
+
+    Raises `Unavailable` if the document is no list.
+    """
+    try:
+        listed = msgspec.json.decode(body, type=list[msgspec.Raw])
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Unavailable(f"the hub's list of files is malformed: {error}") from error
+    files = {}
+    entries = {}
+    directories = set()
+    for entry in listed:
+        if (place := _place_of(entry)) is None:
+            continue
+        entries[place.path] = bytes(entry)
+        if place.type == "directory":
+            directories.add(place.path)
+        elif place.type == "file":
+            files[place.path] = _file_of(place.path, entry)
+    parents = {path.rpartition("/")[0] for path in entries}
+    return Tree(files, entries, len(entries) == len(listed) and directories <= parents)
+
+
+def _place_of(entry: msgspec.Raw) -> _Place | None:
+    try:
+        place = msgspec.json.decode(entry, type=_Place)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+    return place if is_relative_path(place.path) else None
+
+
+def _file_of(path: str, entry: msgspec.Raw) -> HubFile | None:
+    try:
+        content = msgspec.json.decode(entry, type=_Content)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+    etag = content.lfs.oid if content.lfs else content.oid
+    if not (_SHA256.fullmatch(etag) if content.lfs else is_commit(etag)):
+        return None
+    return HubFile(path=path, size=content.size, etag=etag, xet_hash=content.xet_hash or "")

@@ -1,54 +1,75 @@
-"""The mirror of a Hugging Face hub: ``HF_ENDPOINT=http://127.0.0.1:14302/hf``.
+"""The mirror of Hugging Face hubs: ``HF_ENDPOINT=http://127.0.0.1:14302/hf``.
 
-The node answers the requests of a download: revisions, trees, refs and files. It forwards all
-others. No answer of its own leads to the hub's storage, or clients would go there past the node.
+The node answers the reads of a repository (``docs/models.md`` lists them), and forwards all other
+requests. It also forwards a read that it cannot answer, so the client gets the hub's own answer.
+No answer of the node leads to the hub's storage, or clients would go there past the node.
 """
 
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Mapping
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
 from aiohttp import hdrs, web
-from multidict import CIMultiDict
+from msgspec import Struct
 from yarl import URL
 
-from eagle_node.common.errors import EagleError, Unverifiable
+from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable, Unverifiable
 from eagle_node.hub import xet
+from eagle_node.hub.documents import Tree, parse_tree
 from eagle_node.hub.files import FileSender
 from eagle_node.hub.models import EntryNotFound, HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import (
     MIRROR_PATH,
     ApiRoute,
     FileRoute,
+    Hub,
+    mirror_path,
     parse_hub_route,
-    repository_of_call,
+    repository_of_write,
+    split_mirror_path,
+    with_hub_links,
 )
+from eagle_node.hub.upstream import media_type_of
 from eagle_node.hub.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
 from eagle_node.proxy.blobs import client_location, head_response
+from eagle_node.proxy.front_ends import base_url, is_direct
 from eagle_node.proxy.reverse_proxy import ReverseProxy
+from eagle_node.registry.authorization import DENIAL_STATUSES
 from eagle_node.registry.credentials import forwarded_credentials
-from eagle_node.registry.endpoints import with_hub_links
-from eagle_node.registry.names import READ_METHODS, BadName, oci_error
+from eagle_node.registry.documents import MAX_QUESTION, Page
+from eagle_node.registry.names import READ_METHODS, oci_error
 
 log = logging.getLogger(__name__)
-_HOST = re.compile(r"[A-Za-z0-9._:\[\]-]{1,300}")
-_MAX_CACHED_QUERY = 512
 _TRUE = ("true", "True", "1")
 _PLAIN_TREE_QUERY = {"recursive", "expand", "limit"}
+_XET_PATHS = (f"{xet.PATH}/v1/", f"{xet.PATH}/v2/", f"{xet.PATH}/terms/")
 
 
-def is_hub_path(path: str) -> bool:
-    """Whether a request is for the mirror of the hub."""
-    return path == MIRROR_PATH or path.startswith(f"{MIRROR_PATH}/")
+class _Request(Struct, frozen=True):
+    """A client's request to one hub."""
+
+    http: web.BaseRequest
+    hub: Hub
+    path: str
+    """At the hub, with the query; percent-encoded."""
+    client: HubClient
+    body: bytes | None
+    """That of a read by POST."""
+
+    @property
+    def endpoint(self) -> URL:
+        """The client's ``HF_ENDPOINT``. Raises `BadName`."""
+        return URL(base_url(self.http) + mirror_path(self.hub.name), encoded=True)
 
 
-class HubHandler:
-    """Answers the requests below `MIRROR_PATH`."""
+class HubMirror:
+    """The proxy's `Mirror` of all hubs."""
+
+    path = MIRROR_PATH
 
     def __init__(self, files: FileSender, reverse_proxy: ReverseProxy) -> None:
         self._files = files
@@ -60,126 +81,198 @@ class HubHandler:
         """Close the files that are kept open."""
         await self._xet.aclose()
 
-    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Raises `EagleError`, which `error_response` renders."""
-        path = request.raw_path.partition("?")[0].removeprefix(MIRROR_PATH)
-        if path.startswith((f"{xet.PATH}/v1/", f"{xet.PATH}/v2/", f"{xet.PATH}/terms/")):
-            return await self._xet.handle(request, _mirror_url(request), path[len(xet.PATH) :])
-        credentials = forwarded_credentials(request.headers.get(hdrs.AUTHORIZATION, ""))
-        client = HubClient(credentials, client_location(request))
-        response = None
-        match parse_hub_route(path) if request.method in READ_METHODS else None:
-            case FileRoute(reference, name):
-                response = await self._file(
-                    request, await self._models.find(reference, name, client)
-                )
-            case ApiRoute() as route if request.method == hdrs.METH_GET:
-                response = await self._api(request, route, client)
-        return await self._forward(request, path, client) if response is None else response
+    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
+        """Raises `EagleError`."""
+        name, target = split_mirror_path(http.raw_path.removesuffix("?"))
+        path = target.partition("?")[0]
+        route = parse_hub_route(path, name)
+        credentials = forwarded_credentials(http.headers.get(hdrs.AUTHORIZATION, ""))
+        client = HubClient(credentials, client_location(http))
+        body = await http.read() if _is_read_by_post(http, route) else None
+        request = _Request(http, self._models.hub(name), target, client, body)
+        if path.startswith(_XET_PATHS):
+            return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
+        try:
+            response = await self._read(request, route)
+        except EagleError as error:
+            if not _may_hub_answer(error, request, route):
+                raise
+            log.debug("%s; forwarding the request to the hub", error)
+            return await self._forward(request, error)
+        return await self._forward(request) if response is None else response
 
-    async def _file(self, request: web.BaseRequest, found: ModelFile) -> web.StreamResponse:
-        file = found.file
+    def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
+        """An error as a hub sends it. An outage is never a 4xx."""
+        status, oci_headers, _ = oci_error(error)
+        kept = (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER)
+        headers = {str(name): oci_headers[name] for name in kept if name in oci_headers}
+        headers["X-Error-Message"] = quote(str(error), safe=bytes(range(0x20, 0x7F)))
+        if isinstance(error, Denied) and _has_code_of_hub(error):
+            headers["X-Error-Code"] = error.code
+        if isinstance(error, EntryNotFound):
+            headers["X-Repo-Commit"] = error.commit
+        return status, headers, msgspec.json.encode({"error": str(error)})
+
+    async def _read(
+        self, request: _Request, route: ApiRoute | FileRoute | None
+    ) -> web.StreamResponse | None:
+        """None: it is no read that the node answers."""
+        method = request.http.method
+        match route:
+            case FileRoute() if method in READ_METHODS:
+                return await self._file(request, route)
+            case ApiRoute(what="xet-read-token") if method == hdrs.METH_GET:
+                snapshot = await self._models.snapshot(route.reference, request.client)
+                if snapshot is not None:
+                    endpoint = str(request.endpoint)
+                    return self._xet.token(request.http, endpoint, snapshot, request.client)
+            case ApiRoute(what="tree") if method == hdrs.METH_GET and _is_plain(request):
+                listed = partial(_listed_page, route, request.http.query.get("recursive") in _TRUE)
+                ask = partial(self._page, request, route)
+                page = await self._models.from_listing(route.reference, request.client, listed, ask)
+                return _response(request, page)
+            case ApiRoute() if method == hdrs.METH_GET or _has_plain_body(request):
+                return _response(request, await self._page(request, route))
+        return None
+
+    async def _page(self, request: _Request, route: ApiRoute) -> Page:
+        page = await self._models.read(route, request.path, request.client, request.body or b"")
+        if route.what not in ("tree", "paths-info") or b'"xetHash"' not in page.body:
+            return page
+        tree = parse_tree(page.body)
+        if len(tree.entries) != len(msgspec.json.decode(page.body, type=list[msgspec.Raw])):
+            return page
+        return msgspec.structs.replace(page, body=_list_of(tree, list(tree.entries)))
+
+    async def _file(self, request: _Request, route: FileRoute) -> web.StreamResponse:
+        found = await self._models.find(route.reference, route.path, request.client)
         headers = {
             hdrs.CONTENT_TYPE: "application/octet-stream",
-            hdrs.ETAG: f'"{file.etag}"',
+            hdrs.ETAG: f'"{found.file.etag}"',
             hdrs.ACCEPT_RANGES: "bytes",
             "X-Repo-Commit": found.commit.revision,
         }
-        if request.method == hdrs.METH_GET:
-            return await self._files.get(request, found, headers)
-        # The client's GET goes there. So it gets this file, though the branch may move meanwhile.
-        headers[hdrs.LOCATION] = _mirror_url(request) + found.commit.file_path(file.path)
-        if file.size > MAX_PLAIN_SIZE:
-            token = f"{found.commit.repository.api_path}/xet-read-token/{found.commit.revision}"
-            headers["X-Xet-Hash"] = xet_hash_of(file)
-            headers[hdrs.LINK] = f'<{_mirror_url(request)}{token}>; rel="xet-auth"'
-        return head_response(headers, file.size)
-
-    async def _api(
-        self, request: web.BaseRequest, route: ApiRoute, client: HubClient
-    ) -> web.StreamResponse | None:
-        """None: the hub has to answer."""
-        if route.what not in ("tree", "xet-read-token"):
-            return await self._document(request, route, client)
-        query = request.query
-        if route.what == "tree" and (query.get("expand") in _TRUE or {*query} - _PLAIN_TREE_QUERY):
-            return None
-        if (snapshot := await self._models.snapshot(route.reference, client)) is None:
-            return None
-        if route.what == "xet-read-token":
-            return self._xet.token(request, _mirror_url(request), snapshot, client)
-        entries = _listing(snapshot, route.path, is_recursive=query.get("recursive") in _TRUE)
-        return _json_response(msgspec.json.encode(entries))
-
-    async def _document(
-        self, request: web.BaseRequest, route: ApiRoute, client: HubClient
-    ) -> web.StreamResponse | None:
-        path = request.raw_path.removeprefix(MIRROR_PATH).removesuffix("?")
-        if route.path or len(request.query_string) > _MAX_CACHED_QUERY:
-            return None
-        try:
-            return _json_response(await self._models.document(path, client))
-        except Unverifiable as error:
-            log.debug("%s; forwarding the request to the hub", error)
-            return None
+        if request.http.method == hdrs.METH_HEAD:
+            return _head(request, route, found, headers)
+        return await self._files.get(request.http, found, headers)
 
     async def _forward(
-        self, request: web.BaseRequest, path: str, client: HubClient
+        self, request: _Request, failure: EagleError | None = None
     ) -> web.StreamResponse:
-        hub = self._models.hub
+        """``failure`` is why the node has not answered. It is raised if the hub fails too."""
+        hub = request.hub
         self._reverse_proxy.registry_client.endpoints.of(hub.registry)  # or it is not allowed
-        base = str(hub.url).rstrip("/")
-        url = URL(base + request.raw_path.removeprefix(MIRROR_PATH), encoded=True)
-        mirror = URL(_mirror_url(request))
-        repository = None if request.method in READ_METHODS else repository_of_call(path)
+        url = URL(str(hub.url).rstrip("/") + request.path, encoded=True)
+        is_write = request.http.method not in READ_METHODS
+        repository = repository_of_write(request.path.partition("?")[0], hub.name)
 
-        def rewrite(headers: Mapping[str, str]) -> CIMultiDict[str]:
-            if repository is not None:  # before the client has the answer
-                self._models.changed(repository, client)
-            return with_hub_links(headers, hub=hub.url, mirror=mirror)
+        def on_status(status: int) -> None:
+            if status >= 500 and isinstance(failure, Denied | Unavailable):
+                raise failure
+            if status < 400 and is_write and repository is not None:
+                self._models.changed(repository, request.client)
 
-        return await self._reverse_proxy.to_url(request, url, rewrite)
-
-
-def _mirror_url(request: web.BaseRequest) -> str:
-    """The client's ``HF_ENDPOINT``."""
-    if not _HOST.fullmatch(request.host):
-        raise BadName(f"{request.host[:100]!r} is not a host")
-    return f"http://{request.host}{MIRROR_PATH}"
+        rewrite = partial(with_hub_links, hub=hub.url, mirror=request.endpoint)
+        return await self._reverse_proxy.to_url(
+            request.http, url, rewrite, on_status=on_status, read=request.body
+        )
 
 
-def _listing(snapshot: Snapshot, directory: str, *, is_recursive: bool) -> list[dict[str, Any]]:
-    """The entries below ``directory``, on one page: llama.cpp reads no other.
+def _is_read_by_post(http: web.BaseRequest, route: ApiRoute | FileRoute | None) -> bool:
+    is_small = 0 < (http.content_length or 0) <= MAX_QUESTION and hdrs.EXPECT not in http.headers
+    is_read = isinstance(route, ApiRoute) and route.what == "paths-info"
+    return http.method == hdrs.METH_POST and is_read and is_small
 
-    Only a file that needs Xet has a Xet hash.
+
+def _has_plain_body(request: _Request) -> bool:
+    """Whether a seeder would send the body with the headers that the client has sent."""
+    http = request.http
+    if request.body is None or hdrs.CONTENT_ENCODING in http.headers:
+        return False
+    return http.content_type == media_type_of(request.body)
+
+
+def _is_plain(request: _Request) -> bool:
+    """Whether a request for a tree asks for nothing that a listing lacks."""
+    query = request.http.query
+    return query.get("expand") not in _TRUE and query.keys() <= _PLAIN_TREE_QUERY
+
+
+def _has_code_of_hub(denial: Denied) -> bool:
+    """A hub's own codes are in CamelCase. The node gives other errors those of OCI."""
+    return denial.code.isalnum() and not denial.code.isupper()
+
+
+def _may_hub_answer(
+    error: EagleError, request: _Request, route: ApiRoute | FileRoute | None
+) -> bool:
+    """Whether the client's own request may fare better than the one that the node has sent."""
+    if request.http.writer.output_size:
+        return False
+    if not isinstance(error, Denied):
+        return isinstance(error, Unverifiable | Unavailable) and not isinstance(error, NoResponse)
+    if _has_code_of_hub(error) or error.status in (416, 429):
+        return False
+    is_same_request = isinstance(route, ApiRoute) or request.http.method == hdrs.METH_HEAD
+    return not (is_same_request and error.status in DENIAL_STATUSES)
+
+
+def _head(
+    request: _Request, route: FileRoute, found: ModelFile, headers: dict[str, str]
+) -> web.StreamResponse:
+    """The client's GET goes to the commit. So it gets this file, though the branch may move.
+
+    huggingface_hub needs a whole URL in a 200. A front end may hide a part of that, so its clients
+    get a relative redirect, as the hub sends for small files.
     """
-    prefix = f"{directory}/" if directory else ""
-    listed = []
-    for entry in snapshot.tree.entries:
-        path = entry["path"]
-        if path.startswith(prefix) and (is_recursive or "/" not in path[len(prefix) :]):
-            plain = {key: value for key, value in entry.items() if key != "xetHash"}
-            file = snapshot.tree.files.get(path)
-            if file is not None and file.size > MAX_PLAIN_SIZE:
-                plain["xetHash"] = xet_hash_of(file)
-            listed.append(plain)
-    if directory and not listed:
-        raise EntryNotFound(snapshot.commit, directory)
-    return listed
+    file = found.file
+    commit = found.commit
+    endpoint = request.endpoint
+    if route.reference != commit:
+        if not is_direct(request.http):
+            headers[hdrs.LOCATION] = endpoint.raw_path + commit.file_path(file.path)
+            return web.Response(status=307, headers=headers)
+        headers[hdrs.LOCATION] = f"{endpoint}{commit.file_path(file.path)}"
+    if file.size > MAX_PLAIN_SIZE:
+        token = f"{commit.repository.api_path}/xet-read-token/{commit.revision}"
+        headers["X-Xet-Hash"] = xet_hash_of(file)
+        headers[hdrs.LINK] = f'<{endpoint}{token}>; rel="xet-auth"'
+    return head_response(headers, file.size)
 
 
-def _json_response(body: bytes) -> web.Response:
-    return web.Response(body=body, content_type="application/json")
+async def _listed_page(route: ApiRoute, is_recursive: bool, snapshot: Snapshot) -> Page | None:
+    """The entries of a directory, on one page: llama.cpp reads no other. None: ask the hub."""
+    if not snapshot.is_complete:
+        return None
+    prefix = f"{route.path}/" if route.path else ""
+    below = (path for path in snapshot.tree.entries if path.startswith(prefix))
+    paths = [path for path in below if is_recursive or "/" not in path[len(prefix) :]]
+    if route.path in snapshot.tree.files:
+        return None
+    if route.path and not paths:
+        raise EntryNotFound(snapshot.commit, route.path)
+    return Page(_list_of(snapshot.tree, paths))
 
 
-def error_response(error: EagleError) -> tuple[int, dict[str, str], bytes]:
-    """Status, headers and body of an error, as a hub sends them. An outage is never a 4xx."""
-    status, oci_headers, _ = oci_error(error)
-    kept = (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER)
-    headers = {str(name): oci_headers[name] for name in kept if name in oci_headers}
-    headers["X-Error-Message"] = quote(str(error), safe=bytes(range(0x20, 0x7F)))
-    if not (code := getattr(error, "code", "")).isupper() and code.isalnum():
-        headers["X-Error-Code"] = code
-    if isinstance(error, EntryNotFound):
-        headers["X-Repo-Commit"] = error.commit
-    return status, headers, msgspec.json.encode({"error": str(error)})
+def _list_of(tree: Tree, paths: list[str]) -> bytes:
+    """The JSON of these entries. Only a file that needs Xet has a Xet hash."""
+    entries = []
+    for path in paths:
+        entry = tree.entries[path]
+        file = tree.files.get(path)
+        if file is not None and (file.xet_hash or file.size > MAX_PLAIN_SIZE):
+            fields: dict[str, Any] = msgspec.json.decode(entry, type=dict[str, msgspec.Raw])
+            fields.pop("xetHash", None)
+            if file.size > MAX_PLAIN_SIZE:
+                fields["xetHash"] = xet_hash_of(file)
+            entry = msgspec.json.encode(fields)
+        entries.append(entry)
+    return b"[" + b",".join(entries) + b"]"
+
+
+def _response(request: _Request, page: Page) -> web.Response:
+    headers: dict[str, str] = {hdrs.CONTENT_TYPE: page.media_type}
+    if page.next:
+        headers[hdrs.LINK] = f'<{page.next}>; rel="next"'
+    moved = with_hub_links(headers, hub=request.hub.url, mirror=request.endpoint)
+    return web.Response(body=page.body, headers=moved)

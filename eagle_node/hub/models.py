@@ -1,52 +1,72 @@
 """From a hub's revision and path to a blob that the client may read.
 
-The tree of a commit has name, size and hash of each file. So the hub is asked for the revision, for
-the tree, and for one permission; and through the seeders, once for all nodes. Only a gated
-repository needs a permission for each file. The hub's answer to that has the file's hash too. If
-the tree has another, it is fetched again from the hub itself.
+The tree of a commit has name, size and hash of each file. So the node **lists** a repository: it
+asks for the revision, for the tree, and for one permission; and through the seeders, once for all
+nodes. Only a gated repository needs a permission for each file.
+
+The client has asked for none of that, so the listing is only a shortcut. If it fails, takes long or
+lacks a file, the hub gets the client's own question, which is shared too.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import aclosing, contextmanager
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
+from typing import Any, Self, TypeVar
 
-import msgspec
 from msgspec import Struct
 
+from eagle_node.common import clock
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    EagleError,
+    Unavailable,
+    Unverifiable,
+    is_outage,
+)
+from eagle_node.common.tasks import TaskSet, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of
-from eagle_node.hub.documents import STALE_AFTER_S, HubDocuments
-from eagle_node.hub.names import (
-    ANY_DIGEST,
-    MAX_FILES,
+from eagle_node.hub.documents import (
+    JOINED,
+    STALE_AFTER_S,
     HubFile,
-    HubReference,
-    HubRepository,
+    HubQuery,
     Tree,
-    hub_blob,
+    parse_file_info,
     parse_revision,
     parse_tree,
 )
-from eagle_node.hub.upstream import HubUpstream
+from eagle_node.hub.names import ANY_DIGEST, ApiRoute, Hub, HubReference, HubRepository, hub_blob
 from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
-from eagle_node.registry.names import BlobRef
+from eagle_node.registry.manifests import ManifestCache
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
+MAX_FILES = 4096
+"""A repository with more files is not listed. Its pages would use up the quota of the API."""
+_HEAD_START_S = 1.0
+"""Requests wait so long for a new listing, which takes three round trips, before they ask too."""
+_LISTING_S = 60.0
+"""A listing may take so long. One that has failed is not tried again for the same time."""
+_STALE_LISTING_S = 4 * STALE_AFTER_S
+"""In an outage a listing is made of three stale answers. Clients wait 10 s."""
+_MAX_LISTINGS = 64
 _MAX_TREES = 8
 _MAX_NAMES = 1024
-_NO_COMMIT = "0" * 40
-"""The null id of git."""
 
 
 class HubClient(Struct, frozen=True):
@@ -63,6 +83,8 @@ class Snapshot(Struct, frozen=True):
     tree: Tree
     sample: HubFile | None
     """The file whose permission counts for all. None if the repository may be gated."""
+    is_complete: bool
+    """Whether nothing suggests that the hub has files that the tree lacks."""
 
 
 class ModelFile(Struct, frozen=True):
@@ -83,104 +105,157 @@ class EntryNotFound(Denied):
         self.commit = commit.revision
 
 
+class _Listed(Struct, frozen=True):
+    """A `Snapshot` without its tree, which all clients and revisions share."""
+
+    commit: HubReference
+    tree: Digest
+    sample: HubFile | None
+    is_complete: bool
+    ttl_s: float
+    """What a seeder has left of ``--tag-ttl``."""
+
+
+class _Listing(Struct):
+    """One attempt to list a revision for a client."""
+
+    head_start_s: float
+    """0 if the attempt before it has taken too long."""
+    stopwatch: clock.Stopwatch
+    task: asyncio.Task[None] | None = None
+    result: _Listed | None = None
+    is_slow: bool = False
+    expires_at: float = math.inf
+
+    @property
+    def is_running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    async def wait(self, limit_s: float) -> None:
+        """Until it has ended, or has run for ``limit_s`` without the stalls of this process."""
+        while self.task and self.is_running and (left_s := limit_s - self.stopwatch.elapsed_s) > 0:
+            await asyncio.wait([self.task], timeout=left_s)
+
+
 class Models:
-    """The repositories of the node's hub. All methods raise `Denied` or `Unavailable`."""
+    """The repositories of the node's hubs; an async context manager.
+
+    Its methods raise `Denied`, `Unavailable`, or `Unverifiable` if the hub must answer the client.
+    """
 
     def __init__(
         self,
-        registry_client: RegistryClient,
-        documents: HubDocuments,
+        hubs: Mapping[str, Hub],
+        documents: ManifestCache,
         authorizations: AuthorizationCache,
         resolver: FileResolverApi,
         store: FileStore,
+        *,
+        tag_ttl_s: float,
     ) -> None:
-        self.hub = registry_client.endpoints.hub
+        self._hubs = hubs
         self._documents = documents
-        self._registry_client = registry_client
         self._authorizations = authorizations
         self._resolver = resolver
         self._store = store
+        self._tag_ttl_s = tag_ttl_s
+        self._tasks = TaskSet()
+        self._listings = DocumentCache[tuple[HubReference, HubClient], _Listing](_MAX_NAMES)
         self._trees = DocumentCache[Digest, Tree](_MAX_TREES)
         self._names = BoundedDict[HubReference, HubReference](_MAX_NAMES)
         """The branch or tag that has last led to each commit."""
-        self._inconsistent = BoundedDict[HubReference, None](_MAX_NAMES)
-        """Commits whose tree differs from the answers about its files, though the hub sent both."""
 
-    async def document(self, path: str, client: HubClient) -> bytes:
-        """A document of the hub's API. Also raises `Unverifiable` if it is too large."""
-        query = self.hub.query(path, client.credentials, client.named_by)
-        body = (await self._documents.get(query)).body
-        reference = query.route.reference
-        if path == reference.revision_path and not reference.is_commit:
-            self._names[HubReference(reference.repository, parse_revision(body).sha)] = reference
-        return body
+    async def __aenter__(self) -> Self:
+        return self
 
-    def changed(self, repository: HubRepository, client: HubClient) -> None:
-        """A client of this node has written to ``repository``."""
-        query = self.hub.query(repository.api_path, client.credentials, client.named_by)
-        self._documents.invalidate(query)
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel()
+
+    def hub(self, name: str) -> Hub:
+        """The hub of this name."""
+        if name not in self._hubs:
+            why = f"this node mirrors no hub {name} (--hub-url {name}=URL)"
+            raise Denied(why, status=404, code="NAME_UNKNOWN")
+        return self._hubs[name]
 
     def name_of(self, commit: HubReference) -> HubReference:
         """What people call a commit."""
         return self._names.get(commit, commit)
 
+    def changed(self, repository: HubRepository, client: HubClient) -> None:
+        """A client of this node has written to ``repository``."""
+        self._authorizations.source.repository_changed(self._stored_as(repository, client))
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop the listings, which other nodes may have sent."""
+        self._listings.clear()
+
+    async def read(self, route: ApiRoute, path: str, client: HubClient, body: bytes = b"") -> Page:
+        """The answer to a read of the API. ``path`` has the query; with a ``body`` it is a POST."""
+        reference = route.reference
+        query = partial(self._query, reference.repository, path, client, body=body)
+        page = None
+        if route.what in JOINED and route.what != "tree":
+            try:
+                page = Page((await self._documents.get(query(is_page=False))).body)
+            except Unverifiable as error:
+                log.debug("%s; asking for it as a compressed page", error)
+        page = page or await Page.unpack(await self._documents.get(query(is_page=True)))
+        if path == reference.revision_path:
+            self._note_name(reference, parse_revision(page.body).sha)
+        return page
+
     async def snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
-        """None if the repository is too large, or if the hub has no such API."""
-        try:
-            revision = parse_revision(await self.document(reference.revision_path, client))
-            if len(revision.siblings or ()) > MAX_FILES:
-                return None
-            commit = HubReference(reference.repository, revision.sha)
-            body = await self.document(commit.tree_path, client)
-        except Unverifiable:
-            return None
-        except Denied as error:
-            if error.status != 404 or not error.code.isupper():  # the hub's own are in CamelCase
-                raise
-            return None
-        if (tree := self._trees.get(digest_of(body))) is None:
-            tree = self._trees[digest_of(body)] = parse_tree(body)
-        files = filter(None, tree.files.values()) if revision.gated is False else ()
-        return Snapshot(commit, tree, max(files, key=lambda each: each.size, default=None))
+        """The listing, however long it takes. None if the repository cannot be listed."""
+        listing = self._listing(reference, client)
+        await listing.wait(_LISTING_S)
+        return self._snapshot_of(listing)
+
+    async def from_listing(
+        self,
+        reference: HubReference,
+        client: HubClient,
+        answer: Callable[[Snapshot], Awaitable[T | None]],
+        ask: Callable[[], Coroutine[Any, Any, T]],
+    ) -> T:
+        """The ``answer`` from the listing, if that comes soon and has one; else that of ``ask``."""
+        listing = self._listing(reference, client)
+        await listing.wait(listing.head_start_s)
+
+        async def listed(limit_s: float) -> T | None:
+            await listing.wait(limit_s)
+            snapshot = self._snapshot_of(listing)
+            return None if snapshot is None else await answer(snapshot)
+
+        if not listing.is_running:
+            found = await listed(0.0)
+            return await ask() if found is None else found
+        async with (
+            background(ask(), name="client's question") as asking,
+            background(listing.wait(_LISTING_S), name="listing") as waiting,
+        ):
+            await asyncio.wait([asking, waiting], return_when=asyncio.FIRST_COMPLETED)
+            if asking.done() and not is_outage(asking.exception()):
+                return asking.result()
+            found = await listed(_STALE_LISTING_S)
+            return await asking if found is None else found
 
     async def find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
         """A file at any revision. Nothing is downloaded."""
-        try:
-            return await self._find(reference, path, client)
-        except DigestMismatch as error:
-            log.warning("%s; asking the hub itself for the files of %s", error, reference)
-        api_path = reference.repository.api_path
-        await self._documents.discard(self.hub.query(api_path, client.credentials, client.named_by))
-        try:
-            return await self._find(reference, path, client)
-        except DigestMismatch:
-            if (snapshot := await self.snapshot(reference, client)) is not None:
-                self._inconsistent[snapshot.commit] = None
-        return await self._find(reference, path, client)
-
-    async def _find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
-        """Raises `DigestMismatch` if the hub contradicts the tree."""
-        snapshot = await self.snapshot(reference, client)
-        if snapshot is None:
-            return await self._ask_hub(reference, path, client)
-        if path not in snapshot.tree.files:
-            raise EntryNotFound(snapshot.commit, path)
-        if (file := snapshot.tree.files[path]) is None:
-            return await self._ask_hub(snapshot.commit, path, client)
-        try:
-            permission = await self._check(snapshot.commit, snapshot.sample or file, client)
-        except Denied as error:
-            if error.status != 404:  # else the hub has lost the sample, which spoils no other file
-                raise
-            permission = await self._check(snapshot.commit, file, client)
-        return self._model_file(snapshot.commit, file, client, permission)
+        listed = partial(self._find_listed, path=path, client=client)
+        ask = partial(self._ask_hub, reference, path, client)
+        return await self.from_listing(reference, client, listed, ask)
 
     async def blob(self, found: ModelFile) -> BlobRef:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
         file = found.file
         credentials = found.client.credentials
-        with self._noting_refusal(found.commit, file.path, found.client):
+        try:
             digest = file.digest or await self._digest_of(found.url, credentials)
+        except Denied as error:
+            self._authorizations.revoke(found.url.blob(ANY_DIGEST), credentials, error)
+            raise
         blob = hub_blob(found.url, digest)
         self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
         return blob
@@ -189,57 +264,117 @@ class Models:
         self, reference: HubReference, patterns: Sequence[str], client: HubClient
     ) -> list[ModelFile]:
         """The files that match, as `Tree.matching` says, but for empty ones. There is one."""
-        if (snapshot := await self.snapshot(reference, client)) is None:
-            raise Unavailable(f"the hub has no list of at most {MAX_FILES} files for {reference}")
-        paths = snapshot.tree.matching(patterns)
-        found = [await self.find(snapshot.commit, path, client) for path in paths]
+        listed, tree = await self._list(reference, client)
+        found = [await self.find(listed.commit, path, client) for path in tree.matching(patterns)]
         if not (found := [each for each in found if each.file.size]):
             raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
         return found
 
-    async def _ask_hub(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
-        url = self.hub.file(reference, path, client.named_by)
-        with self._noting_refusal(reference, path, client):
-            commit, file = await HubUpstream(self._registry_client).head(url, client.credentials)
-        pinned = HubReference(reference.repository, commit)
-        if not reference.is_commit:
-            self._names[pinned] = reference
-        file = msgspec.structs.replace(file, path=path)
-        return self._model_file(pinned, file, client, BlobPermission())
+    def _listing(self, reference: HubReference, client: HubClient) -> _Listing:
+        """The current listing. It is started if there is none."""
+        last = self._listings.get((reference, client))
+        if last is not None and monotonic() < last.expires_at:
+            return last
+        listing = _Listing(0.0 if last and last.is_slow else _HEAD_START_S, clock.Stopwatch())
+        if len(self._tasks) < _MAX_LISTINGS:
+            listing.task = self._tasks.spawn(self._run(listing, reference, client), name="listing")
+            self._listings[reference, client] = listing
+        return listing
 
-    @contextmanager
-    def _noting_refusal(
-        self, reference: HubReference, path: str, client: HubClient
-    ) -> Iterator[None]:
-        """A refusal in the block ends the client's permissions, as that of a check does."""
+    async def _run(self, listing: _Listing, reference: HubReference, client: HubClient) -> None:
+        ttl_s = _LISTING_S
         try:
-            yield
-        except Denied as error:
-            commit = reference.revision if reference.is_commit else _NO_COMMIT
-            url = self.hub.file(HubReference(reference.repository, commit), path, client.named_by)
-            self._authorizations.revoke(url.blob(ANY_DIGEST), client.credentials, error)
-            raise
+            async with asyncio.timeout(_LISTING_S):
+                listed, _ = await self._list(reference, client)
+                if listed.sample is not None:
+                    await self._check(listed.commit, listed.sample, client)
+            listing.result = listed
+            ttl_s = listed.ttl_s
+        except (EagleError, TimeoutError) as error:
+            log.debug("%s: not listed: %s; the hub is asked about each file", reference, error)
+        finally:
+            listing.is_slow = listing.stopwatch.elapsed_s > _HEAD_START_S
+            listing.expires_at = monotonic() + ttl_s
 
-    def _model_file(
-        self, commit: HubReference, file: HubFile, client: HubClient, permission: BlobPermission
-    ) -> ModelFile:
-        url = replace(self.hub.file(commit, file.path, client.named_by), git_blob=file.git_blob)
-        return ModelFile(commit, file, url, client, permission)
+    async def _list(self, reference: HubReference, client: HubClient) -> tuple[_Listed, Tree]:
+        query = partial(self._query, reference.repository, client=client, is_page=False)
+        about = await self._documents.get(query(reference.revision_path))
+        revision = parse_revision(about.body)
+        commit = self._note_name(reference, revision.sha)
+        count = revision.file_count
+        if (count or 0) > MAX_FILES:
+            raise Unavailable(f"{reference} has more than {MAX_FILES} files")
+        found = await self._documents.get(query(commit.tree_path))
+        digest = found.digest or digest_of(found.body)
+        if (tree := self._trees.get(digest)) is None:
+            tree = self._trees[digest] = parse_tree(found.body)
+        files = filter(None, tree.files.values()) if revision.gated is False else ()
+        sample = max(files, key=lambda each: each.size, default=None)
+        is_complete = tree.is_understood and count in (None, len(tree.files))
+        age_s = 0.0 if about.stale or reference.is_commit else about.age_s
+        return _Listed(commit, digest, sample, is_complete, self._tag_ttl_s - age_s), tree
+
+    def _snapshot_of(self, listing: _Listing) -> Snapshot | None:
+        if (listed := listing.result) is None or (tree := self._trees.get(listed.tree)) is None:
+            return None
+        return Snapshot(listed.commit, tree, listed.sample, listed.is_complete)
+
+    async def _find_listed(
+        self, snapshot: Snapshot, path: str, client: HubClient
+    ) -> ModelFile | None:
+        commit = snapshot.commit
+        if path not in snapshot.tree.files and snapshot.is_complete:
+            return await self._find_unlisted(commit, path, client)
+        if (file := snapshot.tree.files.get(path)) is None:
+            return None
+        try:
+            permission = await self._check(commit, snapshot.sample or file, client)
+        except EagleError as error:
+            log.debug("%s: %s; the hub is asked about %s", commit, error, path)
+            return None
+        return self._model_file(commit, file, client, permission)
+
+    async def _find_unlisted(self, commit: HubReference, path: str, client: HubClient) -> ModelFile:
+        """Only the hub knows that a file is absent. In an outage the listing answers for it."""
+
+        async def absent() -> EntryNotFound:
+            return EntryNotFound(commit, path)
+
+        repository = self._stored_as(commit.repository, client)
+        fresh = self._ask_hub(commit, path, client)
+        try:
+            found: ModelFile | EntryNotFound = await self._authorizations.wait(
+                repository, fresh, absent, STALE_AFTER_S
+            )
+        except EagleError as error:
+            if not is_outage(error):
+                raise
+            found = await absent()
+        if isinstance(found, EntryNotFound):
+            raise found
+        return found
+
+    async def _ask_hub(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
+        query = self._query(reference.repository, reference.file_path(path), client, is_page=True)
+        found = await self._documents.get(query)
+        info = parse_file_info((await Page.unpack(found)).body)
+        commit = self._note_name(reference, info.commit)
+        if info.file is None:
+            raise EntryNotFound(commit, path)
+        return self._model_file(commit, info.file, client, BlobPermission(age_s=found.age_s))
 
     async def _check(
         self, commit: HubReference, file: HubFile, client: HubClient
     ) -> BlobPermission:
-        """The permission for a file's URL. Raises `DigestMismatch` if the hub has another hash."""
-        url = self.hub.file(commit, file.path, client.named_by)
-        blob = url.blob(ANY_DIGEST)
-        if commit not in self._inconsistent:
-            blob = replace(url.blob(file.digest or ANY_DIGEST), hub_etag=file.etag)
-        return await self._registry_client.fresh_or_stale(
-            blob.repository,
-            self._authorizations.check(blob, client.credentials),
-            partial(self._authorizations.get_stale, blob, client.credentials),
-            STALE_AFTER_S,
-        )
+        """The permission for a listed file. Raises `DigestMismatch` if the hub has another hash."""
+        url = self.hub(commit.repository.hub).file(commit, file.path, client.named_by)
+        blob = replace(url.blob(file.digest or ANY_DIGEST), hub_etag=file.etag)
+        try:
+            return await self._authorizations.check(blob, client.credentials, STALE_AFTER_S)
+        except DigestMismatch as error:
+            log.warning("%s; asking the hub itself for the files of %s", error, commit)
+            await self._documents.discard(self._stored_as(commit.repository, client))
+            raise
 
     async def _digest_of(self, file: FileRef, credentials: Credentials) -> Digest:
         if (known := await self._store.git_blob(file)) is not None:
@@ -250,3 +385,36 @@ class Models:
                     await self._store.record_git_blob(file, reply)
                     return reply.digest
         raise Unavailable(f"file {file} has no digest")
+
+    def _query(
+        self,
+        repository: HubRepository,
+        path: str,
+        client: HubClient,
+        *,
+        is_page: bool,
+        body: bytes = b"",
+    ) -> HubQuery:
+        hub = self.hub(repository.hub)
+        asked = DocumentQuery(
+            hub.registry, hub.prefix, path, client.credentials, client.named_by, is_page, body
+        )
+        if (query := HubQuery.of(asked)) is None:
+            raise Unverifiable(f"{path[:200]!r} is not a read that nodes share")
+        return query
+
+    def _stored_as(self, repository: HubRepository, client: HubClient) -> Repository:
+        return self._query(repository, repository.api_path, client, is_page=False).repository
+
+    def _note_name(self, reference: HubReference, sha: str) -> HubReference:
+        """Returns the commit."""
+        commit = HubReference(reference.repository, sha)
+        if not reference.is_commit:
+            self._names[commit] = reference
+        return commit
+
+    def _model_file(
+        self, commit: HubReference, file: HubFile, client: HubClient, permission: BlobPermission
+    ) -> ModelFile:
+        url = self.hub(commit.repository.hub).file(commit, file.path, client.named_by)
+        return ModelFile(commit, file, replace(url, git_blob=file.git_blob), client, permission)

@@ -1,4 +1,4 @@
-"""Names, URLs and documents of a Hugging Face hub. No I/O.
+"""Names and URLs of Hugging Face hubs. No I/O.
 
 A repository is a git repository. Its large files are in LFS, and have a SHA-256. The others have
 only git's SHA-1. The paths are those that huggingface_hub 0.36 to 2.8 and llama.cpp request.
@@ -6,51 +6,52 @@ only git's SHA-1. The paths are those that huggingface_hub 0.36 to 2.8 and llama
 
 from __future__ import annotations
 
-import fnmatch
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any, Self
+from typing import Self
 from urllib.parse import quote, unquote
 
-import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
+from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Unavailable
-from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.files import FileRef, GitBlob
-from eagle_node.registry.names import BadName, BlobRef, Repository, check_path
+from eagle_node.config.config import PUBLIC_HUB, Config
+from eagle_node.config.values import HUB_NAME
+from eagle_node.registry.endpoints import server_name, with_links
+from eagle_node.registry.files import FileRef
+from eagle_node.registry.images import parse_image
+from eagle_node.registry.names import BadName, BlobRef
 
 SCHEME = "hf://"
 MAIN = "main"
 MIRROR_PATH = "/hf"
-"""Where a node's proxy mirrors the hub."""
-MAX_FILES = 4096
-"""A repository with more files is not listed: the hub is asked about each file."""
+"""Where a node's proxy mirrors hubs."""
 ANY_DIGEST = digest_of(b"")
 """In a request for a file's permission, it stands for a digest that is not known."""
 _PART = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}"
 _NAME = rf"(?P<name>{_PART}(?:/{_PART})?)"
 _KIND = r"(?:(?P<kind>datasets|spaces)/)?"
 _COMMIT = re.compile(r"[0-9a-f]{40}")
-_SHA256 = re.compile(r"[0-9a-f]{64}")
-_REFERENCE = re.compile(rf"{SCHEME}(?:models/)?{_KIND}{_NAME}(?:@(?P<revision>.+))?")
-_FILE_PATH = re.compile(rf"/{_KIND}{_NAME}/resolve/(?P<revision>[^/]+)/(?P<path>.+)")
+_HUB = rf"~(?P<hub>{HUB_NAME})"
+_MIRROR = re.compile(rf"{MIRROR_PATH}(?:/{_HUB})?(?=[/?]|\Z)")
+_REFERENCE = re.compile(rf"{SCHEME}(?:{_HUB}/)?(?:models/)?{_KIND}{_NAME}(?:@(?P<revision>.+))?")
+_REVISION = r"(?P<revision>refs/(?:pr|convert)/[^/]+|[^/]+)"
+"""A hub takes these two kinds of names also with plain slashes."""
+_FILE_PATH = re.compile(rf"/{_KIND}{_NAME}/resolve/{_REVISION}/(?P<path>.+)")
 _PINNED_FILE = re.compile(rf"/{_KIND}{_NAME}/resolve/(?P<commit>{_COMMIT.pattern})/[^?]+\Z")
 _API = r"/api/(?P<kind>models|datasets|spaces)/"
 _API_PATH = re.compile(
-    rf"{_API}{_NAME}(?:/(?P<what>refs\Z|revision|tree|xet-read-token)"
-    r"(?:/(?P<revision>[^/]+)(?:/(?P<path>.*))?)?)?"
+    rf"{_API}{_NAME}(?:/(?P<what>refs\Z|revision|tree|treesize|paths-info|commits|compare"
+    rf"|auth-check|parquet|croissant|xet-read-token)(?:/{_REVISION}(?:/(?P<path>.*))?)?)?"
 )
-_ANY_API_PATH = re.compile(_API + _NAME)
-_URL_TEXT = re.compile(r"[!-~]+")
-_PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=,-]+)*")
-_MAX_REVISION = 128
-_MAX_PATH = 1024
+_WRITE_PATH = re.compile(
+    rf"{_API}{_NAME}/(?:commit|branch|tag|super-squash|settings|discussions)(?:/|\Z)"
+)
+_MAX_REVISION = 255
+"""Git keeps a branch in a file of its name."""
 
 
 class HubRepository(Struct, frozen=True):
@@ -60,11 +61,13 @@ class HubRepository(Struct, frozen=True):
     """``models``, ``datasets`` or ``spaces``."""
     name: str
     """``ORG/NAME``; old ones have one part."""
+    hub: str = ""
+    """The `Hub.name`."""
 
     @classmethod
-    def of(cls, found: re.Match[str]) -> Self:
+    def of(cls, found: re.Match[str], hub: str = "") -> Self:
         """The repository in a match of one of this file's patterns."""
-        return cls(found["kind"] or "models", found["name"])
+        return cls(found["kind"] or "models", found["name"], hub)
 
     @property
     def path(self) -> str:
@@ -77,7 +80,7 @@ class HubRepository(Struct, frozen=True):
         return f"/api/{self.kind}/{self.name}"
 
     def __str__(self) -> str:
-        return SCHEME + self.path
+        return f"{SCHEME}~{self.hub}/{self.path}" if self.hub else SCHEME + self.path
 
 
 class HubReference(Struct, frozen=True):
@@ -126,10 +129,11 @@ def is_model(text: str) -> bool:
 
 
 def parse_model(text: str) -> HubReference:
-    """The reference ``hf://[datasets/]ORG/NAME[@REVISION]``. Raises `BadName`."""
+    """The reference ``hf://[~HUB/][datasets/]ORG/NAME[@REVISION]``. Raises `BadName`."""
     if (found := _REFERENCE.fullmatch(text.strip())) is None:
         raise BadName(f"{text[:140]!r} is not a model; write hf://[datasets/]ORG/NAME[@REVISION]")
-    return HubReference(HubRepository.of(found), _parse_revision(found["revision"] or MAIN))
+    repository = HubRepository.of(found, found["hub"] or "")
+    return HubReference(repository, _parse_revision(found["revision"] or MAIN))
 
 
 def model_digest(commit: str) -> Digest:
@@ -138,19 +142,14 @@ def model_digest(commit: str) -> Digest:
 
 
 def _parse_revision(text: str) -> str:
-    if len(text) > _MAX_REVISION or not _is_relative_path(text):
+    if len(text) > _MAX_REVISION or not is_relative_path(text):
         raise BadName(f"{text[:140]!r} is not a revision", code="RevisionNotFound", status=404)
     return text
 
 
-def _parse_path(text: str) -> str:
-    if len(text) > _MAX_PATH or not _is_relative_path(text):
-        raise BadName(f"{text[:140]!r} is not a file's path", code="EntryNotFound", status=404)
-    return text
-
-
-def _is_relative_path(text: str) -> bool:
-    return text.isprintable() and not {"", ".", ".."} & set(text.split("/"))
+def is_relative_path(text: str) -> bool:
+    """Whether git allows this path. It allows any character but the null byte."""
+    return "\0" not in text and not {"", ".", ".."} & set(text.split("/"))
 
 
 class FileRoute(Struct, frozen=True):
@@ -165,28 +164,32 @@ class ApiRoute(Struct, frozen=True):
 
     reference: HubReference
     what: str
-    """Empty, ``refs``, ``revision``, ``tree`` or ``xet-read-token``."""
+    """Empty, ``refs``, or a word of `_API_PATH`."""
     path: str
 
 
-def parse_hub_route(raw_path: str) -> FileRoute | ApiRoute | None:
-    """What a percent-encoded path without a query means; None for others. Raises `BadName`."""
-    if found := _API_PATH.fullmatch(raw_path):
-        revision = _parse_revision(unquote(found["revision"] or MAIN))
-        path = unquote(found["path"] or "").strip("/")
-        reference = HubReference(HubRepository.of(found), revision)
-        return ApiRoute(reference, found["what"] or "", path and _parse_path(path))
-    if not raw_path.startswith("/api/") and (found := _FILE_PATH.fullmatch(raw_path)):
-        revision = _parse_revision(unquote(found["revision"]))
-        reference = HubReference(HubRepository.of(found), revision)
-        return FileRoute(reference, _parse_path(unquote(found["path"])))
-    return None
+def parse_hub_route(raw_path: str, hub: str = "") -> FileRoute | ApiRoute | None:
+    """What a percent-encoded path without a query means at ``hub``; None if that is not known."""
+    is_api = raw_path.startswith("/api/")
+    if (found := (_API_PATH if is_api else _FILE_PATH).fullmatch(raw_path)) is None:
+        return None
+    try:
+        revision = _parse_revision(unquote(found["revision"] or MAIN, errors="strict"))
+        path = unquote(found["path"] or "", errors="strict")
+    except (BadName, UnicodeError):
+        return None
+    reference = HubReference(HubRepository.of(found, hub), revision)
+    if not is_api:
+        return FileRoute(reference, path) if is_relative_path(path) else None
+    path = path.strip("/")
+    is_valid = not path or is_relative_path(path)
+    return ApiRoute(reference, found["what"] or "", path) if is_valid else None
 
 
-def repository_of_call(raw_path: str) -> HubRepository | None:
-    """The repository that any call of the API is about."""
-    found = _ANY_API_PATH.match(raw_path)
-    return found and HubRepository.of(found)
+def repository_of_write(raw_path: str, hub: str = "") -> HubRepository | None:
+    """The repository, if a call of the API with this path may change its files or branches."""
+    found = _WRITE_PATH.match(raw_path)
+    return found and HubRepository.of(found, hub)
 
 
 def repository_of_file(url_path: str) -> HubRepository | None:
@@ -208,65 +211,40 @@ def without_commit(url_path: str) -> str:
     return url_path[: found.start("commit")] + url_path[found.end("commit") :]
 
 
-class HubQuery(Struct, frozen=True):
-    """A client's request for a document of the API. The constructor raises `BadName`."""
-
-    registry: str
-    prefix: str
-    """The path of the hub's base URL."""
-    path: str
-    """With the query; percent-encoded."""
-    credentials: Credentials
-    named_by: NamedBy = NamedBy.ANOTHER_HOST
-
-    def __post_init__(self) -> None:
-        is_url = _PREFIX.fullmatch(self.prefix) and _URL_TEXT.fullmatch(self.path)
-        if not is_url or self.route.what == "xet-read-token":
-            raise BadName(f"{(self.prefix + self.path)[:200]!r} is not a document of a hub")
-        check_path(self.prefix + self.path)
-
-    @property
-    def route(self) -> ApiRoute:
-        """What it asks for."""
-        route = parse_hub_route(self.path.partition("?")[0])
-        if not isinstance(route, ApiRoute):
-            raise BadName(f"{self.path[:200]!r} is not a document of a hub")
-        return route
-
-    @property
-    def repository(self) -> Repository:
-        """The name that chooses its seeder, and under which it is stored."""
-        name = self.prefix + self.route.reference.repository.api_path
-        return Repository(self.registry, name.lstrip("/"), self.named_by)
-
-    @property
-    def repository_path(self) -> str:
-        """What `repository_path_of_file` says for the files of its repository."""
-        return f"{self.prefix}/{self.route.reference.repository.path}".removeprefix("/")
-
-    def __str__(self) -> str:
-        return f"{self.registry}{self.prefix}{self.path}"
-
-
 class Hub(Struct, frozen=True):
-    """The hub of ``--hub-url``."""
+    """A hub of ``--hub-url``."""
 
     url: URL
     registry: str
     """The name of its server, as that of a registry."""
+    name: str = ""
+    """Empty for the hub of clients that name none."""
 
     @property
     def prefix(self) -> str:
         """The path of its URL, without a last slash."""
         return self.url.raw_path.rstrip("/")
 
-    def query(self, path: str, credentials: Credentials, named_by: NamedBy) -> HubQuery:
-        """The request for the document at ``path``."""
-        return HubQuery(self.registry, self.prefix, path, credentials, named_by)
-
     def file(self, reference: HubReference, path: str, named_by: NamedBy) -> FileRef:
         """The URL of a file."""
         return FileRef(self.registry, self.prefix + reference.file_path(path), named_by)
+
+
+def hubs_of(config: Config) -> dict[str, Hub]:
+    """The hubs by name. One has the empty name. Raises `UsageError`."""
+    urls = {"": URL(PUBLIC_HUB)} | {each.name: URL(each.url) for each in config.hub_url}
+    return {name: Hub(url, server_name(config, url), name) for name, url in urls.items()}
+
+
+def mirror_path(hub: str) -> str:
+    """Where a node mirrors the hub of this name."""
+    return f"{MIRROR_PATH}/~{hub}" if hub else MIRROR_PATH
+
+
+def split_mirror_path(raw_path: str) -> tuple[str, str]:
+    """The name of the hub that a request is for, and its path and query at that hub."""
+    found = _MIRROR.match(raw_path)
+    return (found["hub"] or "", raw_path[found.end() :]) if found else ("", raw_path)
 
 
 def hub_blob(file: FileRef, digest: Digest) -> BlobRef:
@@ -274,93 +252,35 @@ def hub_blob(file: FileRef, digest: Digest) -> BlobRef:
     return file.blob(digest) if file.git_blob else replace(file.blob(digest), owner_key="")
 
 
-class HubFile(Struct, frozen=True, kw_only=True):
-    """A file at one commit."""
-
-    path: str
-    size: int
-    etag: str
-    """Its SHA-256 if it is in LFS, else git's SHA-1; in hex."""
-    xet_hash: str = ""
-
-    @property
-    def digest(self) -> Digest | None:
-        """None if only the content can tell."""
-        return None if is_commit(self.etag) else Digest(f"sha256:{self.etag}")
-
-    @property
-    def git_blob(self) -> GitBlob | None:
-        """None if it is in LFS."""
-        return GitBlob(self.etag, self.size) if is_commit(self.etag) else None
+def full_name(text: str, *, default_registry: str) -> str:
+    """The normalized name of an image or a model. Raises as `parse_image` does."""
+    if is_model(text):
+        return str(parse_model(text))
+    return str(parse_image(text, default_registry=default_registry))
 
 
-def parse_etag(header: str) -> str | None:
-    """The `HubFile.etag` in a header; None if it has something else."""
-    etag = header.strip().removeprefix("W/").strip('"')
-    return etag if is_commit(etag) or _SHA256.fullmatch(etag) else None
+def split_image(name: str) -> tuple[str, str]:
+    """``registry/repository`` and tag of an image's full name, or the short digest after ``@``.
+
+    The tag of a model is its revision.
+    """
+    repository, _, digest = name.partition("@")
+    if is_model(name):
+        return repository, f"@{digest[:12]}" if is_commit(digest) else digest or MAIN
+    if digest:
+        return repository, f"@{digest.partition(':')[2][:12]}"
+    repository, _, tag = name.rpartition(":")
+    return repository, tag
 
 
-class Revision(Struct, frozen=True):
-    """The parts of a ``revision`` document that a node reads."""
+def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMultiDict[str]:
+    """A response's headers, with links to the ``hub`` rewritten to its ``mirror``."""
+    prefix = hub.raw_path.rstrip("/")
 
-    sha: Annotated[str, Meta(pattern=rf"\A{_COMMIT.pattern}\Z")]
-    gated: bool | str | None = None
-    siblings: list[msgspec.Raw] | None = None
+    def rewrite(target: str) -> str:
+        path = target.removeprefix(str(hub.origin()))
+        if not path.startswith(f"{prefix}/") or path.startswith("//"):
+            return target
+        return (mirror.raw_path if path == target else str(mirror)) + path.removeprefix(prefix)
 
-
-def parse_revision(body: bytes) -> Revision:
-    """Raises `Unavailable`."""
-    try:
-        return msgspec.json.decode(body, type=Revision)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise Unavailable(f"the hub's answer names no commit: {error}") from error
-
-
-class _Lfs(Struct):
-    oid: str
-
-
-class _Entry(Struct, rename="camel"):
-    type: str
-    path: str
-    oid: str = ""
-    size: Annotated[int, Meta(ge=0, le=MAX_SIZE)] = 0
-    lfs: _Lfs | None = None
-    xet_hash: str | None = None
-
-
-class Tree(Struct, frozen=True):
-    """All files of a commit."""
-
-    files: Mapping[str, HubFile | None]
-    """By path. None: the hub hides the hash, as it may for a client without access."""
-    entries: Sequence[dict[str, Any]]
-    """Files and directories as the hub has listed them."""
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether it has the hash of each file."""
-        return all(self.files.values())
-
-    def matching(self, patterns: Sequence[str]) -> list[str]:
-        """The paths that match one of ``patterns``, as in ``hf download --include``; else all."""
-        globs = [f"{each}*" if each.endswith("/") else each for each in patterns] or ["*"]
-        return [path for path in self.files if any(fnmatch.fnmatchcase(path, g) for g in globs)]
-
-
-def parse_tree(body: bytes) -> Tree:
-    """A recursive ``tree`` document. Raises `Unavailable`."""
-    try:
-        entries = msgspec.json.decode(body, type=list[dict[str, Any]])
-        parsed = msgspec.convert(entries, list[_Entry])
-        files = {_parse_path(each.path): _file_of(each) for each in parsed if each.type == "file"}
-    except (msgspec.MsgspecError, RecursionError, BadName) as error:
-        raise Unavailable(f"the hub's list of files is malformed: {error}") from error
-    return Tree(files, entries)
-
-
-def _file_of(entry: _Entry) -> HubFile | None:
-    etag = entry.lfs.oid if entry.lfs else entry.oid
-    if not (_SHA256 if entry.lfs else _COMMIT).fullmatch(etag):
-        return None
-    return HubFile(path=entry.path, size=entry.size, etag=etag, xet_hash=entry.xet_hash or "")
+    return with_links(CIMultiDict(headers), rewrite)

@@ -15,18 +15,19 @@ from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavail
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import printable
 from eagle_node.common.values import Origin, digest_of
+from eagle_node.hub.documents import FileInfo, HubFile, HubQuery, parse_etag
 from eagle_node.hub.names import (
     ANY_DIGEST,
-    HubFile,
-    HubQuery,
+    FileRoute,
     is_commit,
-    parse_etag,
     repository_of_file,
+    repository_path_of_file,
     without_commit,
 )
 from eagle_node.registry.client import RegistryClient, Resource
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.endpoints import next_link, same_origin
+from eagle_node.registry.documents import DocumentQuery, Page
+from eagle_node.registry.endpoints import same_origin
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import (
@@ -35,6 +36,7 @@ from eagle_node.registry.responses import (
     Manifest,
     RequestedRange,
     check_content_type,
+    content_coding,
     content_length,
     error_for_status,
 )
@@ -64,12 +66,12 @@ class HubUpstream(Struct, frozen=True):
 
     async def resolve(self, file: FileRef, credentials: Credentials) -> FileState:
         """The hub tells the digest of a file in LFS."""
-        _, found = await self.head(file, credentials)
+        found = await self._file(file, credentials)
         return FileState(size=found.size, validator=found.etag, digest=found.digest)
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Ask with a HEAD. Raises `DigestMismatch` if the hub names another hash for the file."""
-        _, found = await self.head(blob, credentials)
+        found = await self._file(blob, credentials)
         if _contradicts(found, blob):
             raise DigestMismatch(f"the hub has another hash for {blob.repository}: {found.etag}")
         return BlobPermission(size=found.size)
@@ -88,57 +90,94 @@ class HubUpstream(Struct, frozen=True):
         """One path at all commits. Not its repository: the README of a gated one is public."""
         return hub_origin(server, blob.url_path)
 
-    async def head(self, name: Name, credentials: Credentials) -> tuple[str, HubFile]:
-        """The commit of a file at any revision, and the file without its path.
+    def repository_of(self, blob: BlobRef) -> str | None:
+        """A refusal of one file covers all files and commits."""
+        return repository_path_of_file(blob.url_path)
 
-        The redirect to storage tells all, and is not followed. Those within the hub are.
-        """
-        resource = _resource(name, credentials)
-        headers: dict[str, str] = {}
+    def recognize(self, query: DocumentQuery) -> HubQuery | None:
+        """See `HubQuery.of`."""
+        return HubQuery.of(query)
+
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """Raises `Unverifiable` if it is too large, or describes a file in an unknown way."""
+        assert isinstance(query, HubQuery)
+        path = query.prefix + query.path
+        resource = Resource(query.repository, path, query.path, query.credentials)
+        if isinstance(route := query.route, FileRoute):
+            info = await self._head(resource, route.path)
+            return await Page(msgspec.json.encode(info)).pack()
+        resource = replace(resource, quota="api")
+        if query.is_page:
+            return await (await self._page(resource, query.body)).pack()
+        body = await self._joined_pages(resource)
+        return Manifest(digest=digest_of(body), size=len(body), body=body)
+
+    async def _file(self, name: Name, credentials: Credentials) -> HubFile:
+        try:
+            info = await self._head(_resource(name, credentials), "")
+        except Unverifiable as error:
+            raise Unavailable(str(error)) from error
+        if info.file is None:
+            raise Denied(f"the hub has no file {name.url_path}", status=404, code="EntryNotFound")
+        return info.file
+
+    async def _head(self, resource: Resource, path: str) -> FileInfo:
+        """A redirect within the hub is followed. One to storage mostly tells all, and is not."""
+        facts: dict[str, str] = {}
         seen: list[URL] = []
+        follows = False
         while True:
-            async with self.client.read("HEAD", resource, {}, follows=False) as reply:
+            async with self.client.read("HEAD", resource, {}, follows=follows) as reply:
+                facts = _facts_in(reply) | facts
+                is_absent = reply.headers.get("X-Error-Code") == "EntryNotFound"
+                if reply.status == 404 and is_absent and is_commit(facts.get("commit", "")):
+                    return FileInfo(facts["commit"], None)
                 if reply.status >= 400:
                     raise _error_of(reply, resource)
+                if reply.status < 300 or follows or facts.keys() >= {"commit", "etag", "size"}:
+                    break
                 seen.append(reply.request.url)
-                headers = _linked(reply) | headers
-                if reply.status < 300 or "size" in headers:
-                    break
                 target = next_url(seen, reply.headers.get("Location", ""), may_leave_tls=True)
-                if not same_origin(seen[0], target):
-                    break
-                resource = replace(resource, path=target.raw_path_qs)
-        size = content_length({"Content-Length": headers.get("size", "")})
-        etag = parse_etag(headers.get("etag", ""))
-        commit = headers.get("commit", "")
+                follows = not same_origin(seen[0], target)
+                if not follows:
+                    resource = replace(resource, path=target.raw_path_qs)
+        size = content_length({"Content-Length": facts.get("size", "")})
+        etag = parse_etag(facts.get("etag", ""))
+        commit = facts.get("commit", "")
         if size is None or size > MAX_SIZE or etag is None or not is_commit(commit):
-            raise Unavailable(
+            check_content_type(reply, resource.subject)
+            raise Unverifiable(
                 f"{reply.name} does not tell commit, hash and size of {resource.subject}: is it a "
                 "hub (--hub-url)?"
             )
-        return commit, HubFile(path="", size=size, etag=etag, xet_hash=headers.get("xet", ""))
+        xet_hash = facts.get("xet", "")
+        return FileInfo(commit, HubFile(path=path, size=size, etag=etag, xet_hash=xet_hash))
 
-    async def document(self, query: HubQuery) -> Manifest:
-        """A document, with all pages of a list. Raises `Unverifiable` if it is too large."""
-        resource = Resource(
-            query.repository, query.prefix + query.path, query.path, query.credentials
-        )
+    async def _page(self, resource: Resource, body: bytes = b"") -> Page:
+        method = "POST" if body else "GET"
+        headers = {"Content-Type": media_type_of(body)} if body else {}
+        async with self.client.read(method, resource, headers, body=body or None) as reply:
+            if reply.status != 200:
+                raise _error_of(reply, resource)
+            return await Page.read(reply, resource.subject)
+
+    async def _joined_pages(self, resource: Resource) -> bytes:
         pages: list[bytes] = []
-        seen: list[URL] = []
         while len(pages) < _MAX_PAGES:
-            async with self.client.read("GET", resource, {}) as reply:
-                if reply.status != 200:
-                    raise _error_of(reply, resource)
-                check_content_type(reply, resource.subject)
-                room = MAX_MANIFEST - sum(map(len, pages))
-                pages.append(await reply.read(room, too_long=Unverifiable))
-                seen = [reply.request.url]
-                link = next_link(reply.headers.getall("Link", ()))
-            if link is None:
-                body = pages[0] if len(pages) == 1 else _joined(pages, reply.name)
-                return Manifest(digest=digest_of(body), size=len(body), body=body)
-            resource = replace(resource, path=next_url(seen, link, may_leave_tls=True).raw_path_qs)
-        raise Unverifiable(f"{query} has more than {_MAX_PAGES} pages")
+            page = await self._page(resource)
+            pages.append(page.body)
+            if sum(map(len, pages)) > MAX_MANIFEST:
+                raise Unverifiable(f"{resource.subject} has more than {MAX_MANIFEST} bytes")
+            if not page.next:
+                return page.body if len(pages) == 1 else _joined(pages, resource.subject)
+            resource = replace(resource, path=URL(page.next, encoded=True).raw_path_qs)
+        raise Unverifiable(f"{resource.subject} has more than {_MAX_PAGES} pages")
+
+
+def media_type_of(body: bytes) -> str:
+    """That of a read by POST, which clients send as JSON or as a form."""
+    is_json = body.lstrip().startswith(b"{")
+    return "application/json" if is_json else "application/x-www-form-urlencoded"
 
 
 def hub_origin(server: str, url_path: str) -> Origin:
@@ -154,26 +193,37 @@ def _contradicts(found: HubFile, blob: BlobRef) -> bool:
 
 
 def _resource(name: Name, credentials: Credentials) -> Resource:
-    digest = name.digest if isinstance(name, BlobRef) else ""
-    return Resource(name.repository, name.url_path, name.url_path, credentials, digest, True)
+    git_blob = name.git_blob if isinstance(name, FileRef) else None
+    return Resource(
+        name.repository,
+        name.url_path,
+        name.url_path,
+        credentials,
+        digest=name.digest if isinstance(name, BlobRef) else "",
+        is_client_url=True,
+        size=git_blob.size if git_blob else None,
+        may_be_html=name.url_path.lower().endswith((".html", ".htm", ".xhtml")),
+    )
 
 
-def _linked(reply: Reply) -> dict[str, str]:
+def _facts_in(reply: Reply) -> dict[str, str]:
     """What a response says about the file. ``ETag`` and length of a redirect are its own."""
     names = {"commit": "X-Repo-Commit", "xet": "X-Xet-Hash"}
     names |= {"etag": "X-Linked-Etag", "size": "X-Linked-Size"}
     found = {key: reply.headers[name] for key, name in names.items() if name in reply.headers}
     if reply.status >= 300:
         return found
-    own = {"etag": "ETag", "size": "Content-Length"}
+    own = {"etag": "ETag"}
+    if not content_coding(reply.headers):
+        own["size"] = "Content-Length"
     return {key: reply.headers.get(name, "") for key, name in own.items()} | found
 
 
-def _joined(pages: list[bytes], source: str) -> bytes:
+def _joined(pages: list[bytes], subject: str) -> bytes:
     try:
         lists = [msgspec.json.decode(page, type=list[msgspec.Raw]) for page in pages]
     except (msgspec.DecodeError, RecursionError) as error:
-        raise Unavailable(f"{source} sent pages that are no lists: {error}") from error
+        raise Unavailable(f"the pages of {subject} are no lists: {error}") from error
     return msgspec.json.encode([entry for each in lists for entry in each])
 
 

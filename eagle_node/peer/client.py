@@ -40,6 +40,7 @@ from eagle_node.peer.protocol import (
     HubCall,
     ManifestCall,
     ManifestReply,
+    PageCall,
     Permission,
     PrefetchBlob,
     PrefetchCall,
@@ -51,7 +52,7 @@ from eagle_node.peer.protocol import (
 from eagle_node.peer.seeder_calls import CallLimit, Refusals, Slot
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, authorization_of
-from eagle_node.hub.names import HubQuery
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
@@ -169,9 +170,11 @@ class SeederClient:
         found = Manifest(**asdict(reply), source="peers")
         return replace(found, warnings=registry_warnings(found.warnings))
 
-    async def hub_document(self, seeder: Address, query: HubQuery) -> Manifest:
-        """Fetch a document of a hub through a seeder."""
+    async def document(self, seeder: Address, query: DocumentQuery) -> Manifest:
+        """Fetch a list, or a document of a hub, through a seeder."""
         call = HubCall(registry=query.registry, prefix=query.prefix, path=query.path)
+        if query.is_page:
+            call = PageCall(**asdict(call), body=query.body)
         reply = await self._ask(seeder, call, query.credentials, ManifestReply)
         return Manifest(**asdict(reply), source="peers")
 

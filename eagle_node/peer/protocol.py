@@ -12,6 +12,7 @@ last line. Unknown fields and unknown replies are skipped.
     PrefetchCall  nothing, so that it does not reveal what is cached
     ManifestCall  ManifestReply
     HubCall       ManifestReply
+    PageCall      ManifestReply
     CheckCall     Permission
     ResolveCall   Resolved
     SeedCall      nothing, once the torrent runs
@@ -63,6 +64,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, NodeId, digest_hex
 from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
+from eagle_node.registry.documents import MAX_QUESTION
 from eagle_node.registry.files import GitBlob
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
@@ -203,6 +205,14 @@ class HubCall(Call, frozen=True, kw_only=True):
     registry: RegistryName
     prefix: UrlPath = ""
     path: UrlPath
+
+
+class PageCall(HubCall, frozen=True, kw_only=True):
+    """Asks for one response of any kind of origin, as a packed `Page`. Release 0.2.0 lacks it."""
+
+    PATH = "/v1/seeder/page"
+    body: Annotated[bytes, Meta(max_length=MAX_QUESTION)] = b""
+    """That of a read by POST."""
 
 
 class CheckCall(Call, frozen=True, kw_only=True):

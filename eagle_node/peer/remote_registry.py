@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import takewhile
@@ -25,7 +25,6 @@ from eagle_node.common.errors import (
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, background, monotonic
 from eagle_node.common.values import BoundedDict, digest_of
-from eagle_node.hub.names import HubQuery, repository_of_file
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat, ResolveCall, Resolved
@@ -36,6 +35,7 @@ from eagle_node.registry.credentials import (
     ANONYMOUS,
     Credentials,
 )
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
@@ -43,7 +43,6 @@ from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.upstream.upstreams import Upstreams
 
 T = TypeVar("T", BlobPermission, Manifest)
-R = TypeVar("R")
 MAX_SEEDERS = 2
 """Seeders that are tried before the registry: the owner and one fallback."""
 CHANGED_S = 30.0
@@ -111,15 +110,6 @@ class RegistryViaSeeder(Struct, frozen=True):
         """The credentials that the registry will see."""
         return await self.registry_client.effective_credentials(registry, credentials)
 
-    async def fresh_or_stale(
-        self,
-        repository: Repository,
-        fresh: Coroutine[Any, Any, R],
-        stale: Callable[[], Awaitable[R | None]],
-    ) -> R:
-        """See `RegistryApi.fresh_or_stale`."""
-        return await self.registry_client.fresh_or_stale(repository, fresh, stale)
-
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
         self._changed_until[repository] = self.clock() + CHANGED_S
@@ -133,7 +123,7 @@ class RegistryViaSeeder(Struct, frozen=True):
             return await self.seeder_client.check_blob(seeder, blob, sent)
 
         direct = partial(self.upstreams.check_blob, blob, credentials)
-        may_be_signed = blob.url_path and repository_of_file(blob.url_path) is None
+        may_be_signed = blob.url_path and self.upstreams.repository_of(blob) is None
         if may_be_signed or not self.seeder_client.trust.believes_nodes:
             return await direct()
         question = Question(blob.registry, str(blob), credentials)
@@ -160,16 +150,16 @@ class RegistryViaSeeder(Struct, frozen=True):
         inquiry = Inquiry(question, query.repository, seeders)
         return await self._request(_Request(query.repository, inquiry, ask, direct))
 
-    async def hub_document(self, query: HubQuery) -> Manifest:
-        """A document of a hub. Nothing proves it, so untrusted seeders are not asked."""
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """A list or a hub's document. Nothing proves it, so untrusted seeders are not asked."""
 
         async def ask(seeder: Address, sent: Credentials) -> Manifest:
             forwarded = replace(query, credentials=sent)
             if self.calls.forwarding.is_own(seeder):
-                return await self.gateway.hub_document(forwarded)
-            return await self.seeder_client.hub_document(seeder, forwarded)
+                return await self.gateway.document(forwarded)
+            return await self.seeder_client.document(seeder, forwarded)
 
-        direct = partial(self.upstreams.hub_document, query)
+        direct = partial(self.upstreams.document, query)
         if not self.seeder_client.trust.believes_nodes or not self.tags:
             return await direct()
         question = Question(query.registry, str(query), query.credentials)

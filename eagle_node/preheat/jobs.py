@@ -26,7 +26,7 @@ from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models
-from eagle_node.hub.names import is_model, model_digest, parse_model
+from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
@@ -40,7 +40,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
-from eagle_node.registry.images import full_name, parse_image, parse_platform, resolve_image
+from eagle_node.registry.images import parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
@@ -426,7 +426,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         commit = files[0].commit.revision
         return PreheatTask(
             id=self._task_id(job.id),
-            registry=self.models.hub.registry,
+            registry=files[0].url.registry,
             repository=job.image,
             blobs=tuple(blobs),
             targets=(),

@@ -25,7 +25,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import KeepEntry
 from eagle_node.download.manager import DownloadManager
 from eagle_node.hub.models import HubClient, Models
-from eagle_node.hub.names import HubReference, is_model, parse_model
+from eagle_node.hub.names import HubReference, full_name, is_model, parse_model
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -38,7 +38,6 @@ from eagle_node.registry.images import (
     ManifestContent,
     ManifestSelector,
     all_image_blobs,
-    full_name,
     parse_image,
     parse_platform,
 )

@@ -2,14 +2,14 @@
 
 ``server``         the listener: routes each request to a handler
 ``blobs``          blobs, ranges; a request's credentials and conditions
-``manifests``      manifests
+``manifests``      manifests, and the lists of tags and referrers
 ``logins``         challenges and tokens, so that clients can log in during an outage
 ``reverse_proxy``  forwards all other requests
 ``forward_proxy``  requests that name their server: which of them the node serves
 ``tls_intercept``  HTTPS: intercepted with the local CA, or tunnelled
 ``tunnel``         a client's connection after ``CONNECT``; tunnels
 ``files``          files of web servers, by URL
-``hub``            the mirror of a Hugging Face hub; ``hub_files`` and ``xet`` send its files
+``front_ends``     the URL by which a client has come
 ``tickets``        stand for a client's rights in requests without its credentials
 ``pulls``          one log line for each pull
 

@@ -27,7 +27,7 @@ from yarl import URL
 
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
 from eagle_node.common.net import is_loopback, parse_url
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.blobs import API_VERSION, LOGIN, client_location
@@ -231,7 +231,7 @@ class Logins:
         try:
             found: T | S = await self._registry_client.fresh_or_stale(repository, fresh, in_outage)
         except EagleError as error:
-            if _is_outage(error) and (other := await in_outage()) is not None:
+            if is_outage(error) and (other := await in_outage()) is not None:
                 return other
             raise
         return found
@@ -286,10 +286,6 @@ class Logins:
             return None
         message = f"registry {client.registry} is unavailable, and this request needs a login"
         return Denied(message, status=401, code="UNAUTHORIZED", challenge=header)
-
-
-def _is_outage(error: EagleError) -> bool:
-    return isinstance(error, Unavailable) or (isinstance(error, Denied) and error.status == 429)
 
 
 def _id_of(realm: str) -> str:

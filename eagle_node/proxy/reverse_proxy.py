@@ -73,16 +73,27 @@ class ReverseProxy(Struct, frozen=True):
             return await self._send(request, received)
 
     async def to_url(
-        self, request: web.BaseRequest, url: URL, rewrite: Rewrite = CIMultiDict
+        self,
+        request: web.BaseRequest,
+        url: URL,
+        rewrite: Rewrite = CIMultiDict,
+        *,
+        on_status: Callable[[int], None] = lambda _: None,
+        read: bytes | None = None,
     ) -> web.StreamResponse:
-        """Forward a request to ``url``, and ``rewrite`` the headers of the response."""
-        body = await _body(request)
+        """Forward a request to ``url``, and ``rewrite`` the headers of the response.
+
+        ``on_status`` is called before the client has the response, and may raise instead. ``read``
+        is the request's body, if the caller has read it. Raises `Unavailable`.
+        """
+        body = await _body(request) if read is None else read
         async with (
             sending(request, authority_of(url), _BUFFER_BYTES),
             self.registry_client.forward_url(
                 request.method, url, request.headers, body, named_by=client_location(request)
             ) as received,
         ):
+            on_status(received.status)
             received.headers = rewrite(received.headers)
             return await self._send(request, received)
 

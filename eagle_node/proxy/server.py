@@ -8,7 +8,7 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Self, cast
+from typing import Protocol, Self, cast
 
 from aiohttp import hdrs, web
 from yarl import URL
@@ -40,8 +40,6 @@ from eagle_node.common.tracing import (
 )
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
-from eagle_node.hub import mirror as hub
-from eagle_node.hub.files import FileSender
 from eagle_node.proxy import files
 from eagle_node.proxy.blobs import (
     API_VERSION,
@@ -89,6 +87,21 @@ _MAX_TAGS = 64
 """Tags of the check image that are remembered. A check needs its tag only for seconds."""
 
 
+class Mirror(Protocol):
+    """Serves the clients of a kind of origin that has a protocol of its own, below one path."""
+
+    path: str
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request below `path`. Raises `EagleError`."""
+
+    def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
+        """Status, headers and body of an error, as these clients expect them."""
+
+    async def aclose(self) -> None:
+        """End its tasks, after the last request."""
+
+
 class Proxy:
     """Mirror and forward proxy; an async context manager that listens."""
 
@@ -100,7 +113,7 @@ class Proxy:
         blobs: BlobHandler,
         manifests: ManifestHandler,
         resolver: ResolveHandler,
-        model_files: FileSender,
+        hub: Mirror,
         registry_client: RegistryClient,
         targets: DialPolicy,
         tracer: Tracer | None = None,
@@ -121,7 +134,7 @@ class Proxy:
         self._metrics = blobs.metrics
         self._pulls = blobs.pulls
         self._reverse_proxy = ReverseProxy(registry_client, self._metrics)
-        self._hub = hub.HubHandler(model_files, self._reverse_proxy)
+        self._hub = hub
         self._logins = manifests.logins
         self._rules = UrlRules(config)
         self._check_image = CheckImageHandler()
@@ -194,7 +207,8 @@ class Proxy:
             status = response.status
             return response
         except EagleError as error:
-            response = _error_response(request, error, request_id.get())
+            render = self._hub.render if _is_below(request.path, self._hub.path) else oci_error
+            response = _error_response(request, render(error), request_id.get())
             status = response.status
             log.info("%s %s: %d %s", request.method, request.path, status, error)
             if status >= 500:
@@ -215,7 +229,8 @@ class Proxy:
         method = request.method
         path = request.raw_path.partition("?")[0]
         is_models_only = cast(_Protocol, request.protocol).is_models_only
-        if is_models_only and not hub.is_hub_path(path):
+        is_for_hub = _is_below(path, self._hub.path)
+        if is_models_only and not is_for_hub:
             raise Denied("this port serves only /hf (--models-listen)", status=403, code="DENIED")
         if method == hdrs.METH_CONNECT:
             why = "a CONNECT must come first on a connection; make another one for it"
@@ -228,12 +243,13 @@ class Proxy:
             check_path(path)
         names = None if is_models_only else self._names
         if why := csrf_error(method, request.headers, names=names):
-            raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
+            option = "--models-listen" if is_models_only else "--proxy-listen"
+            raise Denied(f"{why} ({option})", status=403, code="DENIED")
         if (path == files.PATH and method in READ_METHODS) or (
             path == files.RESOLVE_PATH and method == hdrs.METH_POST
         ):
             return "file", self._file(request)
-        if hub.is_hub_path(path):
+        if is_for_hub:
             return "hub", self._hub.handle(request)
         if path.startswith(TOKEN_PATH) and client_location(request) is NamedBy.THIS_HOST:
             return "other", self._logins.token(request, request.rel_url)
@@ -427,14 +443,19 @@ class _Protocol(HttpProtocol):
         else:
             error = EagleError("internal error; see this node's log")
             log.error("request from %s failed (%s)", request.remote, identifier, exc_info=exc)
-        response = _error_response(request, error, identifier)
+        response = _error_response(request, oci_error(error), identifier)
         response.force_close()
         return response
 
 
-def _error_response(request: web.BaseRequest, error: EagleError, identifier: str) -> web.Response:
-    is_for_hub = hub.is_hub_path(request.raw_path.partition("?")[0])
-    status, headers, body = hub.error_response(error) if is_for_hub else oci_error(error)
+def _is_below(path: str, top: str) -> bool:
+    return path == top or path.startswith(f"{top}/")
+
+
+def _error_response(
+    request: web.BaseRequest, rendered: tuple[int, dict[str, str], bytes], identifier: str
+) -> web.Response:
+    status, headers, body = rendered
     headers[REQUEST_ID_HEADER] = identifier
     is_head = request.method == hdrs.METH_HEAD
     return web.Response(status=status, headers=headers, body=None if is_head else body)

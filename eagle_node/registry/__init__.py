@@ -12,10 +12,9 @@
 ``waiting``        how long a request waits; pings; when a stale answer is used
 ``client``         puts these together: check, fetch, forward
 ``authorization``  who may read what, in memory and over restarts
-``manifests``      the cache of manifests and tags
+``documents``      other reads that are cached: lists, and the answers of a hub
+``manifests``      the cache of manifests, tags and documents
 ``files``          files of web servers, and their digests
-``hub``            names, URLs and documents of a Hugging Face hub
-``hub_documents``  the cache of these documents
 
 Errors: `Denied` when the registry refuses, `Unavailable` when it is unreachable, `DigestMismatch`
 when it sends other bytes than the digest promises, `BadName` and `BadDigest` when the client's

@@ -21,20 +21,19 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NewType, Protocol, Self, TypeVar
+from typing import Any, ClassVar, NewType, Protocol, Self, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, StartError, Unavailable
+from eagle_node.common.errors import Denied, StartError, Unavailable, Unverifiable
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
-from eagle_node.common.values import BoundedDict
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.config import Config
-from eagle_node.hub.names import HubQuery, repository_path_of_file
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -42,6 +41,7 @@ from eagle_node.registry.credentials import (
     Credentials,
     identity_of,
 )
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
@@ -60,6 +60,12 @@ AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
 _GROUP = slice(16)
 """The part of a key that identifies credentials and scope."""
+RepositoryOf = Callable[[BlobRef], str | None]
+"""The name of the repository of a blob that has a URL; None if the URL stands alone."""
+
+
+def _no_repository(_: BlobRef) -> None:
+    return None
 
 
 class _Scope(Struct, frozen=True):
@@ -68,15 +74,14 @@ class _Scope(Struct, frozen=True):
     permission_key: tuple[str, ...]
 
     @classmethod
-    def of(cls, blob: BlobRef) -> _Scope:
+    def of(cls, blob: BlobRef, repository_of: RepositoryOf) -> _Scope:
         """An image's repository; a model with all files, commits and documents; else one URL.
 
         A hub ignores the case of names.
         """
-        if not blob.url_path:
-            return cls((blob.registry, blob.repository.name.lower()))
-        if (path := repository_path_of_file(blob.url_path)) is not None:
-            return cls((blob.registry, path.lower()))
+        name = repository_of(blob) if blob.url_path else blob.repository.name
+        if name is not None:
+            return cls((blob.registry, name.lower()))
         return cls(blob.permission_key)
 
 
@@ -93,6 +98,11 @@ class ManifestQuery(ImageReference, frozen=True):
     credentials: Credentials = NODE_CREDENTIALS
     no_cache: bool = False
     """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
+    stale_after_s: ClassVar[float] = math.inf
+
+    def permission(self, digest: Digest) -> BlobRef:
+        """The name under which the permission for the manifest with this digest is cached."""
+        return BlobRef(self.repository, digest, is_manifest=True)
 
 
 class RegistryApi(Protocol):
@@ -108,29 +118,35 @@ class RegistryApi(Protocol):
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """Fetch a manifest. Raises `Denied` or `Unavailable`."""
 
-    async def hub_document(self, query: HubQuery) -> Manifest:
-        """Fetch a document of a hub. Raises `Denied`, `Unavailable` or `Unverifiable`."""
-        raise Unavailable(f"{query}: no hub is asked here")
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """Fetch another document. Raises `Denied`, `Unavailable` or `Unverifiable`."""
+        raise Unverifiable(f"{query}: only manifests are fetched here")
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
         return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
 
-    async def fresh_or_stale(
+    def repository_changed(self, repository: Repository) -> None:
+        """A client of this node has changed something in ``repository``."""
+        return
+
+
+class StaleWait(Protocol):
+    """Decides when a stale answer replaces one that takes long: see `Waiter.fresh_or_stale`."""
+
+    async def __call__(
         self,
         repository: Repository,
         fresh: Coroutine[Any, Any, T],
         stale: Callable[[], Awaitable[T | None]],
+        limit_s: float = math.inf,
+        /,
     ) -> T:
-        """The outcome of ``fresh``; or of ``stale``, if it has one and the registry is too late.
+        """The outcome of ``fresh``, or that of ``stale``."""
 
-        ``fresh`` then goes on, so that its answer counts for the next client.
-        """
-        return await fresh
 
-    def repository_changed(self, repository: Repository) -> None:
-        """A client of this node has changed something in ``repository``."""
-        return
+async def _wait_for_fresh(_: Repository, fresh: Coroutine[Any, Any, T], /, *__: object) -> T:
+    return await fresh
 
 
 class _Decision(Struct, frozen=True):
@@ -160,10 +176,14 @@ class AuthorizationCache:
         store: AuthorizationStore | None = None,
         metrics: Metrics | None = None,
         *,
+        wait: StaleWait = _wait_for_fresh,
+        repository_of: RepositoryOf = _no_repository,
         clock: Clock = monotonic,
         limit: int = _MAX_PERMISSIONS,
     ) -> None:
         self.source = source
+        self.wait = wait
+        self._repository_of = repository_of
         self._config = config
         self._store = store
         self._metrics = metrics
@@ -184,11 +204,13 @@ class AuthorizationCache:
         """The credentials that the registry will see. Decisions are cached under them."""
         return await self.source.effective_credentials(blob.registry, credentials)
 
-    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def check(
+        self, blob: BlobRef, credentials: Credentials, stale_after_s: float = math.inf
+    ) -> BlobPermission:
         """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
 
-        While the registry is down, late or rate-limits, a stale permission is returned. Else
-        `Unavailable` or `Denied` with 429 is raised.
+        A stale permission is returned if the registry is down, limits requests, or takes longer
+        than ``stale_after_s``. Without one, `Unavailable` or `Denied` with 429 is raised.
         """
         with span("authorization check", "internal", blob.attributes):
             credentials = await self.effective_credentials(blob, credentials)
@@ -197,7 +219,7 @@ class AuthorizationCache:
             subject = (blob, credentials)
             fresh = self._in_flight.run(subject, lambda: self._ask(*subject))
             stale = partial(self.get_stale, blob, credentials)
-            found = await self.source.fresh_or_stale(blob.repository, fresh, stale)
+            found = await self.wait(blob.repository, fresh, stale, stale_after_s)
         if found.stale and self._metrics is not None:
             self._metrics.stale_responses.labels("blob").inc()
         return found
@@ -248,7 +270,8 @@ class AuthorizationCache:
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""
-        group = self.salted(*_Scope.of(blob).permission_key, credentials=credentials)
+        scope = _Scope.of(blob, self._repository_of)
+        group = self.salted(*scope.permission_key, credentials=credentials)
         whole = self.salted(*blob.permission_key, credentials=credentials)
         return AuthorizationKey(group.digest()[_GROUP] + whole.digest())
 
@@ -364,8 +387,15 @@ class AuthorizationStore(AnswerStore):
     MIGRATIONS = (_SCHEMA,)
     FORGET = ("DELETE FROM permission",)
 
-    def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        limit_s: float,
+        clock: Clock = time.time,
+        repository_of: RepositoryOf = _no_repository,
+    ) -> None:
         super().__init__(directory / "permissions.sqlite")
+        self._repository_of = repository_of
         self._secret_file = directory / "permissions.key"
         self._limit_s = limit_s
         self._clock = clock
@@ -405,7 +435,7 @@ class AuthorizationStore(AnswerStore):
         """Delete a permission, or all earlier ones in its repository."""
         self._pending[blob, credentials] = None, None
         if with_repository:
-            self._pending[_Scope.of(blob), credentials] = self._clock(), None
+            self._pending[_Scope.of(blob, self._repository_of), credentials] = self._clock(), None
         self._wake.set()
 
     def forget(self) -> Awaitable[None]:
@@ -423,7 +453,7 @@ class AuthorizationStore(AnswerStore):
         )
 
         def work(connection: sqlite3.Connection) -> list[tuple[float, int | None]]:
-            scope = _Scope.of(blob)
+            scope = _Scope.of(blob, self._repository_of)
             keys = ((self._row_key(blob, i), self._row_key(scope, i)) for i in identities)
             return [row for each in keys for row in connection.execute(query, each)]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
 from functools import partial
-from typing import Any, NoReturn, Self, TypeVar
+from typing import NoReturn, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from yarl import URL
 from eagle_node.common import clock
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
+from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest
@@ -66,7 +66,6 @@ from eagle_node.registry.transport import (
 from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
 _NO_HEAD = frozenset({405, 501})
@@ -88,6 +87,12 @@ class Resource(Struct, frozen=True):
     digest: str = ""
     is_client_url: bool = False
     """Whether a client supplied the URL, which may be signed for GET only."""
+    size: int | None = None
+    """Its size, if that is known already."""
+    may_be_html: bool = False
+    """Whether its name is that of a web page, so that such a response is no login page."""
+    quota: str = ""
+    """The rate limit that it counts against, if the origin has several."""
 
     @classmethod
     def of(cls, blob: BlobRef, credentials: Credentials) -> Resource:
@@ -133,6 +138,7 @@ class RegistryClient(RegistryApi):
         self._authenticator = Authenticator(self._transport, self._logins, clock)
         self._ping_after_s = ping_after_s
         self._waiter = Waiter(self._transport, self.health, ping_after_s=ping_after_s, clock=clock)
+        self.fresh_or_stale = self._waiter.fresh_or_stale
         self._reads: set[_Read] = set()
         self._pings = SingleFlight[str, int]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
@@ -161,21 +167,6 @@ class RegistryClient(RegistryApi):
             each.registry == registry and each.waiting_since < oldest for each in self._reads
         )
 
-    async def fresh_or_stale(
-        self,
-        repository: Repository,
-        fresh: Coroutine[Any, Any, T],
-        stale: Callable[[], Awaitable[T | None]],
-        limit_s: float = math.inf,
-    ) -> T:
-        """See `RegistryApi.fresh_or_stale`."""
-        try:
-            endpoint = self.endpoints.of(repository.registry)
-        except Denied:  # a seeder may allow this registry
-            return await fresh
-        request = RegistryRequest(endpoint, "GET", endpoint.base, named_by=repository.named_by)
-        return await self._waiter.fresh_or_stale(request, fresh, stale, limit_s)
-
     def remember_size(self, digest: Digest, size: int) -> None:
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
@@ -200,7 +191,7 @@ class RegistryClient(RegistryApi):
         async with self.read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)
             if reply.status != 200:
-                await self._raise_for_status(reply, resource, "MANIFEST_UNKNOWN")
+                await self.raise_for_status(reply, resource, "MANIFEST_UNKNOWN")
             check_content_type(reply, subject)
             if coding := content_coding(reply.headers):
                 raise Unverifiable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
@@ -267,7 +258,7 @@ class RegistryClient(RegistryApi):
         method: str,
         url: URL,
         headers: Mapping[str, str],
-        body: AsyncIterable[bytes] | None,
+        body: AsyncIterable[bytes] | bytes | None,
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
     ) -> AsyncIterator[Reply]:
@@ -325,7 +316,7 @@ class RegistryClient(RegistryApi):
                 return FileState(size=size, validator=validator_of(reply.headers))
             may_be_signed = reply.was_redirected or resource.is_client_url
             if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
-                await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
+                await self.raise_for_status(reply, resource, "BLOB_UNKNOWN")
         first_byte = RequestedRange(0, 1)
         async with self.read("GET", resource, first_byte.headers()) as reply:
             size = await self._checked_size(resource, first_byte, reply)
@@ -342,7 +333,7 @@ class RegistryClient(RegistryApi):
         async with self._get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
             body: ReadInto = reply.read_into
-            known = self._sizes.get(resource.digest)
+            known = resource.size or self._sizes.get(resource.digest)
             coding = content_coding(reply.headers)
             if coding and (size is None or size != known):  # else the header is there by mistake
                 if reply.status == 206:
@@ -401,7 +392,7 @@ class RegistryClient(RegistryApi):
         elif reply.status == 206:
             size = whole_size(wanted, reply.headers, source=reply.name, subject=resource.subject)
         else:
-            await self._raise_for_status(reply, resource, "BLOB_UNKNOWN")
+            await self.raise_for_status(reply, resource, "BLOB_UNKNOWN")
         self._refuse_web_page(resource, reply, size)
         return size
 
@@ -410,7 +401,8 @@ class RegistryClient(RegistryApi):
 
         Some servers send all blobs as text/html, but a login page must not count as a permission.
         """
-        if size is None or self._sizes.get(resource.digest) != size:
+        is_known = size is not None and self._sizes.get(resource.digest) == size
+        if not is_known and not resource.may_be_html:
             check_content_type(reply, resource.subject)
 
     def read(
@@ -421,8 +413,12 @@ class RegistryClient(RegistryApi):
         *,
         is_for_thread: bool = False,
         follows: bool = True,
+        body: bytes | None = None,
     ) -> AbstractAsyncContextManager[Reply]:
-        """The response to a GET or HEAD, whatever its status. It ``follows`` redirects."""
+        """The response to a read, whatever its status. A GET or HEAD ``follows`` redirects.
+
+        A POST with a ``body`` must change nothing, because it may be sent twice.
+        """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
         url = endpoint.url(resource.path)
@@ -432,9 +428,11 @@ class RegistryClient(RegistryApi):
             method,
             url,
             headers,
+            body,
             named_by=repository.named_by,
             follow=follows,
             is_for_thread=is_for_thread,
+            quota=resource.quota,
         )
         return self._send(request, resource.credentials, protection_space=repository.name)
 
@@ -454,8 +452,9 @@ class RegistryClient(RegistryApi):
             send = partial(self._authenticator.open, request, credentials, protection_space)
         read = _Read(registry)
         sent_at = self._clock()
-        if request.method in READ_METHODS and request.body is None:
-            self.health.admit(registry, effective)
+        is_plain_read = request.method in READ_METHODS and request.body is None
+        if is_plain_read or isinstance(request.body, bytes):  # the body of a write is streamed
+            self.health.admit(registry, effective, request.quota)
             send = partial(self._waiter.response, request, send)
             self._reads.add(read)
         try:
@@ -467,12 +466,13 @@ class RegistryClient(RegistryApi):
             read.reply = reply
             with closing(reply):
                 status = 307 if reply.was_redirected else reply.status
-                self.health.answered(registry, effective, status, reply.headers)
+                self.health.answered(registry, effective, status, reply.headers, request.quota)
                 yield reply
         finally:
             self._reads.discard(read)
 
-    async def _raise_for_status(self, reply: Reply, resource: Resource, not_found: str) -> NoReturn:
+    async def raise_for_status(self, reply: Reply, resource: Resource, not_found: str) -> NoReturn:
+        """Raise the error in a reply. ``not_found`` is the OCI code of a 404 that has none."""
         body = b""
         with suppress(Unavailable):
             body = await reply.read(MAX_ERROR_BODY)

@@ -38,7 +38,6 @@ from eagle_node.common.net import Address, error_text, is_host_local, is_of_this
 from eagle_node.common.text import register_secret
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import NO_PROXY, RegistryConfig
-from eagle_node.hub.names import Hub
 from eagle_node.registry.credentials import basic
 from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, check_path, parse_registry
 
@@ -103,10 +102,9 @@ class Endpoints:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.configured = {each.name: each for each in map(_endpoint, config.registry)}
-        self.hub = hub_of(config)
-        if config.hub_url != PUBLIC_HUB:  # it is configured like a registry
-            hub = RegistryConfig(name=self.hub.registry, url=str(self.hub.url.origin()))
-            self.configured.setdefault(hub.name, _endpoint(hub))
+        for url in (URL(each.url) for each in config.hub_url if each.url != PUBLIC_HUB):
+            server = RegistryConfig(name=server_name(config, url), url=str(url.origin()))
+            self.configured.setdefault(server.name, _endpoint(server))
         self._by_scheme = {"https": config.https_proxy, "http": config.http_proxy}
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
@@ -199,12 +197,11 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
     return RegistryEndpoint(name, base, config)
 
 
-def hub_of(config: Config) -> Hub:
-    """The hub. It has the name of its server, so all nodes mean the same one by it."""
-    url = URL(config.hub_url)
+def server_name(config: Config, url: URL) -> str:
+    """The name by which all nodes know the server of a ``--hub-url``. Raises `UsageError`."""
     named = registries_by_origin(config.registry).get(url.origin())
     try:
-        return Hub(url, parse_registry(named or authority_of(url)))
+        return parse_registry(named or authority_of(url))
     except BadName as error:
         raise UsageError(f"--hub-url: {error}") from error
 
@@ -303,7 +300,7 @@ def with_mirror_links(headers: Mapping[str, str], *, base: URL, registry: str) -
         return f"{path}?{query}&ns={registry}" if query else f"{path}?ns={registry}"
 
     kept = (each for each in headers.items() if not each[0].lower().startswith("access-control-"))
-    return _with_links(CIMultiDict(kept), rewrite)
+    return with_links(CIMultiDict(kept), rewrite)
 
 
 def with_moved_links(headers: Mapping[str, str], *, base: URL, to: URL) -> CIMultiDict[str]:
@@ -319,20 +316,7 @@ def with_moved_links(headers: Mapping[str, str], *, base: URL, to: URL) -> CIMul
         path = _from_registry(base, path) or path
         return path if target.startswith("/") else f"{to.origin()}{path}"
 
-    return _with_links(CIMultiDict(headers), rewrite)
-
-
-def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMultiDict[str]:
-    """A response's headers, with links to the ``hub`` rewritten to its ``mirror``."""
-    prefix = hub.raw_path.rstrip("/")
-
-    def rewrite(target: str) -> str:
-        path = target.removeprefix(str(hub.origin()))
-        if not path.startswith(f"{prefix}/") or path.startswith("//"):
-            return target
-        return (mirror.raw_path if path == target else str(mirror)) + path.removeprefix(prefix)
-
-    return _with_links(CIMultiDict(headers), rewrite)
+    return with_links(CIMultiDict(headers), rewrite)
 
 
 def next_link(links: Iterable[str]) -> str | None:
@@ -341,7 +325,7 @@ def next_link(links: Iterable[str]) -> str | None:
     return found[1] if found else None
 
 
-def _with_links(headers: CIMultiDict[str], rewrite: Callable[[str], str]) -> CIMultiDict[str]:
+def with_links(headers: CIMultiDict[str], rewrite: Callable[[str], str]) -> CIMultiDict[str]:
     """Rewrite the targets of ``Location`` and ``Link``. An oversized ``Link`` is dropped."""
     if "Location" in headers:
         headers["Location"] = rewrite(headers["Location"])

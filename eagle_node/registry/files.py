@@ -17,7 +17,7 @@ from eagle_node.common.sqlite import AnswerStore, OptionalStore, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
-_MAX_SEEN = 20_000
+_MAX_SEEN = 250_000
 """Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
 _CREATE = (
     "CREATE TABLE seen (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
@@ -37,6 +37,10 @@ class GitBlob(Struct, frozen=True):
     def new_hash(self) -> hashlib._Hash:
         """A hash that has `oid` once it has taken in the file (gitformat-pack(5))."""
         return hashlib.sha1(b"blob %d\0" % self.size, usedforsecurity=False)
+
+    def new_hashes(self) -> tuple[hashlib._Hash, ...]:
+        """`new_hash`, and the plain SHA-1, by which a hub without git may name its files."""
+        return self.new_hash(), hashlib.sha1(usedforsecurity=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,14 +53,15 @@ class _Failure(Struct, frozen=True):
 class RegistryHealth:
     """Records the result of each registry request.
 
-    A 429 or 503 with ``Retry-After`` blocks requests with the same credentials until then.
+    A 429 or 503 with ``Retry-After`` blocks requests with the same credentials until then. It
+    blocks only those of the same **quota**: a hub that limits its API still serves files.
     """
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
         self._salt = secrets.token_bytes(16)
         self._limits = BoundedDict[tuple[str, bytes], tuple[float, EagleError]](_MAX_LIMITS)
-        """The end of each rate limit and its error, by registry and hashed credentials."""
+        """The end of each rate limit and its error, by `_key`."""
         self._failing = BoundedDict[str, _Failure](_MAX_REGISTRIES)
         self._silent_at = BoundedDict[str, float](_MAX_REGISTRIES)
         self._down = BoundedDict[str, _Failure](_MAX_REGISTRIES)
@@ -68,10 +69,10 @@ class RegistryHealth:
         self._served_elsewhere_at = BoundedDict[str, float](_MAX_REGISTRIES)
         self._unusable = BoundedDict[str, _Failure](_MAX_REGISTRIES)
 
-    def admit(self, registry: str, credentials: Credentials) -> None:
+    def admit(self, registry: str, credentials: Credentials, quota: str = "") -> None:
         """Raise `Denied` or `Unavailable` during a rate limit."""
         now = self._clock()
-        until, error = self._limits.get(self._key(registry, credentials), (now, None))
+        until, error = self._limits.get(self._key(registry, credentials, quota), (now, None))
         if (left := math.ceil(until - now)) > 0:
             message = f"{error}; next attempt in {left} s"
             if isinstance(error, Denied):
@@ -90,7 +91,12 @@ class RegistryHealth:
         return self._heard_at.get(registry, -math.inf)
 
     def answered(
-        self, registry: str, credentials: Credentials, status: int, headers: Mapping[str, str]
+        self,
+        registry: str,
+        credentials: Credentials,
+        status: int,
+        headers: Mapping[str, str],
+        quota: str = "",
     ) -> None:
         """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit."""
         self.heard(registry)
@@ -107,9 +113,9 @@ class RegistryHealth:
         message = f"registry {registry} answered {status}"
         if status == 429:
             denial = Denied(message, status=429, code="TOOMANYREQUESTS")
-            self._limit(registry, credentials, headers, denial)
+            self._limit(self._key(registry, credentials, quota), headers, denial)
         elif status == 503:
-            self._limit(registry, credentials, headers, Unavailable(message))
+            self._limit(self._key(registry, credentials, quota), headers, Unavailable(message))
 
     def failed(
         self, registry: str, credentials: Credentials, error: EagleError, sent_at: float
@@ -134,7 +140,8 @@ class RegistryHealth:
                 if error.may_concern_sender:
                     self._record_unusable(registry, str(error))
                 if status == 429:
-                    self._limit(registry, credentials, {"Retry-After": retry_after or ""}, error)
+                    key = self._key(registry, credentials, "")
+                    self._limit(key, {"Retry-After": retry_after or ""}, error)
 
     def fell_silent(self, registry: str, reason: str) -> None:
         """Record that neither requests nor pings are answered. They are still waited for."""
@@ -200,14 +207,12 @@ class RegistryHealth:
             return _Failure(reason, now, now)
         return _Failure(reason, last.first_at, now)
 
-    def _limit(
-        self, registry: str, credentials: Credentials, headers: Mapping[str, str], error: EagleError
-    ) -> None:
+    def _limit(self, key: tuple[str, bytes], headers: Mapping[str, str], error: EagleError) -> None:
         if (wait_s := retry_after_s(headers)) > 0:
-            self._limits[self._key(registry, credentials)] = self._clock() + wait_s, error
+            self._limits[key] = self._clock() + wait_s, error
 
-    def _key(self, registry: str, credentials: Credentials) -> tuple[str, bytes]:
-        identity = identity_of(credentials).encode("utf-8", "surrogateescape")
+    def _key(self, registry: str, credentials: Credentials, quota: str) -> tuple[str, bytes]:
+        identity = f"{quota} {identity_of(credentials)}".encode("utf-8", "surrogateescape")
         return registry, hashlib.blake2b(identity, key=self._salt).digest()
 
 

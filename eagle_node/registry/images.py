@@ -20,7 +20,6 @@ from msgspec import Struct
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
-from eagle_node.hub.names import MAIN, is_commit, is_model, parse_model
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
@@ -61,27 +60,6 @@ def parse_image(text: str, *, default_registry: str) -> ImageReference:
         parse_reference(tag)
     reference = parse_reference(digest) if digest else Tag(tag or "latest")
     return ImageReference(Repository(registry, parse_repository_name(path)), reference)
-
-
-def full_name(text: str, *, default_registry: str) -> str:
-    """The normalized name of an image or a model. Raises as `parse_image` does."""
-    if is_model(text):
-        return str(parse_model(text))
-    return str(parse_image(text, default_registry=default_registry))
-
-
-def split_image(name: str) -> tuple[str, str]:
-    """``registry/repository`` and tag of an image's full name, or the short digest after ``@``.
-
-    The tag of a model is its revision.
-    """
-    repository, _, digest = name.partition("@")
-    if is_model(name):
-        return repository, f"@{digest[:12]}" if is_commit(digest) else digest or MAIN
-    if digest:
-        return repository, f"@{digest.partition(':')[2][:12]}"
-    repository, _, tag = name.rpartition(":")
-    return repository, tag
 
 
 _MAX_MANIFEST_SIZE = 512 << 10

@@ -1,11 +1,11 @@
-"""The cache of manifests and tags in SQLite. The registry decides who may read them."""
+"""The cache of manifests, tags and other documents. Their origin decides who may read them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -20,7 +20,8 @@ from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.documents import DocumentQuery
+from eagle_node.registry.names import Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
@@ -28,7 +29,8 @@ T = TypeVar("T")
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
-_MAX_TAGS = 50_000
+_MAX_TAGS = 250_000
+"""A repository of 100,000 files that cannot be listed has one or two for each."""
 _MAX_QUEUED = 4
 _MAX_RESPONSES = 32
 """Stored responses that are read per tag. Runtimes send different ``Accept`` headers."""
@@ -181,6 +183,7 @@ class ManifestStore(AnswerStore):
             return await self._optional.attempt(use())
 
 
+Query = ManifestQuery | DocumentQuery
 _MAX_RECENT = 1024
 """Responses that are cached for ``tag_ttl_s``. Each has a few KiB."""
 _CHANGED_S = 600.0
@@ -191,12 +194,12 @@ It is longer than the default ``--authorization-ttl``.
 
 
 class ManifestCache:
-    """Serves manifests. Equal concurrent requests share one request to the source.
+    """Serves manifests and other documents. Equal concurrent requests share one to the source.
 
-    A digest is served from the store while the client's permission is cached. A tag goes to the
-    source; the response or denial is reused for ``tag_ttl_s``. A stored manifest is revalidated
-    with HEAD, because pull limits count only GETs. While the source is unavailable, late or
-    rate-limits, the client's last response is served stale.
+    What never changes, such as a digest, is served from the store while the client's permission is
+    cached. Anything else goes to the source; the response or denial is reused for ``tag_ttl_s``. A
+    stored manifest is revalidated with HEAD, because pull limits count only GETs. While the source
+    is unavailable, takes too long or limits requests, the client's last response is served stale.
     """
 
     def __init__(
@@ -214,7 +217,7 @@ class ManifestCache:
         self._clock = clock
         self._recent = DocumentCache[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
         """The source's last responses, each with its time."""
-        self._in_flight = SingleFlight[tuple[bytes, str, bool], Manifest]("manifest")
+        self._in_flight = SingleFlight[tuple[bytes, bool, bool], Manifest]("manifest")
         self._written = BoundedDict[tuple[Repository, str], float](_MAX_RECENT)
 
     def invalidate(self, repository: Repository, reference: str) -> None:
@@ -222,67 +225,90 @@ class ManifestCache:
         self._source.repository_changed(repository)
         self._written[repository, reference] = self._clock() + _CHANGED_S
 
-    async def get(self, query: ManifestQuery) -> Manifest:
-        """The manifest. Raises `Denied`, `Unavailable`, or `DigestMismatch` for a wrong digest."""
+    async def discard(self, repository: Repository) -> None:
+        """Delete the tags and documents of a repository, after its origin has contradicted one."""
+        await self._store.untag(repository)
+        self._source.repository_changed(repository)
+
+    async def get(self, query: Query) -> Manifest:
+        """The manifest or document.
+
+        Raises `Denied`, `Unavailable`, `DigestMismatch` for a wrong digest, or `Unverifiable` if
+        the origin must answer the client itself.
+        """
         repository = query.repository
-        reference = query.reference
-        credentials = await self._source.effective_credentials(
-            repository.registry, query.credentials
-        )
-        is_written = self._written.get((repository, reference), 0.0) > self._clock()
-        query = replace(query, credentials=credentials, no_cache=query.no_cache or is_written)
-        if query.is_digest and not query.no_cache:
-            blob = _blob(query, parse_digest(reference))
-            if found := await self._stored(blob, self._authorizations.get(blob, credentials)):
-                return found
-        parts = (repository.registry, repository.name, reference, *sorted(accepted(query.accept)))
+        credentials = await self._source.effective_credentials(query.registry, query.credentials)
+        query = replace(query, credentials=credentials)
+        if self._written.get((repository, query.reference), 0.0) > self._clock():
+            query = replace(query, no_cache=True)
+        if (found := await self._immutable(query)) is not None:
+            return found
+        parts = (query.registry, repository.name, query.reference, *sorted(_accepts(query)))
         key = self._authorizations.salted(*parts, credentials=credentials).digest()
-        recent = None if query.no_cache else self._get_recent(key)
+        recent = self._get_recent(key, query)
         if recent is not None and (found := await self._with_body(query, recent)):
             return found
-        flight = (key, query.method, query.no_cache)
-        fresh = self._in_flight.run(flight, lambda: self._fetch(key, query))
-        return await self._source.fresh_or_stale(repository, fresh, lambda: self._stale(query))
+        flight = (key, _is_head(query), _bypasses_cache(query))
+        fresh = self._in_flight.run(flight, partial(self._fetch, key, query))
+        stale = partial(self._stale, query)
+        return await self._authorizations.wait(repository, fresh, stale, query.stale_after_s)
 
-    async def needs_login(self, query: ManifestQuery) -> bool:
-        """Whether the manifest is stored, but this client was not allowed to read it."""
+    async def needs_login(self, query: Query) -> bool:
+        """Whether the answer is stored, but this client was not allowed to read it."""
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
-        for digest in await self._last_digests(query):
-            if await self._store.get(digest, query.registry) is not None:
-                return await self._stale(replace(query, credentials=credentials)) is None
-        return False
+        if not await self._is_stored(query):
+            return False
+        return await self._stale(replace(query, credentials=credentials)) is None
 
-    async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
-        recent = None if query.no_cache else self._get_recent(key)
-        if recent is not None and (recent.body or query.method == "HEAD"):
+    async def _immutable(self, query: Query) -> Manifest | None:
+        """The stored answer, if it never changes and the client's permission is cached."""
+        is_immutable = query.is_digest if isinstance(query, ManifestQuery) else query.is_immutable
+        if not is_immutable or _bypasses_cache(query):
+            return None
+        for digest in await self._last_digests(query):
+            permission = self._authorizations.get(query.permission(digest), query.credentials)
+            if found := await self._stored(query, digest, permission):
+                return found
+        return None
+
+    async def _fetch(self, key: bytes, query: Query) -> Manifest:
+        recent = self._get_recent(key, query)
+        if recent is not None and (recent.body or _is_head(query)):
             return recent  # an equal request has ended since the caller looked
         try:
-            result = await self._revalidate(query)
-            if result is None:
-                result = await self._source.manifest(query)
+            result, references = await self._ask_source(query)
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
-                if query.method != "HEAD" or error.status in DENIAL_STATUSES:  # a GET may work
+                if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
                     self._put_recent(key, error.copy())
                 await self._revoke(query, error)
                 raise
             if found := await self._stale(query):
                 return replace(found, rate_limited=isinstance(error, Denied))
             raise
-        verify_manifest(query, result)
+        if isinstance(query, ManifestQuery):
+            verify_manifest(query, result)
         if result.digest is not None:
             async with current_budget().documents.charged(query.registry, len(result.body)):
-                await self._save(query, result, result.digest)
+                await self._save(query, result, result.digest, references)
         if not result.stale:
             self._put_recent(key, result)
         return result
 
-    async def _stale(self, query: ManifestQuery) -> Manifest | None:
-        """The last manifest that this client was allowed to read."""
+    async def _ask_source(self, query: Query) -> tuple[Manifest, Sequence[str]]:
+        """The source's answer, and the names under which it is stored."""
+        if isinstance(query, DocumentQuery):
+            found = await self._source.document(query)
+            return replace(found, digest=digest_of(found.body)), await query.references(found)
+        found = await self._revalidate(query) or await self._source.manifest(query)
+        return found, [] if query.is_digest else [query.reference]
+
+    async def _stale(self, query: Query) -> Manifest | None:
+        """The last answer that this client was allowed to read."""
         for digest in await self._last_digests(query):
-            blob = _blob(query, digest)
-            permission = await self._authorizations.get_stale(blob, query.credentials)
-            if found := await self._stored(blob, permission):
+            name = query.permission(digest)
+            permission = await self._authorizations.get_stale(name, query.credentials)
+            if found := await self._stored(query, digest, permission):
                 return replace(found, stale=True)
         return None
 
@@ -291,12 +317,7 @@ class ManifestCache:
 
         A denied HEAD is repeated as GET, whose body contains the reason.
         """
-        if query.method == "HEAD":
-            return None
-        for digest in await self._last_digests(query):
-            if await self._store.get(digest, query.registry) is not None:
-                break
-        else:
+        if _is_head(query) or not await self._is_stored(query):
             return None
         head = replace(query, method="HEAD")
         try:
@@ -308,9 +329,15 @@ class ManifestCache:
         verify_manifest(head, result)
         return await self._with_body(query, result)
 
-    async def _with_body(self, query: ManifestQuery, result: Manifest) -> Manifest | None:
+    async def _is_stored(self, query: Query) -> bool:
+        for digest in await self._last_digests(query):
+            if await self._store.get(digest, query.registry) is not None:
+                return True
+        return False
+
+    async def _with_body(self, query: Query, result: Manifest) -> Manifest | None:
         """Add the stored body to ``result`` if ``query`` needs one. None: it is not stored."""
-        if result.body or query.method == "HEAD":
+        if result.body or _is_head(query):
             return result
         if result.digest is None:
             return None
@@ -319,46 +346,53 @@ class ManifestCache:
             result, media_type=stored.media_type, size=stored.size, body=stored.body, source="cache"
         )
 
-    async def _stored(self, blob: BlobRef, permission: BlobPermission | None) -> Manifest | None:
-        """The stored manifest, if there is a permission and it came from this registry."""
+    async def _stored(
+        self, query: Query, digest: Digest, permission: BlobPermission | None
+    ) -> Manifest | None:
+        """The stored answer, if there is a permission and it came from this registry."""
         if permission is None:
             return None
-        stored = await self._store.get(blob.digest, blob.registry)
-        if stored is None:
-            return None
-        return replace(stored, age_s=permission.age_s)
+        stored = await self._store.get(digest, query.registry)
+        return stored and replace(stored, age_s=permission.age_s)
 
-    async def _revoke(self, query: ManifestQuery, denial: Denied) -> None:
+    async def _revoke(self, query: Query, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
+        match query.revocation(denial) if isinstance(query, DocumentQuery) else "repository":
+            case "nothing":
+                return
+            case "document" if denial.status in DENIAL_STATUSES:
+                denial = Denied(str(denial), status=404, code="")  # it covers no other name
         digests = await self._last_digests(query, any_accept=True)
-        if not digests:
-            # The denial of the repository is recorded even if no digest is known.
-            digests = [digest_of(b"")]
-        for digest in digests:
-            self._authorizations.revoke(_blob(query, digest), query.credentials, denial)
+        # The denial of the repository is recorded even if no digest is known.
+        for digest in digests or [digest_of(b"")]:
+            self._authorizations.revoke(query.permission(digest), query.credentials, denial)
 
-    async def _last_digests(self, query: ManifestQuery, any_accept: bool = False) -> list[Digest]:
+    async def _last_digests(self, query: Query, any_accept: bool = False) -> list[Digest]:
         """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
-        if query.is_digest:
+        if isinstance(query, ManifestQuery) and query.is_digest:
             return [parse_digest(query.reference)]
-        accepts = accepted(query.accept)
+        accepts = _accepts(query)
         return [
             each.digest
             for each in await self._store.tagged(query.repository, query.reference)
             if any_accept or is_same_response(accepts, each.media_type, each.accepts)
         ]
 
-    async def _save(self, query: ManifestQuery, result: Manifest, digest: Digest) -> None:
-        if result.body and result.source != "cache":
+    async def _save(
+        self, query: Query, result: Manifest, digest: Digest, references: Sequence[str]
+    ) -> None:
+        has_name = bool(references) or isinstance(query, ManifestQuery)
+        if has_name and result.body and result.source != "cache":
             await self._store.put(result, query.registry)
-        self._authorizations.put_allowed(
-            _blob(query, digest), query.credentials, age_s=result.age_s
-        )
-        if not query.is_digest:
-            response = TagResponse(digest, result.media_type, accepted(query.accept))
-            await self._store.tag(query.repository, query.reference, response)
+        name = query.permission(digest)
+        self._authorizations.put_allowed(name, query.credentials, age_s=result.age_s)
+        response = TagResponse(digest, result.media_type, _accepts(query))
+        for reference in references:
+            await self._store.tag(query.repository, reference, response)
 
-    def _get_recent(self, key: bytes) -> Manifest | None:
+    def _get_recent(self, key: bytes, query: Query) -> Manifest | None:
+        if _bypasses_cache(query):
+            return None
         answered_at, outcome = self._recent.get(key, (0.0, None))
         if outcome is None or (age_s := self._clock() - answered_at) >= self._tag_ttl_s:
             return None
@@ -373,8 +407,16 @@ class ManifestCache:
             del self._recent[next(iter(self._recent))]
 
 
-def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:
-    return BlobRef(query.repository, digest, is_manifest=True)
+def _is_head(query: Query) -> bool:
+    return isinstance(query, ManifestQuery) and query.method == "HEAD"
+
+
+def _bypasses_cache(query: Query) -> bool:
+    return isinstance(query, ManifestQuery) and query.no_cache
+
+
+def _accepts(query: Query) -> frozenset[str]:
+    return accepted(query.accept) if isinstance(query, ManifestQuery) else frozenset()
 
 
 def verify_manifest(query: ManifestQuery, result: Manifest) -> None:

@@ -118,6 +118,8 @@ class RegistryRequest(Struct, frozen=True):
     is_for_thread: bool = False
     """Whether it is a GET whose body a thread will read, by `Reply.read_into`."""
     is_for_token: bool = False
+    quota: str = ""
+    """The rate limit that it counts against, if the origin has several."""
 
     def __repr__(self) -> str:
         """Omits headers, body and query, which may contain secrets."""

@@ -1,7 +1,7 @@
 """How long a read waits for its registry. Slow is not dead.
 
-A late request makes the node ping the registry. What follows depends on how long the registry has
-answered nothing at all, and on whether there is a stale answer. With the default options:
+While a response is overdue, the node pings the registry. What follows depends on how long the
+registry has answered nothing at all, and on whether there is a stale answer. By default:
 
                       a stale answer is used after    without one, the request fails after
     pings answered    15 s                            10 min, if the client waits so long
@@ -23,10 +23,11 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from eagle_node.common import clock
-from eagle_node.common.errors import EagleError, NoResponse
+from eagle_node.common.errors import Denied, EagleError, NoResponse
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.health import RegistryHealth
+from eagle_node.registry.names import Repository
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 T = TypeVar("T")
@@ -100,13 +101,22 @@ class Waiter:
 
     async def fresh_or_stale(
         self,
-        request: RegistryRequest,
+        repository: Repository,
         fresh: Coroutine[Any, Any, T],
         stale: Callable[[], Awaitable[T | None]],
         limit_s: float = math.inf,
     ) -> T:
-        """See `RegistryApi.fresh_or_stale`. ``request`` is any request to the registry."""
-        registry = request.endpoint.name
+        """The outcome of ``fresh``; or that of ``stale``, if the registry takes too long.
+
+        That is the case if it is silent, or after ``limit_s`` or ``--registry-timeout``. ``fresh``
+        then goes on, so that its answer counts for the next client. Raises what ``fresh`` raises.
+        """
+        try:
+            endpoint = self._transport.endpoints.of(repository.registry)
+        except Denied:  # a seeder may allow this registry
+            return await fresh
+        request = RegistryRequest(endpoint, "GET", endpoint.base, named_by=repository.named_by)
+        registry = endpoint.name
         limit_s = min(limit_s, self._transport.timeout_s)
         task = asyncio.create_task(fresh, name="fresh answer")
         try:
@@ -126,7 +136,7 @@ class Waiter:
             raise
         if len(self._background) >= _MAX_BACKGROUND:
             task.cancel()
-        self._background.spawn(_finish(task), name="late answer")
+        self._background.spawn(_finish(task), name="answer for the next client")
         return found
 
     async def _require_up(self, request: RegistryRequest) -> None:

@@ -36,9 +36,15 @@ from eagle_node.common.files import is_directory
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, Origin
 from eagle_node.config.config import Config
-from eagle_node.hub.names import Hub, HubReference, HubRepository, is_commit, is_repository_name
+from eagle_node.hub.names import (
+    Hub,
+    HubReference,
+    HubRepository,
+    hubs_of,
+    is_commit,
+    is_repository_name,
+)
 from eagle_node.hub.upstream import hub_origin
-from eagle_node.registry.endpoints import hub_of
 from eagle_node.registry.images import manifest_content
 from eagle_node.runtimes.containerd_store import ContainerdStore
 from eagle_node.runtimes.external_files import (
@@ -70,7 +76,7 @@ _MAX_MANIFEST = 512 << 10
 
 def configured_stores(config: Config) -> list[Store]:
     """containerd's store, if there is one, then the caches of models."""
-    caches: list[Store] = [ModelCache(path, hub_of(config)) for path in config.model_cache]
+    caches: list[Store] = [ModelCache(path, hubs_of(config)[""]) for path in config.model_cache]
     return caches if config.containerd_store is None else [ContainerdStore(config), *caches]
 
 

@@ -31,11 +31,10 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
 from eagle_node.common.values import Digest, Origin
 from eagle_node.download.resuming_stream import ResumingStream
-from eagle_node.hub.documents import HubDocuments
-from eagle_node.hub.names import HubQuery
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
 from eagle_node.registry.images import ManifestContent, manifest_content
@@ -60,7 +59,7 @@ class RegistryGateway(RegistryApi):
     endpoints: Endpoints
     authorizations: AuthorizationCache
     manifests: ManifestCache
-    documents: HubDocuments
+    upstreams: Upstreams
     on_image: Callable[[Repository, str, Digest | None, ManifestContent], None]
     """Called for each public manifest with repository, reference, digest and descriptors."""
 
@@ -78,10 +77,11 @@ class RegistryGateway(RegistryApi):
             self.on_image(query.repository, query.reference, found.digest, content)
         return found
 
-    async def hub_document(self, query: HubQuery) -> Manifest:
-        """A hub's document for another node's client. Raises as `HubDocuments.get` does."""
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """A document for another node's client. Raises as `ManifestCache.get` does."""
+        query = self.upstreams.recognize(query)
         self._require_served(query.repository)
-        return await self.documents.get(query)
+        return await self.manifests.get(query)
 
     def _require_served(self, repository: Repository) -> None:
         """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
@@ -199,12 +199,12 @@ class FileResolver:
     ) -> Digest:
         """Download and hash the file."""
         hashed = hashlib.sha256()
-        git_hash = file.git_blob.new_hash() if file.git_blob else None
+        sha1s = file.git_blob.new_hashes() if file.git_blob else ()
 
         def take_in(data: memoryview) -> None:
             hashed.update(data)
-            if git_hash is not None:
-                git_hash.update(data)
+            for each in sha1s:
+                each.update(data)
 
         source = self._upstreams.source(file, credentials)
         stream = ResumingStream(
@@ -222,10 +222,10 @@ class FileResolver:
                     self._received[file.name] = stream.offset
         finally:
             self._received.pop(file.name, None)
-        if file.git_blob and git_hash and git_hash.hexdigest() != file.git_blob.oid:
+        if file.git_blob and file.git_blob.oid not in [each.hexdigest() for each in sha1s]:
             raise DigestMismatch(
                 f"file {file} should be git's {file.git_blob.oid}, but the bytes are "
-                f"{git_hash.hexdigest()}; discarded"
+                f"{sha1s[0].hexdigest()}; discarded"
             )
         return Digest(f"sha256:{hashed.hexdigest()}")
 

@@ -28,7 +28,6 @@ from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.seeders import MAX_HOLDERS, find_holders
-from eagle_node.hub.names import HubQuery
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     MAX_BODY,
@@ -40,6 +39,7 @@ from eagle_node.peer.protocol import (
     HubCall,
     ManifestCall,
     ManifestReply,
+    PageCall,
     Permission,
     PrefetchCall,
     Referral,
@@ -55,6 +55,7 @@ from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.peer.server import Caller, CallServer, Replies
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.client import TrackerClient
@@ -79,7 +80,8 @@ class SeederService(Struct, frozen=True):
         """Answer these calls at ``server``."""
         server.add(PrefetchCall, self._prefetch)
         server.add(ManifestCall, self._manifest)
-        server.add(HubCall, self._hub_document)
+        server.add(HubCall, self._document)
+        server.add(PageCall, self._document)
         server.add(CheckCall, self._check)
         server.add(ResolveCall, self._resolve)
 
@@ -102,9 +104,16 @@ class SeederService(Struct, frozen=True):
         )
         yield _manifest_reply(await self.registries.manifest(query), is_head=call.is_head)
 
-    async def _hub_document(self, call: HubCall, caller: Caller) -> Replies:
-        query = HubQuery(caller.registry(call.registry), call.prefix, call.path, caller.credentials)
-        yield _manifest_reply(await self.registries.hub_document(query), is_head=False)
+    async def _document(self, call: HubCall, caller: Caller) -> Replies:
+        query = DocumentQuery(
+            caller.registry(call.registry),
+            call.prefix,
+            call.path,
+            caller.credentials,
+            is_page=isinstance(call, PageCall),
+            body=call.body if isinstance(call, PageCall) else b"",
+        )
+        yield _manifest_reply(await self.registries.document(query), is_head=False)
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:
         found = await self.registries.check_blob(caller.blob(call.blob), caller.credentials)

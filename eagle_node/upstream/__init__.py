@@ -2,9 +2,10 @@
 
 ``interface``  what a kind of origin does
 ``oci``        registries
-``hub``        Hugging Face hubs
 ``web``        web servers
-``upstreams``  chooses the kind for a name; a new kind is one more file, and one more line there
+``upstreams``  chooses the kind for a name
+
+A kind that needs more than a file is a package above, which `Upstreams` is given: ``hub`` is one.
 
 ``tests/integration/upstream`` has the conformance suite. HTTP, tokens, health and the cache of
 permissions are in ``registry``, for all kinds.

@@ -6,15 +6,16 @@ import asyncio
 import queue
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from eagle_node.common.tasks import background
 from eagle_node.common.threads import call_in_loop
 from eagle_node.common.values import Origin
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef
-from eagle_node.registry.responses import BlobPermission, RequestedRange
+from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRange
 
 _CHUNKS_AHEAD = 2
 Name = BlobRef | FileRef
@@ -73,6 +74,23 @@ class Upstream(Protocol):
         A copy is served under every name of the same origin. So an origin must not hold content of
         owners who cannot read each other's, unless it checks the digests that they claim.
         """
+
+    def repository_of(self, blob: BlobRef) -> str | None:
+        """The repository, if a refusal of the blob's URL covers all of it.
+
+        None if the URL stands alone. It may be signed then, so no seeder is asked to check it.
+        """
+
+
+@runtime_checkable
+class DocumentUpstream(Protocol):
+    """A kind of origin that has documents beside its blobs. It raises as an `Upstream` does."""
+
+    def recognize(self, query: DocumentQuery) -> DocumentQuery | None:
+        """``query`` with the rules of this kind; None if it is none of its reads."""
+
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """The answer to a query that it recognizes. Raises `Unverifiable` if it cannot be kept."""
 
 
 @asynccontextmanager

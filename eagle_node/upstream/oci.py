@@ -1,4 +1,4 @@
-"""Blobs of registries (OCI distribution-spec, "Pulling blobs")."""
+"""Blobs and lists of registries (OCI distribution-spec, "Pulling blobs", "Content discovery")."""
 
 from __future__ import annotations
 
@@ -7,15 +7,21 @@ from contextlib import AbstractAsyncContextManager
 
 from msgspec import Struct
 
+from eagle_node.common.errors import Denied
 from eagle_node.common.values import Digest, Origin
-from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.client import RegistryClient, Resource
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.files import FileRef, FileState
-from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, RequestedRange
+from eagle_node.registry.names import BlobRef, Repository, oci_error
+from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRange
 from eagle_node.upstream.interface import ByteStream, Name
 
 _BLOB_PATH = re.compile(r"/v2/([a-z0-9._/-]+)/blobs/(sha256:[0-9a-f]{64})")
+_LIST_PATH = re.compile(
+    r"/v2/(?:[a-z0-9][a-z0-9._-]*/)+(?:tags/list|(?P<referrers>referrers/sha256:[0-9a-f]{64}))"
+    r"(?:\?[!-~]*)?"
+)
 
 
 class OciUpstream(Struct, frozen=True):
@@ -51,6 +57,32 @@ class OciUpstream(Struct, frozen=True):
     def origin(self, blob: BlobRef, server: str) -> Origin:
         """The registry, whatever the repository: it has verified the digest of each push."""
         return Origin(server)
+
+    def repository_of(self, blob: BlobRef) -> None:
+        """A URL that a client names stands alone."""
+
+    def recognize(self, query: DocumentQuery) -> DocumentQuery | None:
+        """A page of tags or of referrers."""
+        is_plain = query.is_page and not query.prefix and not query.body
+        return query if is_plain and _LIST_PATH.fullmatch(query.path) else None
+
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """A 404 for referrers is an answer: it tells clients to look for a tag instead."""
+        resource = Resource(
+            query.repository, query.path, str(query), query.credentials, quota="lists"
+        )
+        try:
+            async with self.client.read("GET", resource, {}) as reply:
+                if reply.status != 200:
+                    await self.client.raise_for_status(reply, resource, "NAME_UNKNOWN")
+                page = await Page.read(reply, resource.subject)
+        except Denied as error:
+            found = _LIST_PATH.fullmatch(query.path)
+            if error.status != 404 or found is None or not found["referrers"]:
+                raise
+            status, _, body = oci_error(error)
+            page = Page(body, status=status)
+        return await page.pack()
 
 
 def _blob_of(name: Name) -> BlobRef:

@@ -2,33 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
 
+from eagle_node.common.errors import Unverifiable
 from eagle_node.common.values import Origin
-from eagle_node.hub.names import HubQuery
-from eagle_node.hub.upstream import HubUpstream
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.documents import DocumentQuery
+from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission, Manifest
-from eagle_node.upstream.interface import ByteSource, Name, Upstream
+from eagle_node.upstream.interface import ByteSource, DocumentUpstream, Name, Upstream
 from eagle_node.upstream.oci import OciUpstream
 from eagle_node.upstream.web import WebUpstream
-
-T = TypeVar("T")
 
 
 class Upstreams(RegistryApi):
     """Asks the origins of all kinds directly. It raises as an `Upstream` does."""
 
-    def __init__(self, client: RegistryClient) -> None:
+    def __init__(self, client: RegistryClient, *kinds: Upstream) -> None:
+        """``kinds`` come before registries and web servers, which together serve all names."""
         self._client = client
-        self._hub = HubUpstream(client)
-        self._kinds: list[Upstream] = [self._hub, OciUpstream(client), WebUpstream(client)]
-        """The first that serves a name is used. Put a new kind first: the last two serve all."""
+        self._kinds: list[Upstream] = [*kinds, OciUpstream(client), WebUpstream(client)]
+        self._with_documents = [each for each in self._kinds if isinstance(each, DocumentUpstream)]
 
     def of(self, name: Name) -> Upstream:
         """The kind of ``name``."""
@@ -52,18 +48,24 @@ class Upstreams(RegistryApi):
         """Only registries have manifests."""
         return await self._client.manifest(query)
 
-    async def hub_document(self, query: HubQuery) -> Manifest:
-        """See `HubUpstream.document`."""
-        return await self._hub.document(query)
+    def repository_of(self, blob: BlobRef) -> str | None:
+        """See `Upstream.repository_of`."""
+        return self.of(blob).repository_of(blob)
 
-    async def fresh_or_stale(
-        self,
-        repository: Repository,
-        fresh: Coroutine[Any, Any, T],
-        stale: Callable[[], Awaitable[T | None]],
-    ) -> T:
-        """See `RegistryApi.fresh_or_stale`."""
-        return await self._client.fresh_or_stale(repository, fresh, stale)
+    def recognize(self, query: DocumentQuery) -> DocumentQuery:
+        """``query`` with the rules of its kind. Raises `Unverifiable` if it is no read of any."""
+        return self._reader_of(query)[1]
+
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """See `DocumentUpstream.document`."""
+        kind, recognized = self._reader_of(query)
+        return await kind.document(recognized)
+
+    def _reader_of(self, query: DocumentQuery) -> tuple[DocumentUpstream, DocumentQuery]:
+        for kind in self._with_documents:
+            if (recognized := kind.recognize(query)) is not None:
+                return kind, recognized
+        raise Unverifiable(f"{str(query)[:200]!r} is not a read that nodes share")
 
     def is_slow(self, registry: str) -> bool:
         """See `RegistryClient.is_slow`."""

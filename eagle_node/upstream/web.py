@@ -50,6 +50,9 @@ class WebUpstream(Struct, frozen=True):
         hashed = hashlib.sha256(name.encode("utf-8", "surrogateescape"))
         return Origin(f"url:{hashed.hexdigest()}")
 
+    def repository_of(self, blob: BlobRef) -> None:
+        """Each URL stands alone."""
+
 
 def _resource(name: Name, credentials: Credentials) -> Resource:
     if isinstance(name, FileRef):

@@ -43,6 +43,7 @@ from eagle_node.common.ranges import ByteRange, TooManyRanges, Unsatisfiable, re
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.common.wire import VERSIONS_HEADER, versions_in
+from eagle_node.hub import documents as hub_documents
 from eagle_node.hub import names as hub
 from eagle_node.peer import protocol
 from eagle_node.peer.records import SECRET_SIZE, BadFrame, FrameCodec, RecordCipher
@@ -54,6 +55,7 @@ from eagle_node.proxy.tls_intercept import parse_head
 from eagle_node.registry import images, names, responses
 from eagle_node.registry.authenticator import parse_challenge, parse_token
 from eagle_node.registry.credentials import ANONYMOUS, parse_docker_config, parse_helper_reply
+from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
 from eagle_node.registry.responses import RequestedRange
@@ -285,15 +287,17 @@ _HUB: Mapping[str, Parser] = {
         "/api/models/org/name/tree/refs%2Fpr%2F1/a",
     ),
     "hub-query": _text(
-        lambda text: hub.HubQuery("hub.test", "/base", text, ANONYMOUS).repository,
+        lambda text: hub_documents.HubQuery.of(DocumentQuery("hub.test", "/base", text, ANONYMOUS)),
         "/api/models/org/name/revision/main?blobs=true",
     ),
-    "hub-call": _text(hub.repository_of_call, "/api/models/org/name/commit/main"),
+    "hub-call": _text(hub.repository_of_write, "/api/models/org/name/commit/main"),
     "hub-file": _text(hub.repository_of_file, f"/base/org/name/resolve/{_COMMIT}/a.bin"),
-    "etag": _text(hub.parse_etag, f'W/"{_COMMIT}"'),
-    "revision": _json(hub.parse_revision, f'{{"sha":"{_COMMIT}","gated":true,"siblings":[{{}}]}}'),
+    "etag": _text(hub_documents.parse_etag, f'W/"{_COMMIT}"'),
+    "revision": _json(
+        hub_documents.parse_revision, f'{{"sha":"{_COMMIT}","gated":true,"siblings":[{{}}]}}'
+    ),
     "tree": _json(
-        hub.parse_tree,
+        hub_documents.parse_tree,
         f'[{{"type":"directory","path":"a"}},{{"type":"file","path":"a/b","oid":"{_COMMIT}",'
         f'"size":7,"lfs":{{"oid":"{"5f" * 32}"}},"xetHash":"ab"}}]',
     ),

@@ -43,7 +43,7 @@ from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.server import Caller, CallServer, Replies
 from eagle_node.peer.traffic import PeerTraffic
-from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -198,8 +198,6 @@ class ScriptedOrigins(Upstreams):
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         return credentials
-
-    fresh_or_stale = RegistryApi.fresh_or_stale
 
     def is_slow(self, registry: str) -> bool:
         return False

@@ -10,6 +10,7 @@ import pytest_asyncio
 
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.config.values import RegistryConfig
+from eagle_node.hub.upstream import HubUpstream
 from eagle_node.peer.protocol import BlobName
 from eagle_node.peer.server import Caller
 from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
@@ -37,7 +38,7 @@ async def server(
 @pytest_asyncio.fixture(loop_scope="module")
 async def upstreams(server: Server) -> AsyncIterator[Upstreams]:
     async with client_for(server.config) as client:
-        yield Upstreams(client)
+        yield Upstreams(client, HubUpstream(client))
 
 
 async def read(upstreams: Upstreams, name: Name, credentials: Credentials = RIGHT) -> bytes:
@@ -62,7 +63,7 @@ async def test_a_name_is_served_by_its_own_kind(
 ) -> None:
     """Its key in `KINDS` is the name of its module."""
     kind = request.node.callspec.params["server"]
-    assert type(upstreams.of(server.blob)).__module__ == f"eagle_node.upstream.{kind}"
+    assert type(upstreams.of(server.blob)).__name__.lower() == f"{kind}upstream"
 
 
 async def test_a_url_resolves_to_its_size_and_to_something_that_tells_a_change(
@@ -137,7 +138,7 @@ async def test_an_origin_that_is_down_is_unavailable(server: Server) -> None:
     async with client_for(
         RegistryConfig(name=server.config.name, url="http://127.0.0.1:1")
     ) as down:
-        for request in requests(Upstreams(down), server, RIGHT):
+        for request in requests(Upstreams(down, HubUpstream(down)), server, RIGHT):
             with pytest.raises(Unavailable):
                 await request()
 

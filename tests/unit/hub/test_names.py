@@ -8,17 +8,18 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.hub.documents import parse_tree
 from eagle_node.hub.names import (
     ApiRoute,
     FileRoute,
     parse_hub_route,
     parse_model,
-    parse_tree,
     repository_of_file,
+    split_image,
+    with_hub_links,
     without_commit,
 )
-from eagle_node.registry.endpoints import next_link, with_hub_links
-from eagle_node.registry.images import split_image
+from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.names import BadName
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
@@ -28,6 +29,7 @@ COMMIT = "0123456789abcdef0123456789abcdef01234567"
     ("text", "name", "tag"),
     [
         ("hf://Qwen/Qwen3-0.6B", "hf://Qwen/Qwen3-0.6B", "main"),
+        ("hf://~team/datasets/a/b", "hf://~team/datasets/a/b", "main"),
         ("hf://gpt2@main", "hf://gpt2", "main"),
         ("hf://models/a/b@refs/pr/1", "hf://a/b", "refs/pr/1"),
         (f"hf://datasets/a/b@{COMMIT}", "hf://datasets/a/b", "@0123456789ab"),
@@ -58,12 +60,11 @@ def test_paths_lead_back_to_their_reference(name: str) -> None:
     "path", ["/a/b/resolve/main/..%2Fc", "/a/b/resolve/%2E%2E/c", "/api/models/a/b/revision/c%2F.."]
 )
 def test_a_path_cannot_leave_its_repository(path: str) -> None:
-    with pytest.raises(BadName):
-        parse_hub_route(path)
+    assert parse_hub_route(path) is None
 
 
 @pytest.mark.parametrize(
-    "path", ["", "/api/whoami-v2", "/api/models", "/api/models/a/b/commits/main"]
+    "path", ["", "/api/whoami-v2", "/api/models", "/api/models/a/b/discussions/1"]
 )
 def test_other_paths_have_no_route(path: str) -> None:
     assert parse_hub_route(path) is None
@@ -84,13 +85,22 @@ def test_a_tree_with_a_hidden_hash_is_incomplete() -> None:
             [entry | {"path": "a/b.json"}, entry | {"path": "c", "lfs": {"oid": "*" * 64}}]
         ).encode()
     )
-    assert (tree.is_complete, tree.files["c"]) == (False, None)
+    assert (tree.has_all_hashes, tree.files["c"]) == (False, None)
     assert tree.matching(["a/"]) == tree.matching(["*.json"]) == ["a/b.json"]
 
 
 @pytest.mark.parametrize(
-    "body", [b"<html>", b"{}", b'[{"type": "file"}]', b'[{"type": "file", "path": "../x"}]']
+    "odd",
+    [7, {"type": "file"}, {"type": "file", "path": "../x"}, {"type": "directory", "path": "d"}],
 )
+def test_an_odd_entry_costs_only_itself(odd: object) -> None:
+    plain = {"type": "file", "oid": COMMIT, "size": 1, "path": "a\u202fb\n"}
+    tree = parse_tree(json.dumps([odd, plain, plain | {"path": "c", "size": None}]).encode())
+    assert [bool(each) for each in tree.files.values()] == [True, False]
+    assert not tree.is_understood
+
+
+@pytest.mark.parametrize("body", [b"<html>", b"{}"])
 def test_a_malformed_tree_is_an_outage(body: bytes) -> None:
     with pytest.raises(Unavailable, match="malformed"):
         parse_tree(body)

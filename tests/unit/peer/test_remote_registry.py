@@ -82,6 +82,9 @@ class Gateway(RegistryApi):
     async def fresh_or_stale(self, _: Repository, fresh: Awaitable[Any], *__: Any) -> Any:
         return await fresh
 
+    def repository_of(self, _: BlobRef) -> None:
+        """Each URL stands alone."""
+
     def reported_alive(self, registry: str, age_s: float) -> None:
         self.reports.append((registry, age_s))
 

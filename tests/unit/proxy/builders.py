@@ -21,15 +21,17 @@ from eagle_node.common.errors import EagleError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
-from eagle_node.hub.documents import HubDocuments
 from eagle_node.hub.files import FileSender, Mismatches
+from eagle_node.hub.mirror import HubMirror
 from eagle_node.hub.models import Models
+from eagle_node.hub.names import hubs_of
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.logins import Logins
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
+from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
@@ -141,13 +143,15 @@ async def proxying(
         pulled: list[ImagePull] = []
         pulls = Pulls(metrics, pulled.append, idle_s=3600)
         resolver = ScriptedResolver()
-        authorizations = AuthorizationCache(client, config)
+        authorizations = AuthorizationCache(client, config, wait=client.fresh_or_stale)
         store = await enter(ManifestStore(None))
         manifests = ManifestCache(authorizations, store)
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
         files = await enter(FileStore(None))
-        documents = HubDocuments(client, authorizations, store, tag_ttl_s=0)
-        models = Models(client, documents, authorizations, resolver, files)
+        models = await enter(
+            Models(hubs_of(config), manifests, authorizations, resolver, files, tag_ttl_s=0)
+        )
+        model_files = FileSender(models, node.manager, Mismatches(files), pulls, lambda *_: None)
         proxy = Proxy(
             config,
             listener,
@@ -156,7 +160,7 @@ async def proxying(
                 manifests, Logins(client, authorizations), metrics, pulls, lambda *_: None
             ),
             resolver=ResolveHandler(resolver, files),
-            model_files=FileSender(models, node.manager, Mismatches(files), pulls, lambda *_: None),
+            hub=HubMirror(model_files, ReverseProxy(client, metrics)),
             registry_client=client,
             targets=DialPolicy(),
         )
