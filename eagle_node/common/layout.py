@@ -112,13 +112,15 @@ class Layout:
         segments = self.covering(wanted.start, wanted.stop)
         return [ByteRange(max(s.start, wanted.start), min(s.stop, wanted.stop)) for s in segments]
 
-    def within(self, runs: Iterable[ByteRange]) -> Iterator[Segment]:
-        """The segments that lie wholly in one of ``runs``."""
+    def indexes_within(self, runs: Iterable[ByteRange]) -> Iterator[int]:
+        """The indexes of the segments that lie wholly in one of ``runs``."""
         for run in runs:
-            touched = self.covering(run.start, run.stop)
-            yield from (
-                each for each in touched if run.start <= each.start and each.stop <= run.stop
-            )
+            if run.length:
+                first = self.at(run.start)
+                last = self.at(run.stop - 1)
+                start = first.index if first.start == run.start else first.index + 1
+                stop = last.index + 1 if last.stop <= run.stop else last.index
+                yield from range(start, stop)
 
     def is_run(self, run: ByteRange) -> bool:
         """Whether ``run`` is one or more whole pieces."""

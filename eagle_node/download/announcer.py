@@ -215,8 +215,6 @@ def _partial(file: BlobFile) -> HeldBlob:
     return HeldBlob(
         digest=file.digest,
         size=file.size,
-        segments=pack(
-            (each.index for each in layout.within(file.window.seen())), len(layout.segments)
-        ),
+        segments=pack(layout.indexes_within(file.window.seen()), len(layout.segments)),
         from_registry=file.source == "registry" and file.window.wants_all,
     )

@@ -107,7 +107,7 @@ class PlanFollower:
             self._file.changed.notify()
 
     def _segments_done(self) -> int:
-        return sum(1 for _ in self._file.layout.within(self._file.window.seen()))
+        return sum(1 for _ in self._file.layout.indexes_within(self._file.window.seen()))
 
     def _request(self, revision: str) -> PlanRequest:
         now = monotonic()

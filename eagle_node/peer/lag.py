@@ -17,7 +17,6 @@ from msgspec import Struct
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import segment_runs
-from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import NodeId
 from eagle_node.peer.protocol import Child, Request
@@ -136,12 +135,12 @@ class UploadWatch:
 
 def _backlog(file: BlobFile, child: Child, offset: int) -> int:
     """The bytes of a child's stripe from ``offset`` on, up to the first incomplete segment."""
-    have = file.pieces.here()
     count = 0
-    for segment in file.layout.covering(min(offset, file.size), file.size):
+    while offset < file.size:
+        segment = file.layout.at(offset)
         if segment.index % child.stripes == child.stripe:
-            unsent = ByteRange(max(offset, segment.start), segment.stop)
-            if not have.covers(unsent):
+            if file.pieces.end_of(offset) < segment.stop:
                 break
-            count += unsent.length
+            count += segment.stop - offset
+        offset = segment.stop
     return count

@@ -79,7 +79,7 @@ def test_any_range_is_held_by_a_few_spans(size: int, data: st.DataObject) -> Non
     assert sum(each.length for each in spans) == pieces.length
     assert layout.is_span(pieces) == (len(spans) == 1)
     whole = [each for each in layout.segments if each.range in spans]
-    assert list(layout.within([pieces])) == whole
+    assert list(layout.indexes_within([pieces])) == [each.index for each in whole]
 
 
 @pytest.mark.parametrize(
