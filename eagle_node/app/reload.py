@@ -90,4 +90,7 @@ class Reloader:
 def _differences(old: Config, new: Config) -> list[str]:
     """The names of the options that differ."""
     fields = {name: name.replace("-", "_") for name in OPTIONS}
-    return [name for name, field in fields.items() if getattr(old, field) != getattr(new, field)]
+    names = [name for name, field in fields.items() if getattr(old, field) != getattr(new, field)]
+    if old.other_registries != new.other_registries and "registry" not in names:
+        names.append("registry")
+    return names

@@ -377,13 +377,13 @@ def _ca(parser: Parser) -> None:
 
 def _mirror(parser: Parser) -> None:
     runtime_help = (
-        "containerd, docker, podman (also skopeo and buildah), crio, k3s or rke2; repeatable "
-        "(default: all that are installed)"
+        "containerd, docker, podman (also skopeo and buildah), crio, k3s, rke2 or buildkit (also "
+        "buildx); repeatable (default: all that are installed)"
     )
     registry_help = {
         "install": "Registry, as in image names, added to those of an earlier install; repeatable "
-        "(default: containerd, k3s, rke2: all; docker: docker.io; podman, crio: docker.io, "
-        "ghcr.io, quay.io, registry.k8s.io)",
+        "(default: containerd, k3s, rke2: all; docker: docker.io; podman, crio, buildkit: "
+        "docker.io, ghcr.io, quay.io, registry.k8s.io)",
         "check": "Registry to test, as in image names; repeatable (default: those that are "
         "installed, and those of this host's images)",
     }

@@ -125,20 +125,25 @@ async def _check_as_other_user(config: Config, *, runtimes: bool) -> list[Findin
 
 def _can_read_files(registry: RegistryConfig) -> bool:
     paths = (registry.ca_file, registry.client_cert_file, registry.client_key_file)
-    return all(os.access(path, os.R_OK) for path in paths if path)
+    is_readable = all(os.access(path, os.R_OK) for path in paths if path)
+    return is_readable and all(map(_can_read_files, registry.mirror))
 
 
 async def check_registries(config: Config, *, skipped: Sequence[str] = ()) -> list[Finding]:
-    """Whether each configured registry, and the default one, answers (OCI, "Endpoints", end-1)."""
+    """Whether the configured registries, the default one and their mirrors answer (OCI, end-1)."""
     names = [registry.name for registry in config.registry]
     if not config.only_configured_registries:
         names.append(config.default_registry)
     names = [name for name in names if name not in skipped]
     config = replace(config, registry_timeout=_TIMEOUT_S)
     async with Transport(config, Metrics(), RateLimit(0), DialPolicy()) as transport:
-        found = await asyncio.gather(
-            *(_registry(transport.endpoints.of(name), transport) for name in dict.fromkeys(names))
-        )
+        endpoints = transport.endpoints
+        servers = {
+            each.base: each
+            for name in names
+            for each in (*endpoints.mirrors_of(name), endpoints.of(name))
+        }
+        found = await asyncio.gather(*(_registry(each, transport) for each in servers.values()))
     return [finding for findings in found for finding in findings]
 
 

@@ -308,7 +308,8 @@ def check_secrets(
     if config.docker_config:
         yield _check_private_file("credentials", config.docker_config)
     for registry in config.registry:
-        yield from _check_certificates(registry, now)
+        for server in (registry, *registry.mirror):
+            yield from _check_certificates(server, now)
     path = config.data_dir / local_ca.FILE_NAME
     remedy = f"eagle-node ca init --replace --data-dir {config.data_dir}, and ca trust"
     try:

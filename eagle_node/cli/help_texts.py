@@ -148,8 +148,9 @@ Configure the runtimes to pull through the node:
   docker        /etc/docker/daemon.json
   podman, crio  /etc/containers/registries.conf.d
   k3s, rke2     /etc/rancher/*/registries.yaml
-If a runtime reaches a registry by another address or with a private CA, the
-node's configuration gets the same settings.
+  buildkit      /etc/buildkit/buildkitd.toml
+If a runtime reaches a registry by another address, with a private CA or through
+a mirror, the node's configuration gets the same settings.
 Copies of changed files are kept in /etc/eagle-node/mirror.
 
 Docker has mirrors for docker.io only. For each other --registry, --https-proxy

@@ -171,7 +171,8 @@ class Config:
     registry: tuple[values.RegistryConfig, ...] = option(
         values.REGISTRY,
         "Upstream URL of a registry; repeatable; [[registry]] tables in the file also take "
-        "ca-file, client-cert-file, client-key-file, proxy and plain-http-storage",
+        "ca-file, client-cert-file, client-key-file, proxy, plain-http-storage, include, exclude "
+        "and [[registry.mirror]] tables",
         many=True,
         heading="registries",
     )
@@ -467,6 +468,8 @@ class Config:
     """Roles that this process holds while it has their leases; decided by `load`."""
     in_cluster: bool = False
     """Whether the node runs discovery, gossip and elections; set by `load`."""
+    other_registries: values.RegistryConfig = values.NO_SETTINGS
+    """Mirrors and rules of the registries that are not in ``registry``; set by `load`."""
 
     @property
     def uses_bittorrent(self) -> bool:

@@ -34,6 +34,12 @@ _REFERENCE_REGISTRIES = """\
 # ca-file = "registry-ca.pem"
 # client-cert-file = "node.pem"
 # client-key-file = "node.key"
+# include = ["team/*"]
+# exclude = ["team/secret-*"]
+
+# [[registry.mirror]]
+# url = "https://cache.example"
+# resolves-tags = true
 """
 
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 from msgspec import structs
 
@@ -23,7 +24,14 @@ from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config import values
 from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, REPLACED_OPTIONS, Config, Option
-from eagle_node.config.values import KeepEntry, RegistryConfig, Role, ValueType, did_you_mean
+from eagle_node.config.values import (
+    ALL_OTHER_REGISTRIES,
+    KeepEntry,
+    RegistryConfig,
+    Role,
+    ValueType,
+    did_you_mean,
+)
 
 T = TypeVar("T")
 FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
@@ -37,13 +45,16 @@ _STANDARD_VARIABLES = {
     "no-proxy": ("NO_PROXY", "no_proxy"),
 }
 """Those of OpenTelemetry, curl and Go. The last non-empty one wins."""
-_REGISTRY_KEYS = {
-    "name": values.REGISTRY_NAME,
+_SERVER_KEYS = {
     "url": values.REGISTRY_URL,
     **dict.fromkeys(("ca-file", "client-cert-file", "client-key-file"), values.PATH),
     "proxy": values.PROXY_URL,
     "plain-http-storage": values.SWITCH,
 }
+_MIRROR_KEYS = {**_SERVER_KEYS, "resolves-tags": values.SWITCH}
+_RULE_KEYS = dict.fromkeys(("include", "exclude"), values.REPOSITORIES)
+"""These take several values."""
+_REGISTRY_KEYS = {"name": values.REGISTRY_NAME, **_SERVER_KEYS, **_RULE_KEYS}
 _KEEP_KEYS = {
     "name": values.KEEP,
     "docker-config": values.PATH,
@@ -82,7 +93,7 @@ def load(
             fields[name] = disk_bytes(value, settings["data-dir"])
     config = Config(**fields)
     _check_options(config)
-    return _with_roles(config)
+    return _with_roles(_with_other_registries(config))
 
 
 def disk_bytes(size: int | values.Percentage, data_dir: Path) -> int:
@@ -172,10 +183,7 @@ def _from_key(name: str, value: object, text: str, path: Path) -> object:
     if name not in OPTIONS:
         raise UsageError(f"{where}: unknown key{did_you_mean(name, OPTIONS)}")
     if name == "registry":
-        if isinstance(value, list) and all(isinstance(each, dict) for each in value):
-            return tuple(_registry(table, text, path, where) for table in value)
-        shown = _format_value(value)
-        raise UsageError(f"{where}: {shown} is not a [[registry]] table: use double brackets")
+        return tuple(_registry(each, text, path, where) for each in _tables(value, name, where))
     kind = OPTIONS[name].kind
     many = OPTIONS[name].many
     parsed = []
@@ -189,21 +197,58 @@ def _from_key(name: str, value: object, text: str, path: Path) -> object:
     return tuple(parsed) if many else parsed[0]
 
 
+def _tables(value: object, name: str, where: str) -> list[dict[str, object]]:
+    if isinstance(value, list) and all(isinstance(each, dict) for each in value):
+        return value
+    shown = _format_value(value)
+    raise UsageError(f"{where}: {shown} is not a [[{name}]] table: use double brackets")
+
+
 def _registry(table: Mapping[str, object], text: str, path: Path, where: str) -> RegistryConfig:
+    own = {key: value for key, value in table.items() if key != "mirror"}
+    where = f"{where} {table.get('name', '')}".rstrip()
+    if table.get("name") == ALL_OTHER_REGISTRIES:
+        del own["name"]
+        if single := next((key for key in own if key in _SERVER_KEYS), None):
+            raise UsageError(f"{where}: {single} is for one registry; give that a table of its own")
+        fields: dict[str, Any] = {"name": ALL_OTHER_REGISTRIES, "url": ""}
+        fields |= _fields(own, _RULE_KEYS, "registry", text, path, where)
+    else:
+        fields = _fields(own, _REGISTRY_KEYS, "registry", text, path, where)
+        if "name" not in fields:
+            raise UsageError(f"{where}: a [[registry]] table has no name")
+        fields.setdefault("url", values.default_registry_url(fields["name"]))
+    mirrors = _tables(table.get("mirror", []), "registry.mirror", f"{where}: mirror")
+    return RegistryConfig(**fields, mirror=tuple(_mirror(m, text, path, where) for m in mirrors))
+
+
+def _mirror(table: Mapping[str, object], text: str, path: Path, where: str) -> RegistryConfig:
+    fields = _fields(table, _MIRROR_KEYS, "registry.mirror", text, path, f"{where}: mirror")
+    if "url" not in fields:
+        raise UsageError(f"{where}: a [[registry.mirror]] table has no url")
+    return RegistryConfig(name=urlsplit(fields["url"]).netloc.lower(), **fields)
+
+
+def _fields(
+    table: Mapping[str, object],
+    kinds: Mapping[str, ValueType],
+    header: str,
+    text: str,
+    path: Path,
+    where: str,
+) -> dict[str, Any]:
+    """The values of a table with this ``header``, by the names of `RegistryConfig`."""
+    fields = {}
     for key, value in table.items():
-        place = f"{_location(text, path, key)}: [[registry]] {key}"
-        if key not in _REGISTRY_KEYS:
-            raise UsageError(f"{place}: unknown key{did_you_mean(key, _REGISTRY_KEYS)}")
-        _check_type(_REGISTRY_KEYS[key], value, place)
-    for key in ("name", "url"):
-        if key not in table:
-            raise UsageError(f"{where}: a [[registry]] table has no {key}")
-    where = f"{where} {table['name']}"
-    fields = {
-        key.replace("-", "_"): _parse_scalar(_REGISTRY_KEYS[key], value, path, where)
-        for key, value in table.items()
-    }
-    return RegistryConfig(**fields)
+        place = f"{_location(text, path, key)}: [[{header}]] {key}"
+        if key not in kinds:
+            raise UsageError(f"{place}: unknown key{did_you_mean(key, kinds)}")
+        parsed = []
+        for each in value if key in _RULE_KEYS and isinstance(value, list) else [value]:
+            _check_type(kinds[key], each, place)
+            parsed.append(_parse_scalar(kinds[key], each, path, where))
+        fields[key.replace("-", "_")] = tuple(parsed) if key in _RULE_KEYS else parsed[0]
+    return fields
 
 
 def _keep_entry(table: Mapping[str, object], path: Path, where: str) -> KeepEntry:
@@ -263,12 +308,20 @@ def _check_options(config: Config) -> None:
         subject = f"registry {registry.name}"
         if names.count(registry.name) > 1:
             raise UsageError(f"{subject} is configured twice; keep one")
-        if (registry.client_cert_file is None) != (registry.client_key_file is None):
-            raise UsageError(f"{subject}: client-cert-file and client-key-file go together")
+        for server in (registry, *registry.mirror):
+            if (server.client_cert_file is None) != (server.client_key_file is None):
+                raise UsageError(f"{subject}: client-cert-file and client-key-file go together")
     if config.containerd_dedupe and config.containerd_store is None:
         raise UsageError(
             "--containerd-dedupe needs containerd's content store: add --containerd-store auto"
         )
+
+
+def _with_other_registries(config: Config) -> Config:
+    """Take the table for all other registries out of the list."""
+    named = {each.name: each for each in config.registry}
+    others = named.pop(ALL_OTHER_REGISTRIES, config.other_registries)
+    return replace(config, registry=tuple(named.values()), other_registries=others)
 
 
 def _with_roles(config: Config) -> Config:

@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
 
-from eagle_node.common.net import Address, is_loopback, parse_address, parse_ip
+from eagle_node.common.net import Address, is_host_local, is_loopback, parse_address, parse_ip
 from eagle_node.common.text import parse_size
 
 HTTPS_PORT = 443
@@ -160,6 +160,26 @@ class RegistryConfig:
     """Proxy URL; ``none`` for no proxy, empty for the global setting."""
     plain_http_storage: bool = False
     """Whether it may redirect from HTTPS to storage at plain HTTP."""
+    mirror: tuple[RegistryConfig, ...] = ()
+    """The servers that are asked before it, in order. Each has the name of its own host."""
+    resolves_tags: bool = True
+    """Of a mirror: whether it is believed about tags. Otherwise it is asked only by digest."""
+    include: tuple[str, ...] = ("*",)
+    """Patterns of the repositories that the node serves, unless they match ``exclude``."""
+    exclude: tuple[str, ...] = ()
+
+
+ALL_OTHER_REGISTRIES = "*"
+"""The name of the ``[[registry]]`` table for all registries without one of their own."""
+NO_SETTINGS = RegistryConfig(name=ALL_OTHER_REGISTRIES, url="")
+
+
+def default_registry_url(name: str) -> str:
+    """The base URL of a registry without settings. Localhost has plain HTTP, as in runtimes."""
+    if name == "docker.io":
+        return "https://registry-1.docker.io"  # docker.io is a web site
+    is_plain = is_host_local(name) and not name.endswith(":443")
+    return f"http://{name}" if is_plain else f"https://{name}"
 
 
 class HubUrl(Struct, frozen=True):
@@ -492,6 +512,15 @@ def _parse_registry(text: str) -> RegistryConfig:
     return RegistryConfig(name=parse_registry_name(name), url=parse_registry_url(url))
 
 
+def _parse_repositories(text: str) -> str:
+    if not re.fullmatch(r"[a-z0-9._/*-]{1,255}", text):
+        raise ValueError(
+            f"{text[:80]!r} is not a pattern of repositories; write team/app or team/*, in lower "
+            "case and without registry and tag"
+        )
+    return text
+
+
 def _parse_hub_url(text: str) -> HubUrl:
     if named := re.fullmatch(rf"({HUB_NAME})=(.*)", text):
         return HubUrl(parse_registry_url(named[2]), named[1])
@@ -560,6 +589,7 @@ PATH = ValueType("PATH", _parse_path)
 CONTAINERD_STORE = ValueType(
     "auto|PATH", lambda text: text if text == "auto" else _parse_path(text)
 )
+REPOSITORIES = ValueType("PATTERN", _parse_repositories)
 TEXT = ValueType("LABEL", _parse_text, unset="")
 NODE_SELECTION = ValueType("WHICH", _parse_text)
 NAME = ValueType("NAME", _parse_name, unset="")

@@ -33,7 +33,8 @@ from eagle_node.download.manager import DownloadManager
 from eagle_node.download.reader import BlobReader
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.proxy.tickets import Tickets
-from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.names import BlobRef, oci_error
 
@@ -63,7 +64,7 @@ class BlobHandler(Struct, frozen=True):
     )
 
     async def head(
-        self, request: web.BaseRequest, blob: BlobRef, registry: RegistryApi | None = None
+        self, request: web.BaseRequest, blob: BlobRef, registry: RegistryClient | None = None
     ) -> web.StreamResponse:
         """Respond with size and digest, without downloading the blob.
 
@@ -73,8 +74,8 @@ class BlobHandler(Struct, frozen=True):
         credentials = credentials_of(request)
         if registry is not None:
             try:
-                permission = await registry.check_blob(blob, credentials)
-                return head_response(_headers(blob), permission.size)
+                size = await registry.size_at_registry(blob, credentials)
+                return head_response(_headers(blob), size)
             except Unavailable as error:
                 log.info("%s; using the cached size of %s", error, blob)
         return head_response(_headers(blob), await self.manager.size(blob, credentials))

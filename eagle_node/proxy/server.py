@@ -56,7 +56,7 @@ from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
 from eagle_node.proxy.tls_intercept import INTERCEPTED_BYTES, ConnectHandler, InterceptedHost
-from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.client import LOOP_HEADER, RegistryClient
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.names import (
     READ_METHODS,
@@ -265,6 +265,7 @@ class Proxy:
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         if (response := self._check_image.handle(request, route)) is not None:
             return response
+        self._require_served(request, route)
         forward = partial(self._reverse_proxy.mirror, request, route)
         client = Client.of_mirror(request, route.registry)
         try:
@@ -281,6 +282,18 @@ class Proxy:
             raise with_login_hint(self._logins.for_client(client, error), request, route) from error
         self._invalidate(request, route, request.query, response.status)
         return response
+
+    def _require_served(self, request: web.BaseRequest, route: Route) -> None:
+        """Raise `Denied` for a request that the client is to send to its next host."""
+        registry = self._registry_client
+        if registry.loop_token in request.headers.get(LOOP_HEADER, ""):
+            why = f"this node is a mirror of its own cluster, {self._config.cluster}"
+            way_out = "remove that [[registry.mirror]], or give each cluster its own --cluster"
+            raise Denied(f"{why}; {way_out}", status=508, code="UNSUPPORTED")
+        if route.repository is not None and not registry.endpoints.serves(route.repository):
+            why = f"this node leaves {route.repository} to the runtime"
+            where = "include and exclude in [[registry]]"
+            raise Denied(f"{why} ({where})", status=404, code="NAME_UNKNOWN")
 
     async def _forward_proxy(
         self, request: web.BaseRequest, intercepted: InterceptedHost | None
@@ -311,6 +324,8 @@ class Proxy:
         read = self._rules.route_at(registry, request.method, url, client.named_by)
         if read is not None and (response := self._check_image.handle(request, read)) is not None:
             return response
+        if read is not None and not self._registry_client.endpoints.serves(read.repository):
+            return await forward()
         match read:
             case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                 try:

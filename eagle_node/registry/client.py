@@ -5,9 +5,16 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterable, AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from functools import partial
-from typing import NoReturn, Self
+from typing import Literal, NoReturn, Self
+from urllib.parse import quote, urlencode
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,8 +25,9 @@ from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import error_text
 from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
-from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
 from eagle_node.config.config import Config
 from eagle_node.registry.authenticator import Authenticator
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
@@ -30,7 +38,7 @@ from eagle_node.registry.credentials import (
     DockerCredentials,
     forwarded_credentials,
 )
-from eagle_node.registry.endpoints import with_mirror_links, without_ns
+from eagle_node.registry.endpoints import RegistryEndpoint, with_mirror_links, without_ns
 from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
@@ -74,6 +82,8 @@ _MAX_SIZES = 65536
 _MAX_REDIRECTS_KEPT = 256
 _REDIRECT_TTL_S = 240.0
 _NOT_FORWARDED = ("host", "expect")
+LOOP_HEADER = "CDN-Loop"
+"""Names the cluster in its requests to mirrors, since one may be a node of it (RFC 8586)."""
 
 
 class Resource(Struct, frozen=True):
@@ -93,11 +103,16 @@ class Resource(Struct, frozen=True):
     """Whether its name is that of a web page, so that such a response is no login page."""
     quota: str = ""
     """The rate limit that it counts against, if the origin has several."""
+    mirrored_as: Literal["digest", "tag"] | None = None
+    """How it is named, if the registry's mirrors are asked first."""
 
     @classmethod
     def of(cls, blob: BlobRef, credentials: Credentials) -> Resource:
         """A blob at its path in its repository."""
-        return cls(blob.repository, blob.path, f"blob {blob}", credentials, blob.digest)
+        subject = f"blob {blob}"
+        return cls(
+            blob.repository, blob.path, subject, credentials, blob.digest, mirrored_as="digest"
+        )
 
 
 class _Read:
@@ -132,6 +147,9 @@ class RegistryClient(RegistryApi):
     ) -> None:
         self._transport = Transport(config, metrics, download, targets)
         self.endpoints = self._transport.endpoints
+        self.loop_token = f'eagle-node; cluster="{quote(config.cluster, safe="")}"'
+        """This cluster's value of `LOOP_HEADER`."""
+        self._has_key = config.cluster_key_file is not None
         self.health = RegistryHealth(clock)
         self.pull_limits = PullLimits(metrics.pulls_remaining, clock)
         self._logins = DockerCredentials(config.docker_config, clock=clock)
@@ -187,6 +205,9 @@ class RegistryClient(RegistryApi):
         """
         subject = f"manifest {query}"
         resource = Resource(query.repository, query.path, subject, query.credentials)
+        if not query.no_cache:
+            is_digest = looks_like_digest(query.reference)
+            resource = replace(resource, mirrored_as="digest" if is_digest else "tag")
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         async with self.read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)
@@ -211,6 +232,10 @@ class RegistryClient(RegistryApi):
         Raises `Denied` if they may not, and `Unavailable` without an answer.
         """
         return BlobPermission(size=(await self.state(Resource.of(blob, credentials))).size)
+
+    async def size_at_registry(self, blob: BlobRef, credentials: Credentials) -> int | None:
+        """As `check_blob`, for a push: a mirror may have a blob that the registry lacks."""
+        return (await self.state(replace(Resource.of(blob, credentials), mirrored_as=None))).size
 
     def open_blob(
         self,
@@ -405,7 +430,8 @@ class RegistryClient(RegistryApi):
         if not is_known and not resource.may_be_html:
             check_content_type(reply, resource.subject)
 
-    def read(
+    @asynccontextmanager
+    async def read(
         self,
         method: str,
         resource: Resource,
@@ -414,10 +440,12 @@ class RegistryClient(RegistryApi):
         is_for_thread: bool = False,
         follows: bool = True,
         body: bytes | None = None,
-    ) -> AbstractAsyncContextManager[Reply]:
+    ) -> AsyncIterator[Reply]:
         """The response to a read, whatever its status. A GET or HEAD ``follows`` redirects.
 
-        A POST with a ``body`` must change nothing, because it may be sent twice.
+        A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
+        the first mirror that succeeds is used; after any other outcome the next one is asked, and
+        at last the registry.
         """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
@@ -434,23 +462,84 @@ class RegistryClient(RegistryApi):
             is_for_thread=is_for_thread,
             quota=resource.quota,
         )
-        return self._send(request, resource.credentials, protection_space=repository.name)
+        async with AsyncExitStack() as held:
+            for mirror in self._mirrors_for(resource):
+                if reply := await self._ask_mirror(mirror, request, resource, held):
+                    yield reply
+                    return
+            sending = self._send(request, resource.credentials, protection_space=repository.name)
+            yield await held.enter_async_context(sending)
+
+    def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
+        """A silent one is left out, until that is forgotten or it has answered a ping."""
+        if resource.mirrored_as is None:
+            return []
+        return [
+            each
+            for each in self.endpoints.mirrors_of(resource.repository.registry)
+            if (each.config.resolves_tags or resource.mirrored_as == "digest")
+            and not self.health.is_silent(each.name)
+        ]
+
+    async def _ask_mirror(
+        self,
+        mirror: RegistryEndpoint,
+        request: RegistryRequest,
+        resource: Resource,
+        held: AsyncExitStack,
+    ) -> Reply | None:
+        """A successful reply, which ``held`` closes; else None.
+
+        A client's credentials are for the registry alone. A mirror gets this node's login for it,
+        but without a cluster key only for this node's own clients.
+        """
+        registry = resource.repository.registry
+        url = mirror.url(resource.path, urlencode({"ns": registry}))
+        headers = {**request.headers, LOOP_HEADER: self.loop_token}
+        request = replace(request, endpoint=mirror, url=url, headers=headers)
+        may_log_in = self._has_key or resource.credentials == NODE_CREDENTIALS
+        credentials = NODE_CREDENTIALS if may_log_in else ANONYMOUS
+        sending = self._send(
+            request, credentials, protection_space=resource.repository.name, origin=registry
+        )
+
+        def answers_pings() -> bool:
+            return not self.health.is_silent(mirror.name)
+
+        async with AsyncExitStack() as attempt:
+            try:
+                async with clock.timeout(self._ping_after_s, unless=answers_pings):
+                    reply = await attempt.enter_async_context(sending)
+            except (EagleError, TimeoutError) as error:
+                outcome = error_text(error)
+            else:
+                if reply.status in (200, 206):
+                    held.push_async_exit(attempt.pop_all())
+                    return reply
+                outcome = f"it answers {reply.status}"
+        log.info("%s: not from mirror %s: %s", resource.subject, mirror.name, outcome)
+        return None
 
     @asynccontextmanager
     async def _send(
-        self, request: RegistryRequest, credentials: Credentials, *, protection_space: str | None
+        self,
+        request: RegistryRequest,
+        credentials: Credentials,
+        *,
+        protection_space: str | None,
+        origin: str = "",
     ) -> AsyncIterator[Reply]:
         """Send the request if `RegistryHealth` admits it, and record the result there.
 
         Without ``protection_space`` the request's headers already contain ``credentials``. A write
-        is waited for as long as its client waits.
+        is waited for as long as its client waits. A request to a mirror names its ``origin``.
         """
         registry = request.endpoint.name
         effective = await self._logins.effective(registry, credentials)
         send = partial(self._transport.open, request)
         if protection_space is not None:
             send = partial(self._authenticator.open, request, credentials, protection_space)
-        read = _Read(registry)
+        read = _Read(origin or registry)
         sent_at = self._clock()
         is_plain_read = request.method in READ_METHODS and request.body is None
         if is_plain_read or isinstance(request.body, bytes):  # the body of a write is streamed

@@ -1,4 +1,4 @@
-"""The base URL and the HTTP proxy of each registry, and the links that lead back to the mirror.
+"""Base URL, mirrors and HTTP proxy of each registry, and the links that lead back to this node.
 
 A registry's API is found below its base URL:
 
@@ -18,6 +18,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import cache, lru_cache
 from urllib.parse import quote, unquote
 
@@ -37,9 +38,9 @@ from eagle_node.common.errors import Denied, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host, parse_url
 from eagle_node.common.text import register_secret
 from eagle_node.config.config import PUBLIC_HUB, Config
-from eagle_node.config.values import NO_PROXY, RegistryConfig
+from eagle_node.config.values import NO_PROXY, RegistryConfig, default_registry_url
 from eagle_node.registry.credentials import basic
-from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, check_path, parse_registry
+from eagle_node.registry.names import BadName, Repository, authority_of, check_path, parse_registry
 
 log = logging.getLogger(__name__)
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
@@ -105,6 +106,8 @@ class Endpoints:
         for url in (URL(each.url) for each in config.hub_url if each.url != PUBLIC_HUB):
             server = RegistryConfig(name=server_name(config, url), url=str(url.origin()))
             self.configured.setdefault(server.name, _endpoint(server))
+        tables = (*config.registry, config.other_registries)
+        self._mirrors = {each: _endpoint(each) for table in tables for each in table.mirror}
         self._by_scheme = {"https": config.https_proxy, "http": config.http_proxy}
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
@@ -126,6 +129,23 @@ class Endpoints:
             message = f"registry {registry} is not configured on this node"
             raise Denied(f"{message} (--registry {registry}=URL)", status=404, code="NAME_UNKNOWN")
         return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
+
+    def mirrors_of(self, registry: str) -> list[RegistryEndpoint]:
+        """The servers to ask before ``registry``, in order."""
+        if is_host_local(registry) and registry not in self.configured:
+            return []  # no other host knows that registry
+        mirrors = map(self._mirrors.__getitem__, self._table_of(registry).mirror)
+        return [each for each in mirrors if str(each.base).rstrip("/") != self._base_url(registry)]
+
+    def serves(self, repository: Repository) -> bool:
+        """Whether the rules let this node serve ``repository``, or leave it to the client."""
+        table = self._table_of(repository.registry)
+        is_included = any(fnmatchcase(repository.name, each) for each in table.include)
+        return is_included and not any(fnmatchcase(repository.name, each) for each in table.exclude)
+
+    def _table_of(self, registry: str) -> RegistryConfig:
+        known = self.configured.get(registry)
+        return self._config.other_registries if known is None else known.config
 
     def at(self, url: URL) -> RegistryEndpoint:
         """The configured endpoint with the origin of ``url``, or else a default one."""
@@ -150,7 +170,8 @@ class Endpoints:
 
     def proxies(self) -> tuple[str, ...]:
         """The URLs of all proxies, without credentials."""
-        texts = (*self._by_scheme.values(), *(e.config.proxy for e in self.configured.values()))
+        servers = (*self.configured.values(), *self._mirrors.values())
+        texts = (*self._by_scheme.values(), *(each.config.proxy for each in servers))
         return tuple(dict.fromkeys(str(found) for text in texts if (found := self._proxy(text))))
 
     def _aliases(self, registry: str) -> tuple[str, ...]:
@@ -158,13 +179,9 @@ class Endpoints:
         return tuple(dict.fromkeys((registry, *self._names.get(self._base_url(registry), ()))))
 
     def _base_url(self, registry: str) -> str:
-        """Unconfigured registries on localhost use plain HTTP, as in container runtimes."""
         if (known := self.configured.get(registry)) is not None:
             return str(known.base).rstrip("/")
-        if registry == DOCKER_HUB:
-            return "https://registry-1.docker.io"  # docker.io is a web site
-        is_plain = is_host_local(registry) and not registry.endswith(":443")
-        return f"http://{registry}" if is_plain else f"https://{registry}"
+        return default_registry_url(registry)
 
     def _parse_proxy(self, text: str) -> OutboundProxy | None:
         """This node is ignored: ``HTTPS_PROXY`` may point to it for all programs of the host."""
@@ -222,12 +239,12 @@ def same_origin(one: URL, other: URL) -> bool:
 
 
 def has_client_certificate(registries: Iterable[RegistryConfig], registry: str) -> bool:
-    """Whether this node shows a certificate to the host of ``registry``."""
+    """Whether this node shows a certificate to the host of ``registry``, or to a mirror of it."""
     host = parse_url(f"//{registry}").host
     return any(
         host in (parse_url(each.url).host, parse_url(f"//{each.name}").host)
         for each in registries
-        if each.client_cert_file is not None
+        if any(server.client_cert_file is not None for server in (each, *each.mirror))
     )
 
 

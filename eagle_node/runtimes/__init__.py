@@ -1,7 +1,7 @@
 """Configures container runtimes to pull through the node, and shares the blobs that they keep.
 
 ``mirrors``          install, uninstall and show, over all runtimes
-``containerd``, ``docker``, ``registries_conf``, ``rancher``  edit the files of one runtime
+``containerd``, ``docker``, ``registries_conf``, ``rancher``, ``buildkit``  edit one runtime's files
 ``snapshotters``     names the lazy snapshotters, which have mirrors of their own
 ``https_proxy``      makes the node Docker's HTTPS proxy: preconditions, CA and trust
 ``proxy_variables``  ``HTTPS_PROXY`` and its relatives in the files of a runtime's service

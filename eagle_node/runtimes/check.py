@@ -15,10 +15,12 @@ import asyncio
 import base64
 import json
 import os
+import re
 import secrets
 import shutil
 import socket
 import struct
+import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,7 +31,14 @@ from typing import Any
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.net import error_text, is_host_local, new_session
-from eagle_node.runtimes import containerd, docker, ports, proxy_variables, registries_conf
+from eagle_node.runtimes import (
+    buildkit,
+    containerd,
+    docker,
+    ports,
+    proxy_variables,
+    registries_conf,
+)
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
 from eagle_node.runtimes.node_tables import CONFIG, settings_of
@@ -57,6 +66,8 @@ NO_IMAGE = "eagle-node/no-such-image:latest"
 """Requested if the host has no image of a registry: a 404 proves that it is reachable."""
 _ANY_TOKEN = base64.urlsafe_b64encode(b'{"registrytoken": "mirror-check"}').decode()
 """A login for Docker's API. Without one, dockerd gives up at a private registry's challenge."""
+_BUILDER = re.compile(r"/buildx_buildkit_(.+)[0-9]")
+"""The container of a builder has its name, and the number of its node."""
 
 
 class PullFailed(EagleError):
@@ -169,7 +180,8 @@ class _RuntimeCheck:
             return [*findings, *bypasses, warning(self._runtime, text, remedy)]
         daemon = await self._check_daemon()
         findings += daemon
-        if has_node and not any(each.level is Level.ERROR for each in daemon):
+        can_pull = self._runtime is not Runtime.BUILDKIT or self._files.has_program("buildkitd")
+        if has_node and can_pull and not any(each.level is Level.ERROR for each in daemon):
             # A placeholder stands for all other registries.
             names = [PLACEHOLDER_REGISTRY if x == ALL_OTHERS else x for x in self._mirrored]
             hosts = [name for name in names if "/" not in name and "*" not in name]
@@ -233,6 +245,8 @@ class _RuntimeCheck:
         runtime = self._runtime
         if runtime is Runtime.DOCKER:
             return self._check_dockerd(await docker_info(self._environment))
+        if runtime is Runtime.BUILDKIT:
+            return await _check_builders(self._mirror.url, self._environment)
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
             started = await asyncio.to_thread(listener_started, self._socket)
             if started is not None and started < self._files.resolve(file.path).stat().st_mtime:
@@ -329,6 +343,8 @@ class _RuntimeCheck:
             return await _docker_pull(self._socket, reference)
         if self._runtime is Runtime.PODMAN:
             return await _podman_pull(reference)
+        if self._runtime is Runtime.BUILDKIT:
+            return await _build_from(self._socket, reference)
         if self._containerd and not self._socket.exists():
             raise NotRunning(f"containerd does not listen at {self._socket}")
         try:
@@ -353,6 +369,8 @@ class _RuntimeCheck:
 
     async def _images(self) -> list[str]:
         """The names and tags of the runtime's images. The tag may be ``<none>``."""
+        if self._runtime is Runtime.BUILDKIT:
+            return []
         if self._runtime is Runtime.DOCKER:
             images = await _docker_get(self._socket, "/images/json") or ()
             tags = [name for image in images for name in image.get("RepoTags") or ()]
@@ -404,10 +422,10 @@ def _logins(runtime: Runtime, environment: Mapping[str, str]) -> Iterator[str]:
 
 def _login_files(runtime: Runtime, environment: Mapping[str, str]) -> list[Path]:
     """Where this user, the user of sudo and the kubelet keep logins (containers-auth.json(5))."""
-    if runtime not in (Runtime.DOCKER, Runtime.PODMAN):
+    if runtime not in (Runtime.DOCKER, Runtime.PODMAN, Runtime.BUILDKIT):
         return [Path("/var/lib/kubelet/config.json")]
     homes = [Path.home(), Path(os.path.expanduser(f"~{environment.get('SUDO_USER', '')}"))]
-    if runtime is Runtime.DOCKER:
+    if runtime is not Runtime.PODMAN:
         paths = [home / ".docker/config.json" for home in homes]
         if directory := environment.get("DOCKER_CONFIG"):
             paths.append(Path(directory, "config.json"))
@@ -532,12 +550,15 @@ async def _request(
 
 
 def _socket_of(runtime: Runtime, environment: Mapping[str, str]) -> Path:
-    """Where a runtime listens, by the variables of ``ctr``, ``docker`` and ``crictl``."""
+    """Where a runtime listens, by the variable that its own client reads."""
     if runtime is Runtime.CONTAINERD:
         return Path(environment.get("CONTAINERD_ADDRESS") or "/run/containerd/containerd.sock")
     if runtime is Runtime.DOCKER:
         scheme, _, path = environment.get("DOCKER_HOST", "").partition("://")
         return Path(path if scheme == "unix" else "/run/docker.sock")
+    if runtime is Runtime.BUILDKIT:
+        scheme, _, path = environment.get("BUILDKIT_HOST", "").partition("://")
+        return Path(path if scheme == "unix" else "/run/buildkit/buildkitd.sock")
     usual = "crio/crio.sock" if runtime is Runtime.CRIO else "k3s/containerd/containerd.sock"
     endpoint = environment.get("CONTAINER_RUNTIME_ENDPOINT", "")
     return Path(endpoint.removeprefix("unix://") or f"/run/{usual}")
@@ -613,6 +634,43 @@ async def _docker_pull(socket: Path, reference: str) -> str:
         raise PullFailed(str(errors[0] if errors else text))
     await _call_docker(socket, "DELETE", f"/images/{reference}")
     return "dockerd"
+
+
+async def _build_from(socket: Path, reference: str) -> str:
+    """Have buildkitd build an image that has ``reference`` as its base, and keep nothing."""
+    if not await asyncio.to_thread(socket.exists):
+        raise NotRunning(f"buildkitd does not listen at {socket}")
+    with tempfile.TemporaryDirectory() as directory:
+        await asyncio.to_thread(Path(directory, "Dockerfile").write_text, f"FROM {reference}\n")
+        sources = ("--local", f"context={directory}", "--local", f"dockerfile={directory}")
+        build = ("build", "--frontend", "dockerfile.v0", *sources)
+        await _run("buildctl", "--addr", f"unix://{socket}", *build)
+    return "buildctl"
+
+
+async def _check_builders(url: str, environment: Mapping[str, str]) -> list[Finding]:
+    """Whether the containers of buildx reach the node at ``url``, and have it as a mirror."""
+    dockerd = _socket_of(Runtime.DOCKER, environment)
+    address = url.partition("://")[2]
+    findings = []
+    with suppress(NotRunning):
+        for container in await _docker_get(dockerd, "/containers/json?all=true"):
+            if not (found := _BUILDER.fullmatch(container["Names"][0])):
+                continue
+            archive = f"/containers/{container['Id']}/archive?path={buildkit.CONFIG}"
+            _, configuration = await _call_docker(dockerd, "GET", archive)
+            is_on_host = table(container, "HostConfig").get("NetworkMode") == "host"
+            subject = f"the buildx builder {found[1]}"
+            if address not in configuration:
+                why = "it was made without this configuration"
+            elif is_host_local(address) and not is_on_host:
+                why = f"it has a network of its own, and cannot reach {address}"
+            else:
+                findings.append(ok(Runtime.BUILDKIT, f"{subject} has the node as its mirror"))
+                continue
+            text = f"{subject} bypasses the node: {why}"
+            findings.append(warning(Runtime.BUILDKIT, text, buildkit.remake(found[1])))
+    return findings
 
 
 async def _podman_pull(reference: str) -> str:

@@ -22,9 +22,10 @@ from glob import escape
 from itertools import chain
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.net import is_host_local
-from eagle_node.config.values import parse_registry_name
+from eagle_node.config.values import ALL_OTHER_REGISTRIES, parse_registry_name
 from eagle_node.runtimes import toml_blocks
 from eagle_node.runtimes.node_tables import client_files, upstream_of
 from eagle_node.runtimes.system_files import (
@@ -76,8 +77,10 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     selected = set(mirror.names([_DEFAULT]))
     for name in sorted(_registries(files, roots) | selected):
         path, source, content = _find_hosts(files, roots, name)
-        hosts = {} if name == _DEFAULT else toml_blocks.parse(content, source)
-        upstream = upstream_of(name, hosts, source, node=mirror.url)
+        registry = ALL_OTHER_REGISTRIES if name == _DEFAULT else name
+        upstream = upstream_of(
+            registry, toml_blocks.parse(content, source), source, node=mirror.url
+        )
         base = original(files, path)
         is_mirrored = name in selected or files.read(path) != base
         if not is_mirrored and mirror.has_defaults:
@@ -86,7 +89,12 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 plan.notes.append(_bypass_note(upstream))
         if is_mirrored:
             plan.upstreams.append(upstream)
-            if upstream.unsupported:
+            if upstream.unsupported and name == _DEFAULT:
+                plan.notes.append(
+                    f"the node asks the registries themselves: {_difference(upstream)}; to change "
+                    "that, give the mirror a CA file and no other settings"
+                )
+            elif upstream.unsupported:
                 plan.notes.append(
                     f"the node may not reach {name}: {_difference(upstream)}; if so, containerd "
                     "pulls directly, and `eagle-node mirror check` shows why"
@@ -308,6 +316,16 @@ def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes:
     settings = {"ca": cas, "client": [[path, key if key in keys else path] for path, key in pairs]}
     lines = (f"{key} = {quoted(value)}\n" for key, value in settings.items() if value)
     return "".join(lines).encode()
+
+
+def mirror_at(files: HostFiles, url: str, source: str, roots: Sequence[str]) -> RuntimeRegistry:
+    """The mirror at ``url``, with the certificates in its directory below one of ``roots``."""
+    host = url.partition("://")[2].partition("/")[0]
+    for directory in (f"{root}/{host}" for root in roots):
+        if text := hosts_toml_from_certificates(files, directory):
+            found = upstream_of(host, toml_blocks.parse(text, directory), directory, node="")
+            return replace(found, url=url)
+    return RuntimeRegistry(name=host, source=source, url=url)
 
 
 def directory_names(registry: str) -> list[str]:

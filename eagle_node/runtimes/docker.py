@@ -22,7 +22,7 @@ from eagle_node.common.net import parse_address
 from eagle_node.config.values import HTTPS_PORT
 from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import containerd, proxy_variables, toml_blocks
-from eagle_node.runtimes.node_tables import upstream_of
+from eagle_node.runtimes.node_tables import is_own_node, upstream_of, with_mirrors
 from eagle_node.runtimes.proxy_variables import EXCEPTIONS, HTTP, HTTPS, Variable, is_node
 from eagle_node.runtimes.system_files import (
     BACKUP_DIRECTORY,
@@ -39,6 +39,7 @@ from eagle_node.runtimes.system_files import (
     RuntimeRegistry,
     sha256,
 )
+from eagle_node.runtimes.toml_blocks import strings
 from eagle_node.security import trust_stores
 
 CONFIG = "/etc/docker/daemon.json"
@@ -91,6 +92,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
     if not has_mirror(mirrors, mirror.url):
         document[KEY] = [mirror.url, *mirrors]
+    theirs = [url.rstrip("/") for url in strings(mirrors) if not is_own_node(url, mirror.url)]
+    if adopted := [containerd.mirror_at(files, url, CONFIG, [CERTS]) for url in theirs]:
+        plan.upstreams.append(with_mirrors(RuntimeRegistry(name=HUB, source=CONFIG), adopted))
     if proxy is not None:
         plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
         plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)

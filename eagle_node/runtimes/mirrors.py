@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.files import write_atomically
 from eagle_node.runtimes import (
+    buildkit,
     containerd,
     docker,
     node_tables,
@@ -64,8 +65,13 @@ _EDITORS: Mapping[Runtime, _Editor] = {
     Runtime.CRIO: registries_conf,
     Runtime.K3S: rancher,
     Runtime.RKE2: rancher,
+    Runtime.BUILDKIT: buildkit,
 }
-_PROGRAMS = {Runtime.DOCKER: ("dockerd",), Runtime.PODMAN: ("podman", "skopeo", "buildah")}
+_PROGRAMS = {
+    Runtime.DOCKER: ("dockerd",),
+    Runtime.PODMAN: ("podman", "skopeo", "buildah"),
+    Runtime.BUILDKIT: ("buildkitd",),
+}
 """A runtime's programs, where they do not have its name."""
 
 
@@ -80,10 +86,15 @@ class RuntimeView(Struct, frozen=True, kw_only=True):
 
 
 def installed_runtimes(files: HostFiles) -> list[Runtime]:
-    """The runtimes with a program in `PROGRAM_PATH`, or for k3s and RKE2 with their directory."""
+    """The runtimes with a program in `PROGRAM_PATH`.
+
+    For k3s and RKE2 their directory is enough, and for BuildKit a builder of buildx.
+    """
 
     def is_installed(runtime: Runtime) -> bool:
         if _EDITORS[runtime] is rancher and files.resolve(rancher.certs(runtime)).parent.is_dir():
+            return True
+        if runtime is Runtime.BUILDKIT and buildkit.container_builders(files):
             return True
         names = _PROGRAMS.get(runtime, [runtime])
         paths = [f"{directory}/{name}" for name in names for directory in PROGRAM_PATH]

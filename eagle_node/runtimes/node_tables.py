@@ -1,21 +1,30 @@
 """Converts a runtime's registry settings into ``[[registry]]`` tables of the node.
 
-If a runtime reaches a registry at another URL or with a private CA, the node must do the same.
+If a runtime reaches a registry at another URL or with a private CA, the node must do the same. The
+node goes before the runtime's other mirrors, such as the company's cache, so it must ask those too.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
+from msgspec.structs import replace
+
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import is_loopback
 from eagle_node.config.load import parse_toml
+from eagle_node.config.values import ALL_OTHER_REGISTRIES, default_registry_url
 from eagle_node.runtimes import toml_blocks
+from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
+    DEFAULT_PROXY,
+    FORMER_PROXIES,
     Change,
     HostFiles,
     InstallPlan,
@@ -35,37 +44,79 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
 
     That is by ``server``, unless one of the hosts before it is the same server, or a path on a
     server that was made for this registry (``override_path``: a project of Harbor, for example).
-    ``node`` is the node's own URL. Raises `MirrorError`.
+    The hosts before that are its mirrors. ``node`` is the node's own URL. Raises `MirrorError`.
     """
     server = _url(hosts.get("server") or f"https://{name}", source)
     found = hosts
+    mirrors = []
     for text, entry in toml_blocks.table(hosts, "host").items():
         host = _url(text, source)
-        if host.geturl().rstrip("/") == node or not _resolves_tags(entry):
+        capabilities = _capabilities(entry)
+        if is_own_node(host.geturl(), node) or "pull" not in capabilities:
             continue
+        is_same = host.netloc in (name, server.netloc)
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
-        if is_project or host.netloc in (name, server.netloc):
+        if "resolve" in capabilities and (is_same or (is_project and name != ALL_OTHER_REGISTRIES)):
             server = host
             found = entry
             break
+        if not is_same:
+            mirror = _server(host.netloc, host, entry, source)
+            mirrors.append(replace(mirror, resolves_tags="resolve" in capabilities))
+    if name == ALL_OTHER_REGISTRIES:
+        if "server" in hosts:
+            mirrors.append(_server(server.netloc, server, hosts, source))
+        return with_mirrors(RuntimeRegistry(name=name, source=source), mirrors)
+    registry = _server(name, server, found, source)
+    is_hub = name in _HUB and registry.url.partition("://")[2] in _HUB
+    if is_hub or registry.url == f"https://{name}":
+        registry = replace(registry, url="")
+    return with_mirrors(registry, mirrors)
+
+
+def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) -> RuntimeRegistry:
+    """``registry`` with these mirrors. One that the node cannot ask is an unsupported setting."""
+    unsupported = [
+        f"asks the mirror {each.name}, for which it {' and '.join(each.unsupported)}"
+        for each in mirrors
+        if each.unsupported
+    ]
+    usable = [each for each in mirrors if not each.unsupported]
+    return replace(registry, mirrors=usable, unsupported=[*registry.unsupported, *unsupported])
+
+
+def mirror_url(location: str, *, is_plain: bool) -> str:
+    """The base URL of a mirror that is written as ``host[/prefix of the repositories]``."""
+    host, _, prefix = location.strip("/").partition("/")
+    return f"{'http' if is_plain else 'https'}://{host}" + (f"/v2/{prefix}" if prefix else "")
+
+
+def is_own_node(url: str, node: str) -> bool:
+    """Whether ``url`` is the node at ``node``, or an address that a node of this host has had."""
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        return is_node(f"{parts.scheme}://{parts.netloc}", [node, DEFAULT_PROXY, *FORMER_PROXIES])
+    return False
+
+
+def _server(name: str, url: SplitResult, settings: Document, source: str) -> RuntimeRegistry:
+    """The server at ``url``, with the ``settings`` of a host in containerd's file."""
     # containerd appends /v2 to a path unless override_path is set.
-    has_v2 = not found.get("override_path") or "/v2/" in f"{server.path}/"
-    path = server.path.rstrip("/").removesuffix("/v2")
-    url = f"{server.scheme}://{server.netloc}{path}"
-    is_default = url == f"https://{name}" or (name in _HUB and server.netloc in _HUB and not path)
+    has_v2 = not settings.get("override_path") or "/v2/" in f"{url.path}/"
+    path = url.path.rstrip("/").removesuffix("/v2")
     in_directory = partial(posixpath.join, posixpath.dirname(source))
-    pairs = [(in_directory(pair[0]), in_directory(pair[-1])) for pair in client_files(found)]
+    pairs = [(in_directory(pair[0]), in_directory(pair[-1])) for pair in client_files(settings)]
     checks = {
-        "does not verify the certificate": found.get("skip_verify") and server.scheme == "https",
-        "sends custom headers": found.get("header"),
+        "does not verify the certificate": settings.get("skip_verify") and url.scheme == "https",
+        "sends custom headers": settings.get("header"),
         "uses a path without /v2": not has_v2,
         "has several client certificates": len(pairs) > 1,
     }
     return RuntimeRegistry(
         name=name,
         source=source,
-        url=url if has_v2 and not is_default else "",
-        ca_files=[in_directory(each) for each in strings(found.get("ca"))],
+        url=f"{url.scheme}://{url.netloc}{path}" if has_v2 else "",
+        ca_files=[in_directory(each) for each in strings(settings.get("ca"))],
         client=pairs[0] if pairs else (),
         unsupported=[text for text, is_so in checks.items() if is_so],
     )
@@ -85,25 +136,45 @@ def _url(value: object, source: str) -> SplitResult:
         raise MirrorError(f"{source} has an invalid host ({error}); fix it") from error
 
 
-def _resolves_tags(host: object) -> bool:
-    """Whether images are pulled from a host, by tags as well."""
-    needed = {"pull", "resolve"}
-    return isinstance(host, dict) and needed <= set(strings(host.get("capabilities")) or needed)
+def _capabilities(host: object) -> list[str]:
+    if not isinstance(host, dict):
+        return []
+    return strings(host.get("capabilities")) or ["pull", "resolve"]
 
 
 def settings_of(upstream: RuntimeRegistry) -> list[str]:
     """The lines of the node's table, without its header; none when the node needs no table."""
-    if not (upstream.url or upstream.ca_files or upstream.client):
-        return []
-    certificate, key = upstream.client or ("", "")
-    pairs = {
-        "name": upstream.name,
-        "url": upstream.url or f"https://{upstream.name}",
-        "ca-file": _bundle(upstream) if len(upstream.ca_files) > 1 else "".join(upstream.ca_files),
+    return _lines(_table_of(upstream))
+
+
+def _table_of(upstream: RuntimeRegistry) -> Document:
+    own = _server_keys(upstream)
+    if own:
+        is_hub = upstream.name in _HUB
+        url = default_registry_url("docker.io") if is_hub else f"https://{upstream.name}"
+        own = {"url": url, **own}
+    if upstream.mirrors:
+        own["mirror"] = [_server_keys(each) for each in upstream.mirrors]
+    return {"name": upstream.name, **own} if own else {}
+
+
+def _server_keys(server: RuntimeRegistry) -> Document:
+    certificate, key = server.client or ("", "")
+    texts = {
+        "url": server.url,
+        "ca-file": _bundle(server) if len(server.ca_files) > 1 else "".join(server.ca_files),
         "client-cert-file": certificate,
         "client-key-file": key,
     }
-    return [f"{key} = {quoted(text)}" for key, text in pairs.items() if text]
+    keys: Document = {key: text for key, text in texts.items() if text}
+    return keys if server.resolves_tags else keys | {"resolves-tags": False}
+
+
+def _lines(table: Document) -> list[str]:
+    lines = [f"{key} = {quoted(value)}" for key, value in table.items() if key != "mirror"]
+    for mirror in table.get("mirror", ()):
+        lines += ["[[registry.mirror]]", *_lines(mirror)]
+    return lines
 
 
 def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPlan:
@@ -112,29 +183,32 @@ def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPl
     Raises `MirrorError` if the node would refuse the result.
     """
     plan = InstallPlan()
-    for each in upstreams:
+    for each in (server for upstream in upstreams for server in (upstream, *upstream.mirrors)):
         if len(each.ca_files) > 1:  # the node takes only one
             pem = b"\n".join(files.read(path) or b"" for path in each.ca_files)
             plan.changes.append(Change(_bundle(each), None, files.read(_bundle(each)), None, pem))
     base = toml_blocks.original(files, CONFIG)
-    after = base
-    earlier = {
-        name: [f"{key} = {quoted(str(value))}" for key, value in table.items()]
-        for name, table in _tables(files.read(CONFIG)).items()
-    }
-    new = {each.name: settings_of(each) for each in upstreams if settings_of(each)}
+    theirs = _tables(base)
+    earlier = _tables(files.read(CONFIG))
+    merged = _merged(upstreams)
+    new = {each.name: _table_of(each) for each in merged if _table_of(each)}
+    if ALL_OTHER_REGISTRIES in new:  # as in containerd, it is not for those that have a file
+        new = {each.name: {"name": each.name} for each in merged if each.source} | new
     wanted = {
-        name: ["[[registry]]", *lines]
-        for name, lines in sorted((earlier | new).items())
-        if name not in _tables(base)
+        name: ["[[registry]]", *_lines(table)]
+        for name, table in sorted((earlier | new).items())
+        if name not in theirs
     }
     if base is None:
         plan.notes.extend(
-            f"there is no {CONFIG}; give the node this configuration, so that it reaches {name} as "
-            f"the runtime does:\n  " + "\n  ".join(lines)
+            f"there is no {CONFIG}; give the node this configuration, so that it reaches "
+            f"{_shown(name)} as the runtime does:\n  " + "\n  ".join(lines)
             for name, lines in wanted.items()
         )
         return plan
+    for each in merged:
+        plan.notes.extend(_mirror_notes(each, theirs.get(each.name), earlier.get(each.name)))
+    after = base
     if wanted:
         after = toml_blocks.appended(base, [line for lines in wanted.values() for line in lines])
         try:
@@ -145,6 +219,39 @@ def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPl
             ) from error
     plan.changes.append(toml_blocks.change(files, CONFIG, None, after))
     return plan
+
+
+def _merged(upstreams: Sequence[RuntimeRegistry]) -> list[RuntimeRegistry]:
+    """One for each registry: the last settings of any runtime, and the mirrors of all."""
+    merged: dict[str, RuntimeRegistry] = {}
+    for each in upstreams:
+        before = merged.get(each.name, each)
+        known = {mirror.url for mirror in before.mirrors}
+        mirrors = [*before.mirrors, *(new for new in each.mirrors if new.url not in known)]
+        merged[each.name] = replace(each if _server_keys(each) else before, mirrors=mirrors)
+    return list(merged.values())
+
+
+def _mirror_notes(
+    upstream: RuntimeRegistry, theirs: Document | None, before: Document | None
+) -> Iterator[str]:
+    """What becomes of a runtime's mirrors, unless the node's table has had them ``before``."""
+    known = [each.get("url") for each in (before or {}).get("mirror", ()) if isinstance(each, dict)]
+    urls = [each.url for each in upstream.mirrors]
+    name = _shown(upstream.name)
+    if not (missing := [url for url in urls if url not in [*known, (before or {}).get("url")]]):
+        return
+    if theirs is None:
+        yield f"for {name} the node asks {', then '.join(urls)} first, as the runtime did"
+    else:
+        yield (
+            f"for {name} the node does not ask {' or '.join(missing)}, unlike the runtime: its "
+            f"configuration has a table for that already; add [[registry.mirror]] there"
+        )
+
+
+def _shown(name: str) -> str:
+    return ALL_OTHERS if name == ALL_OTHER_REGISTRIES else name
 
 
 def _bundle(upstream: RuntimeRegistry) -> str:

@@ -51,9 +51,14 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     path = config(runtime)
     base = toml_blocks.original(files, path)
     upstreams = [
-        upstream_of(name, toml_blocks.parse(files.read(hosts), hosts), hosts, node=mirror.url)
+        upstream_of(
+            _ALL if name == ALL_OTHERS else name,
+            toml_blocks.parse(files.read(hosts), hosts),
+            hosts,
+            node=mirror.url,
+        )
         for name, hosts in containerd.hosts_files(files, certs(runtime))
-        if containerd.is_registry(name)
+        if name == ALL_OTHERS or containerd.is_registry(name)
     ]
     theirs = _mirrors(base)
     current = _mirrors(files.read(path))

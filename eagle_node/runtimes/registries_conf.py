@@ -16,9 +16,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.runtimes import containerd, toml_blocks
-from eagle_node.runtimes.node_tables import upstream_of
+from eagle_node.runtimes.node_tables import is_own_node, mirror_url, upstream_of, with_mirrors
 from eagle_node.runtimes.system_files import (
     Backup,
     HostFiles,
@@ -99,6 +100,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
         host = (table.location if table else name).partition("/")[0]
         plan.upstreams.append(_upstream(files, host, mirror.url))
+        if table is not None:
+            _adopt_mirrors(files, table, mirror.url, plan)
     if ours:
         after[OURS] = toml_blocks.appended(after.get(OURS), ours)
     for path in sorted(path for path in after if not path.startswith("/usr/")):
@@ -179,6 +182,28 @@ def _upstream(files: HostFiles, host: str, url: str) -> RuntimeRegistry:
         if text := containerd.hosts_toml_from_certificates(files, directory):
             return upstream_of(host, toml_blocks.parse(text, directory), directory, node=url)
     return RuntimeRegistry(name=host)
+
+
+def _adopt_mirrors(files: HostFiles, table: _RegistryTable, url: str, plan: InstallPlan) -> None:
+    """Have the node ask the mirrors of ``table``. It has mirrors only for whole registries."""
+    mirrors = []
+    for each in table.document.get("mirror", ()):
+        location = str(each.get("location"))
+        if is_own_node(f"http://{location}", url) or location == table.location:
+            continue
+        if "/" in table.location or "*" in table.location:
+            plan.notes.append(
+                f"for {table.prefix} the node does not ask {location}, unlike the runtime: it has "
+                "mirrors only for whole registries; exclude these repositories in its [[registry]]"
+            )
+            continue
+        base = mirror_url(location, is_plain=bool(each.get("insecure")))
+        found = containerd.mirror_at(files, base, table.path, _CERTIFICATES)
+        is_by_digest = each.get("pull-from-mirror") == "digest-only"
+        is_by_digest |= bool(table.document.get("mirror-by-digest-only"))
+        mirrors.append(replace(found, resolves_tags=not is_by_digest))
+    if mirrors:
+        plan.upstreams.append(with_mirrors(RuntimeRegistry(name=table.location), mirrors))
 
 
 def _location_at_node(url: str, location: str) -> str:

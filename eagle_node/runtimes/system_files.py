@@ -55,6 +55,8 @@ class Runtime(enum.StrEnum):
     CRIO = "crio"
     K3S = "k3s"
     RKE2 = "rke2"
+    BUILDKIT = "buildkit"
+    """buildkitd, also in the containers of ``docker buildx``."""
 
     @property
     def sharing_files(self) -> set[Runtime]:
@@ -90,6 +92,7 @@ RESTARTS = {
     Runtime.DOCKER: Activation("restart", ("docker",), "containers stop unless live-restore is on"),
     Runtime.K3S: Activation("restart", ("k3s", "k3s-agent"), _HARMLESS),
     Runtime.RKE2: Activation("restart", ("rke2-server", "rke2-agent"), _HARMLESS),
+    Runtime.BUILDKIT: Activation("restart", ("buildkit",), "running builds fail"),
 }
 """How each daemon is restarted; None is the node. A change of its proxy needs this."""
 ACTIVATIONS = RESTARTS | {
@@ -146,6 +149,10 @@ class RuntimeRegistry(Struct, frozen=True, kw_only=True):
     """Files of a certificate and its key."""
     unsupported: Sequence[str] = ()
     """Settings that the node does not support, as verb phrases."""
+    mirrors: Sequence[RuntimeRegistry] = ()
+    """The servers that the runtime asks before it, in order. Each has a ``url``."""
+    resolves_tags: bool = True
+    """Of a mirror: whether the runtime asks it about tags too."""
 
 
 class Change(Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Programs built from Go modules: releases that the distribution does not have.
 
 Tests have no network (`tests.support.isolation`), so ``python -m tests.support.go_program`` builds
-containerd's releases beforehand into the user's cache directory. It reports unavailable releases.
+containerd and BuildKit beforehand into the user's cache directory. It reports unavailable releases.
 """
 
 from __future__ import annotations
@@ -74,6 +74,10 @@ SHIM = _containerd("v2.4.2", "containerd-shim-runc-v2")
 """Only the tests in Kubernetes run containers with containerd 2."""
 CTR = _containerd("v2.4.2", "ctr")
 """A client that pulls through containerd's transfer service. Only benchmarks build it."""
+BUILDKIT = {
+    name: GoProgram(package=f"github.com/moby/buildkit/cmd/{name}", version="v0.35.1")
+    for name in ("buildkitd", "buildctl")
+}
 
 
 def containerd(version: str) -> Path:
@@ -88,11 +92,11 @@ def containerd(version: str) -> Path:
 
 def main() -> None:
     """Build missing programs and report failures. Tests that need a missing program fail."""
-    for version, program in CONTAINERDS.items():
+    for program in (*CONTAINERDS.values(), *BUILDKIT.values()):
         try:
             program.build()
         except (OSError, subprocess.CalledProcessError) as error:
-            print(f"containerd {version} could not be built: {error}", file=sys.stderr)
+            print(f"{program.path.parent.name} could not be built: {error}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ LINES = {
     "eagle-node mir": "mirror",
     "eagle-node mirror un": "uninstall",
     "eagle-node mirror install --dry": "--dry-run",
-    "eagle-node mirror install --runtime ": "containerd crio docker k3s podman rke2",
+    "eagle-node mirror install --runtime ": "buildkit containerd crio docker k3s podman rke2",
     "eagle-node run --log-format ": "json text",
     "eagle-node run --upload-l": "--upload-limit",
     "eagle-node completion z": "zsh",

@@ -34,7 +34,7 @@ state = "{directory}/state"
 STORAGE = '[storage]\ndriver = "vfs"\ngraphroot = "{0}/storage"\nrunroot = "{1}"\n'
 NETWORKS = '[network]\nnetwork_config_dir = "{0}/networks"\n'
 """podman's lock is there, which is no configuration."""
-_OURS = ("containerd", "docker", "containers", "eagle-node")
+_OURS = ("buildkit", "containerd", "docker", "containers", "eagle-node")
 
 
 class Host:

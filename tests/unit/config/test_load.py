@@ -216,7 +216,11 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
         ("rack = ['a']", "rack: ['a'] is not a string"),
         ("registry = 'a=b'", "registry: 'a=b' is not a [[registry]] table"),
         ("[registry]\nname = 'a'", "is not a [[registry]] table"),
-        ("[[registry]]\nname = 'a'", "a [[registry]] table has no url"),
+        ("[[registry]]\nurl = 'http://a'", "a [[registry]] table has no name"),
+        ("[[registry]]\nname = 'a'\n[[registry.mirror]]", "a [[registry.mirror]] table has no url"),
+        ("[[registry]]\nname = 'a'\nmirror = ['http://b']", "not a [[registry.mirror]] table"),
+        ("[[registry]]\nname = '*'\nurl = 'http://a'", "url is for one registry"),
+        ("[[registry]]\nname = 'a'\nexclude = ['App:1']", "not a pattern of repositories"),
         (
             TABLE + "ca_file = 'x'",
             "node.toml:4: [[registry]] ca_file: unknown key; did you mean ca-file?",

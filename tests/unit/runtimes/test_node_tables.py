@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.config.load import load
 from eagle_node.runtimes.mirrors import uninstall
 from eagle_node.runtimes.node_tables import CONFIG, settings_of, upstream_of
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
     HostFiles,
+    InstallPlan,
     Runtime,
     RuntimeRegistry,
     read_backup,
@@ -32,14 +34,14 @@ def upstream(hosts: str, name: str = "r.example") -> RuntimeRegistry:
         ('server = "https://r.example"', ""),
         ('server = "http://r.example"', "http://r.example"),
         ('[host."http://r.example"]\nskip_verify = true', "http://r.example"),
-        ('[host."https://cache.example"]', ""),
         ('[host."http://r.example"]\ncapabilities = ["pull"]', ""),
-        ('[host."http://127.0.0.1:5000/v2/hub"]\noverride_path = true', ""),
+        ('[host."http://localhost:14302"]', ""),
+        ('[host."https://push.example"]\ncapabilities = ["push"]', ""),
         ('[host."https://harbor.test/v2/hub"]\noverride_path = true', "https://harbor.test/v2/hub"),
         ('server = "https://nexus.test/repository/hub"', "https://nexus.test/repository/hub"),
     ],
 )
-def test_the_url_is_copied_and_other_mirrors_are_not(hosts: str, url: str) -> None:
+def test_the_url_is_copied(hosts: str, url: str) -> None:
     assert settings_of(upstream(hosts)) == (['name = "r.example"', f'url = "{url}"'] if url else [])
     assert not upstream(hosts).unsupported
 
@@ -105,3 +107,95 @@ def test_without_a_service_file_the_tables_are_printed() -> None:
     (note,) = plan_for(Runtime.CONTAINERD, {"/etc/docker/certs.d/r.example/ca.crt": "pem"}).notes
     assert f"there is no {CONFIG}" in note
     assert '\n  ca-file = "/etc/docker/certs.d/r.example/ca.crt"' in note
+
+
+_CACHES = [("https://a.example", True), ("http://b.example:5000/v2/hub", False)]
+_PODMAN = """[[registry]]
+location = "r.example"
+[[registry.mirror]]
+location = "a.example"
+[[registry.mirror]]
+location = "b.example:5000/hub"
+insecure = true
+pull-from-mirror = "digest-only"
+"""
+_HOSTS = """[host."https://a.example"]
+[host."http://b.example:5000/v2/hub"]
+capabilities = ["pull"]
+override_path = true
+"""
+
+
+def adopted(plan: InstallPlan) -> dict[str, list[tuple[str, bool]]]:
+    """The mirrors of each registry, and whether they resolve tags, as the node reads them."""
+    config = load({}, file=CONFIG, environment={}, text=written(plan).get(CONFIG, ""))
+    return {
+        table.name: [(each.url, each.resolves_tags) for each in table.mirror]
+        for table in (*config.registry, config.other_registries)
+        if table.mirror or table.url
+    }
+
+
+@pytest.mark.parametrize(
+    ("runtime", "contents", "expected"),
+    [
+        (Runtime.CONTAINERD, {f"{DIRECTORY}/hosts.toml": _HOSTS}, {"r.example": _CACHES}),
+        (
+            Runtime.CONTAINERD,
+            {"/etc/containerd/certs.d/_default/hosts.toml": _HOSTS, f"{DIRECTORY}/hosts.toml": ""},
+            {"*": _CACHES, "r.example": []},
+        ),
+        (
+            Runtime.K3S,
+            {"/var/lib/rancher/k3s/agent/etc/containerd/certs.d/_default/hosts.toml": _HOSTS},
+            {"*": _CACHES},
+        ),
+        (
+            Runtime.DOCKER,
+            {"/etc/docker/daemon.json": '{"registry-mirrors": ["https://a.example/"]}'},
+            {"docker.io": _CACHES[:1]},
+        ),
+        (
+            Runtime.PODMAN,
+            {"/etc/containers/registries.conf": _PODMAN.replace("r.example", "ghcr.io")},
+            {"ghcr.io": _CACHES},
+        ),
+        (
+            Runtime.BUILDKIT,
+            {"/etc/buildkit/buildkitd.toml": '[registry."quay.io"]\nmirrors = ["a.example"]\n'},
+            {"quay.io": _CACHES[:1]},
+        ),
+    ],
+)
+def test_the_mirrors_of_a_runtime_are_adopted_in_their_order_and_named(
+    runtime: Runtime, contents: dict[str, str], expected: dict[str, list[tuple[str, bool]]]
+) -> None:
+    plan = plan_for(runtime, {CONFIG: "", **contents})
+    assert adopted(plan) == expected
+    assert any("the node asks https://a.example" in each for each in plan.notes)
+
+
+def test_adopted_mirrors_outlast_the_next_install_and_go_with_the_uninstall(tmp_path: Path) -> None:
+    write(tmp_path, CONFIG, THEIRS)
+    write(tmp_path, f"{DIRECTORY}/hosts.toml", _HOSTS)
+    before = tree(tmp_path)
+    installed(tmp_path)
+    once = tree(tmp_path)
+    installed(tmp_path)
+    assert tree(tmp_path) == once
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == before
+
+
+def test_a_mirror_that_the_node_cannot_ask_stays_in_the_path() -> None:
+    hosts = '[host."https://a.example"]\nskip_verify = true\n'
+    plan = plan_for(Runtime.CONTAINERD, {CONFIG: "", f"{DIRECTORY}/hosts.toml": hosts})
+    assert f"{DIRECTORY}/hosts.toml" not in written(plan)
+    assert any("do not use the node: containerd asks the mirror a.example" in x for x in plan.notes)
+
+
+def test_a_table_of_the_operator_is_kept_and_its_missing_mirrors_are_named() -> None:
+    own = '[[registry]]\nname = "r.example"\n[[registry.mirror]]\nurl = "https://a.example"\n'
+    plan = plan_for(Runtime.CONTAINERD, {CONFIG: own, f"{DIRECTORY}/hosts.toml": _HOSTS})
+    assert CONFIG not in written(plan)
+    assert any("does not ask http://b.example:5000/v2/hub," in each for each in plan.notes)

@@ -1,0 +1,140 @@
+"""Real runtimes and builders behind a company's cache, and with rules by repository."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.runtimes.host import Host, containerd_config, host
+from tests.support import write
+from tests.support.go_program import BUILDKIT
+from tests.support.images import Image, files_image, push
+from tests.support.node import Node, eagle_node
+from tests.support.origin import NAME
+from tests.support.process import running
+from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal, traffic
+from tests.support.registry import Registry, docker_registry, free_port
+
+APP = f"{NAME}/{REPOSITORY}"
+
+
+@pytest.fixture
+def images(tmp_path: Path) -> list[Image]:
+    return [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "ab"]
+
+
+@pytest.fixture
+async def registry(tmp_path: Path, images: list[Image]) -> AsyncIterator[Registry]:
+    """It has the images, with the tags 0 and 1."""
+    async with docker_registry(tmp_path / "registry") as made:
+        for number, image in enumerate(images):
+            await push(image, made, REPOSITORY, str(number))
+        yield made
+
+
+@pytest.fixture
+async def machine(tmp_path: Path) -> AsyncIterator[Host]:
+    async with host(tmp_path / "host") as made:
+        made.write("containerd/config.toml", containerd_config(made))
+        yield made
+
+
+def _once(image: Image) -> dict[str, int]:
+    return {blob.digest: 1 for blob in image.blobs}
+
+
+async def _served(node: Node) -> int:
+    return int((await traffic(node))["served_bytes"])
+
+
+async def test_the_companys_cache_stays_in_the_path_and_the_registry_behind_it(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    async with docker_registry(tmp_path / "cache") as cache:
+        await push(images[0], cache, REPOSITORY, "0")
+        hosts = f'server = "{registry.url}"\n[host."{cache.url}"]\n'
+        machine.write(f"containerd/certs.d/{NAME}/hosts.toml", hosts)
+        config = machine.write("eagle-node/config.toml", "")
+        listen = f"127.0.0.1:{free_port()}"
+        output = await machine.mirror("install", "--runtime=containerd", f"--proxy=http://{listen}")
+        assert f"for {NAME} the node asks {cache.url} first" in output
+        flags = (f"--config={config}", f"--proxy-listen={listen}")
+        async with eagle_node(tmp_path / "node", *flags) as node, machine.containerd():
+            await machine.kubelet_pull(f"{APP}:0")
+            assert await cache.blob_requests() == _once(images[0])
+            await machine.kubelet_pull(f"{APP}:1")
+            assert await registry.blob_requests() == _once(images[1])
+            assert await _served(node) >= images[0].size + images[1].size
+
+
+async def test_a_node_that_is_its_own_mirror_still_serves(
+    tmp_path: Path, registry: Registry, images: list[Image]
+) -> None:
+    listen = f"127.0.0.1:{free_port()}"
+    table = f'[[registry]]\nname = "{NAME}"\nurl = "{registry.url}"\n'
+    config = write(tmp_path / "node.toml", f'{table}[[registry.mirror]]\nurl = "http://{listen}"\n')
+    async with eagle_node(tmp_path / "n", f"--config={config}", f"--proxy-listen={listen}") as node:
+        await pull_image(node, images[0], tag="0")
+        assert "this node is a mirror of its own cluster" in node.process.log_tail(100)
+
+
+async def test_an_excluded_repository_is_left_to_the_runtime(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    await push(images[1], registry, "team/secret/app", "1")
+    rules = 'include = "team/*"\nexclude = ["team/secret/*"]\n'
+    table = f'[[registry]]\nname = "{NAME}"\nurl = "{registry.url}"\n{rules}'
+    config = write(tmp_path / "node.toml", table)
+    machine.write(f"containerd/certs.d/{NAME}/hosts.toml", f'server = "{registry.url}"\n')
+    async with eagle_node(tmp_path / "node", f"--config={config}") as node:
+        await machine.mirror("install", "--runtime=containerd", f"--proxy={node.proxy_url}")
+        async with machine.containerd():
+            await machine.kubelet_pull(f"{NAME}/team/secret/app:1")
+            assert await _served(node) == 0
+            await machine.kubelet_pull(f"{APP}:0")
+            assert await _served(node) >= images[0].size
+        url = blob_url(node, images[0].blobs[0].digest, repository="other/app")
+        assert f"leaves {NAME}/other/app to the runtime" in await refusal(url, status=404)
+
+
+@pytest.mark.slow
+async def test_buildkitd_uses_the_node_and_falls_back(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    """It needs ``python -m tests.support.go_program``."""
+    socket = machine.short / "buildkitd.sock"
+    directories = [str(each.path.parent) for each in BUILDKIT.values()]
+    machine.env["PATH"] = os.pathsep.join([*directories, os.environ["PATH"]])
+    machine.env["BUILDKIT_HOST"] = f"unix://{socket}"
+    name = registry.url.partition("://")[2]
+    machine.write("buildkit/buildkitd.toml", f'[registry."{name}"]\n  http = true\n')
+    before = machine.tree()
+    daemon = [str(BUILDKIT["buildkitd"].path), f"--addr=unix://{socket}", f"--root={tmp_path}/root"]
+    daemon += ["--oci-worker-snapshotter=native", "--containerd-worker=false"]
+
+    async def is_ready() -> bool:
+        return socket.exists()
+
+    async def build(tag: int) -> None:
+        context = write(tmp_path / f"{tag}/Dockerfile", f"FROM {name}/{REPOSITORY}:{tag}\n").parent
+        sources = (f"--local=context={context}", f"--local=dockerfile={context}")
+        output = f"--output=type=tar,dest={context}.tar"
+        await machine.run("buildctl", "build", "--frontend=dockerfile.v0", *sources, output)
+
+    async with eagle_node(tmp_path / "node") as node:
+        flags = ("--runtime=buildkit", f"--registry={name}", f"--proxy={node.proxy_url}")
+        assert "it does not pull through the node" in await machine.failing("check", *flags)
+        assert "systemctl restart buildkit" in await machine.mirror("install", *flags)
+        log = tmp_path / "buildkitd.log"
+        async with running(daemon, etc=machine.etc, log=log, env=machine.env, ready=is_ready):
+            assert "pulled through the node (buildctl)" in await machine.mirror("check", *flags)
+            await build(0)
+            assert await _served(node) >= images[0].size
+            await node.kill()
+            await build(1)
+    assert await registry.blob_requests() == _once(images[0]) | _once(images[1])
+    await machine.mirror("uninstall", "--runtime=buildkit")
+    assert machine.tree() == before
