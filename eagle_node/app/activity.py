@@ -127,7 +127,7 @@ class TransferRates:
             self._sources.forget_old(monotonic())
             self._receivers.forget_old(monotonic())
             for download in self._parts.downloads.running():
-                if download.has_begun and (progress := self._progress.get(download)):
+                if download.file is not None and (progress := self._progress.get(download)):
                     received = download.file.received
                     step = max(0, received - progress.received) / _TICK_S
                     progress.rate += (step - progress.rate) * (_WEIGHT if progress.rate else 1)
@@ -195,7 +195,7 @@ class TransferRates:
         sources = self._peer_rates(self._sources, digest, self._moved.received)
         receivers = self._peer_rates(self._receivers, digest, self._moved.sent)
         rate = int(progress.rate)
-        file = download.file if download.has_begun else None
+        file = download.file
         size = file.size if file else None
         have = file.window.seen().total if file else 0
         source = file.source if file else ""
@@ -253,7 +253,7 @@ class TransferRates:
         error = "cancelled" if ended.cancelled() else ended.exception()
         if error is not None:
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
-        elif download.file.is_verified:
+        elif download.file is not None and download.file.is_verified:
             seconds = monotonic() - progress.started_at
             self._publish("download-finished", download, f"fetched {digest} in {seconds:.1f} s")
         else:

@@ -40,8 +40,8 @@ from eagle_node.common.threads import started_executor
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
+from eagle_node.download.peers import find_holders
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.download.seeders import find_holders
 from eagle_node.hub.files import FileSender, Mismatches
 from eagle_node.hub.mirror import HubMirror
 from eagle_node.peer.bandwidth_probe import serve_probes

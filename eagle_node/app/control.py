@@ -196,7 +196,7 @@ class NodeControl:
         order = query.sort.removeprefix("-")
         external = [digest for digest in self._cache.external_blobs() if digest not in cached]
         rows = [self._blob(digest) for digest in (*external, *cached)]
-        files = (each.file for each in self._parts.downloads.running() if each.has_begun)
+        files = (each.file for each in self._parts.downloads.running() if each.file is not None)
         rows += [self._blob(file.digest, file) for file in files if file.digest not in self._cache]
         rows = [row for row in rows if text in "\n".join((row.digest, *row.images)).lower()]
         if order != "recency":

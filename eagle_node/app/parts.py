@@ -35,7 +35,8 @@ from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.seeders import Peers
+from eagle_node.download.peers import Peers
+from eagle_node.download.sources import Timeouts
 from eagle_node.hub.models import Models
 from eagle_node.hub.names import hubs_of
 from eagle_node.hub.upstream import HubUpstream
@@ -444,7 +445,8 @@ class Parts:
             forwarding=self.forwarding,
             authorizations=self.authorizations,
             metrics=self.metrics,
-            window=self.config.parallel_segments,
+            timeouts=Timeouts(self.config.source_timeout),
+            parallel_segments=self.config.parallel_segments,
             torrents=self.bittorrent,
         )
 
@@ -494,7 +496,7 @@ class Parts:
         """Bytes of a blob that are here."""
         if digest in self.cache:
             return self.cache.size(digest)
-        files = (each.file for each in self.downloads.running() if each.has_begun)
+        files = (each.file for each in self.downloads.running() if each.file is not None)
         return max((file.pieces.here().total for file in files if file.digest == digest), default=0)
 
     def seeders_for(self, repository: str) -> Sequence[Address]:

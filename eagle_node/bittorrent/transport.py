@@ -20,6 +20,7 @@ from eagle_node.bittorrent.service import get_metainfo
 from eagle_node.bittorrent.session import Torrent, TorrentSession
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common import clock
 from eagle_node.common.errors import NoSpace, Unavailable, Unreachable
 from eagle_node.common.net import Address, is_local
 from eagle_node.common.ranges import ByteRange
@@ -29,7 +30,7 @@ from eagle_node.config.config import Config
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.plan import PlanFollower
+from eagle_node.download.peers import TorrentParents
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.protocol import Header, Heartbeat, Root, SeedCall
 from eagle_node.peer.server import Caller, Replies
@@ -196,13 +197,14 @@ class BitTorrent:
     async def download(
         self,
         download: Download,
+        file: BlobFile,
         header: Header,
         root: Root,
         credentials: Credentials,
-        plan: PlanFollower,
+        parents: TorrentParents,
     ) -> None:
         """See `Torrents.download`."""
-        file, blob = download.file, download.request.blob
+        blob = download.request.blob
         if blob.url_path or not self._cache.is_kept(file):
             raise Unavailable("only the cached blobs of registries have torrents")
         self._downloading.add(file.digest)
@@ -217,8 +219,8 @@ class BitTorrent:
             )
             torrent = self._add(Metainfo.decode(data, file.digest, file.size), is_whole=False)
             download.finished.add_done_callback(lambda _: self._remove_unless_cached(file.digest))
-            parents = _Parents(self._client, self._tracker, torrent, plan, header.node, root)
-            await self._fill(file, torrent, parents)
+            connections = _Parents(self._client, self._tracker, torrent, parents, header.node, root)
+            await self._fill(file, torrent, connections)
         finally:
             self._downloading.discard(file.digest)
 
@@ -282,53 +284,48 @@ class _Parents:
         client: SeederClient,
         tracker: LocalTracker,
         torrent: Torrent,
-        plan: PlanFollower,
+        parents: TorrentParents,
         seeder: PeerAddress,
         root: Root,
     ) -> None:
         self._client = client
         self._tracker = tracker
         self._torrent = torrent
-        self._plan = plan
+        self._parents = parents
         self._seeder = seeder
         self._root = root
-        self._failed: set[PeerAddress] = set()
+        self._has_lost_parent = False
         self._current: set[PeerAddress] = set()
 
     async def follow(self, timeout_s: float) -> None:
         """Run until cancelled. Raises `Unavailable` if no parent is left, or one has no torrent."""
         torrent = self._torrent
         received = 0
-        progress_at = probed_at = monotonic()
+        progress_at = probed_at = clock.now()
         while not torrent.error:
             parents = self._choose()
             if parents != self._current:
                 await self._connect(parents)
-                progress_at = probed_at = monotonic()
+                progress_at = probed_at = clock.now()
             elif any((each.host, each.torrent_port) in torrent.lost for each in parents):
                 await self._connect(parents)
             elif (total := torrent.received()) > received:
                 received = total
-                progress_at = probed_at = monotonic()
-            elif monotonic() - probed_at > _PROBE_AFTER_S:
+                progress_at = probed_at = clock.now()
+            elif clock.now() - probed_at > _PROBE_AFTER_S:
                 stalls = _STALLS if torrent.has_offer() else _STALLS_WITHOUT_OFFER
-                if monotonic() - progress_at > stalls * timeout_s:
+                if clock.now() - progress_at > stalls * timeout_s:
                     self._fail(parents, Unavailable("it sends no piece"))
                 else:
                     await self._connect(parents)
-                probed_at = monotonic()
+                probed_at = clock.now()
             await asyncio.sleep(_TICK_S)
 
     def _choose(self) -> set[PeerAddress]:
-        parents = set()
-        for peers in self._plan.stripes:
-            parent = next(
-                (each for each in (*peers, self._seeder) if each not in self._failed), None
-            )
-            if parent is None:
-                raise Unavailable("no parent is left")
-            parents.add(parent)
-        return parents
+        parents = self._parents.choice.parents(clock.now())
+        if None in parents:
+            raise Unavailable("no parent is left")
+        return set(filter(None, parents))
 
     async def _connect(self, parents: set[PeerAddress]) -> None:
         """Have the parents run the torrent, which also shows that they are alive; then dial."""
@@ -341,7 +338,8 @@ class _Parents:
                 return self._fail({parent}, error)
         if torrent.error:
             return None
-        if self._current & self._failed:
+        if self._has_lost_parent:
+            self._has_lost_parent = False
             torrent.disconnect_all()  # the children dial again
         self._current = parents
         if not all(torrent.is_connected(each.host, each.torrent_port) for each in parents):
@@ -350,7 +348,9 @@ class _Parents:
         return None
 
     def _fail(self, parents: set[PeerAddress], error: Unavailable) -> None:
-        self._failed |= parents
+        """Raises ``error`` if the seeder has failed. It may still serve transfers."""
+        if any(each.address == self._seeder.address for each in parents):
+            raise error
+        self._has_lost_parent |= not parents.isdisjoint(self._current)
         for parent in parents:
-            log.info("%s: parent %s: %s", self._torrent.metainfo.digest, parent.address, error)
-            self._plan.report(parent, is_unreachable=isinstance(error, Unreachable))
+            self._parents.report(parent, type(error)(f"parent {parent.address}: {error}"))

@@ -174,10 +174,22 @@ class Signal:
         self._waiters: set[asyncio.Future[None]] = set()
         self._is_waking = False
         self.version = 0
+        self._followers: tuple[Signal, ...] = ()
+
+    @contextmanager
+    def following(self, other: Signal) -> Iterator[None]:
+        """It also fires with ``other`` during the block."""
+        other._followers += (self,)
+        try:
+            yield
+        finally:
+            other._followers = tuple(each for each in other._followers if each is not self)
 
     def notify(self, *_: object) -> None:
         """Wake all who wait. It takes any arguments, so that it serves as a callback."""
         self.version += 1
+        for follower in self._followers:
+            follower.notify()
         if self._waiters and not self._is_waking:
             self._is_waking = True
             call_in_loop(self._loop, self._wake)

@@ -73,6 +73,7 @@ class Announcer:
         self._checksum = 0
         self._resync_due: float | None = None
         self._reachable = True
+        self._has_announced_seeder = False
         self._wants_full = True
         self._keepalive_due = 0.0
         self._progress_due = 0.0
@@ -97,6 +98,11 @@ class Announcer:
         """Call soon, at a random moment: a tracker may be new, or this node's roles."""
         soon = self._clock() + random.uniform(0.0, _JITTER_S)
         self._keepalive_due = min(self._keepalive_due, soon)
+
+    @property
+    def is_known_as_seeder(self) -> bool:
+        """Whether the trackers know this node as a seeder. They then plan with it for any blob."""
+        return self._has_announced_seeder and self._reachable and not self._wants_full
 
     async def report_soon(self, digest: Digest) -> None:
         """Announce a new blob now, so that plans made from here on know it.
@@ -137,7 +143,7 @@ class Announcer:
             self._version = self._cache.version
             offered = self._cache.offered().items()
             self._whole = {digest: HeldBlob(digest=digest, size=size) for digest, size in offered}
-        files = (each.file for each in self._downloads.running() if each.has_begun)
+        files = (each.file for each in self._downloads.running() if each.file is not None)
         partial = [_partial(file) for file in files if file.digest not in self._whole]
         if not with_progress:
             partial = list(map(self._without_progress, partial))
@@ -146,6 +152,7 @@ class Announcer:
     def _note_sent(self, announcement: Announcement, now: float) -> None:
         self._announced = announcement.measured_rates or self._announced
         self._checksum = announcement.checksum
+        self._has_announced_seeder = announcement.node.seeder
         interval_s = self._tracker.interval_s() or self._interval_s
         self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
         if announcement.resync or self._resync_due is None:

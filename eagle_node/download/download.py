@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from contextlib import ExitStack, suppress
 
 from msgspec import Struct
 
-from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common import clock
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic, retrieve_error
+from eagle_node.common.threads import Signal
 from eagle_node.common.values import Origin
 from eagle_node.download.trace import Trace
 from eagle_node.peer.seeder_calls import Question
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
 
+log = logging.getLogger(__name__)
 _MAX_REQUESTS = 8
 """Requests whose credentials a download remembers. Clients renew their tokens within minutes."""
 _FIRST_READER_S = 1.0
+"""A new window waits so long for its first reader, which needs only some turns of the loop."""
+WINDOW_POLL_S = PEER_WAIT_S / 12
+"""A source that a full window holds up tries again so often. No signal says that the window has
+stopped waiting for an upload."""
 
 
 class BlobRequest(Struct, frozen=True, kw_only=True):
-    """One client's wish for a blob."""
+    """A client's request for a blob, or for ranges of it."""
 
     blob: BlobRef
     credentials: Credentials
@@ -47,9 +55,6 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
 class Download:
     """Fills one file for all who want it. `Downloads` runs it."""
 
-    file: BlobFile
-    """It exists once the download `has_begun`."""
-
     def __init__(self, request: BlobRequest, cache: BlobCache) -> None:
         loop = asyncio.get_running_loop()
         self.digest = request.blob.digest
@@ -62,7 +67,10 @@ class Download:
         self.finished: asyncio.Future[None] = loop.create_future()
         self.authorized_at = -math.inf
         """When (`monotonic`) the origin allowed the first request; only if that has opened it."""
-        self.has_begun = False
+        self.file: BlobFile | None = None
+        """None until a source has told the size."""
+        self.changed = Signal()
+        """Wakes its own tasks. It follows them, and the file's signal."""
         self.trace = Trace()
         self._cache = cache
         self._requests = [request]
@@ -80,7 +88,7 @@ class Download:
         if not self.requested.done():
             self.requested.set_result(None)
             self._is_whole = request.is_whole
-            if self.has_begun and request != self.first:
+            if self.file is not None and request != self.first:
                 self.file.window.want_all(request.is_whole)
         if not any(map(request.is_same_client, self._requests)):
             self._requests.append(request)
@@ -111,34 +119,29 @@ class Download:
     @property
     def progress(self) -> int:
         """It changes with each sign of progress."""
-        return self._signs + (self.file.progress if self.has_begun else 0)
+        return self._signs + (self.file.progress if self.file is not None else 0)
 
     @property
     def received(self) -> int:
         """Bytes that its file has got since it was opened."""
-        return self.file.received if self.has_begun else 0
+        return self.file.received if self.file is not None else 0
 
     @property
     def is_waited_for(self) -> bool:
         """Whether its sources are behind."""
-        return not self.has_begun or self.file.window.is_waited_for
-
-    def notify(self, *_: object) -> None:
-        """Wake the tasks that follow its file. It serves as a callback."""
-        if self.has_begun:
-            self.file.changed.notify()
+        return self.file is None or self.file.window.is_waited_for
 
     def note_progress(self, *_: object) -> None:
         """No byte has come, but the wait has a good reason and an end."""
         self._signs += 1
 
-    async def begin(self, size: int, age_s: float = math.inf) -> BlobFile:
+    async def open(self, size: int, age_s: float = math.inf) -> BlobFile:
         """The file; it is made at the first call. ``age_s`` is that of the client's permission.
 
-        Raises `Unavailable` if the size is impossible or differs from an earlier one, or if the
-        download has ended.
+        Raises `SizeMismatch` if the size differs from an earlier one, and `Unavailable` if it is
+        impossible or the download has ended.
         """
-        if not self.has_begun:
+        if (file := self.file) is None:
             file = await self._cache.create(self.digest, size, self.first.origins[0])
             try:
                 if self.finished.done():
@@ -148,21 +151,12 @@ class Download:
                 self.use(file)
             finally:
                 self._cache.release(file)
-            await self._wait_for_reader()
-        if self.file.size != size:
+            await _wait_for_reader(file)
+        if file.size != size:
             raise SizeMismatch(
-                f"sources disagree on the size of {self.digest}: {self.file.size} and {size}"
+                f"sources disagree on the size of {self.digest}: {file.size} and {size}"
             )
-        return self.file
-
-    async def _wait_for_reader(self) -> None:
-        """A window is filled only ahead of its readers."""
-        if self.file.window.is_sliding:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_FIRST_READER_S):
-                    async for _ in self.file.changed.changes():
-                        if self.file.window.wanted():
-                            return
+        return file
 
     # For `Downloads`
 
@@ -171,9 +165,10 @@ class Download:
         if (handle := self._cache.hold(file)) is not None:
             self._stack.enter_context(handle)
         self._stack.enter_context(file.window.downloading())
+        self._stack.enter_context(self.changed.following(file.changed))
         self.file = file
-        self.has_begun = True
         self.opened.set_result(file)
+        self.changed.notify()
 
     def end(self, error: EagleError | None) -> None:
         """Give the outcome to all who wait, and release the file."""
@@ -184,3 +179,19 @@ class Download:
         else:
             self.finished.set_exception(error)
         self._stack.close()
+
+
+def unexpected(download: Download, error: BaseException) -> Unavailable:
+    """Log the traceback of a bug. Returns the error for clients."""
+    log.error("a source of %s has failed", download.digest, exc_info=error)
+    return Unavailable(f"a source of {download.digest} has raised {type(error).__name__}")
+
+
+async def _wait_for_reader(file: BlobFile) -> None:
+    """A window is filled only ahead of its readers."""
+    if file.window.is_sliding:
+        with suppress(TimeoutError):
+            async with clock.timeout(_FIRST_READER_S):
+                async for _ in file.changed.changes():
+                    if file.window.wanted():
+                        return

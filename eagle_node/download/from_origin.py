@@ -11,14 +11,14 @@ import logging
 from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
-from eagle_node.common import patience
+from eagle_node.common import clock
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.ranges import ByteRange, IntervalSet
-from eagle_node.common.tasks import Subtasks, background, monotonic
+from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
 from eagle_node.common.values import BoundedDict
 from eagle_node.download.blob_store import BlobStore
-from eagle_node.download.download import Download
+from eagle_node.download.download import WINDOW_POLL_S, Download
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.parallelism import MIN_SIZE, Parallelism
 from eagle_node.download.resuming_stream import ResumingStream
@@ -37,7 +37,6 @@ _CLAIM_S = 0.25
 """A fast connection claims what it gets in this time: each claim is a turn of the event loop."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
-_WINDOW_TICK_S = 0.25
 _PARALLEL_TICK_S = 0.1
 _MAX_BLOCKED_S = 10.0
 """A connection waits so long for a window while a reader lacks other bytes."""
@@ -72,15 +71,17 @@ class OriginFetch:
         """Those of one parallel range. Others are left early, and lose their socket's buffer."""
 
     async def run(self, age_s: float = 0.0) -> None:
-        """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission."""
+        """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission.
+
+        Raises the errors of source and file.
+        """
         download = self._download
         async with Subtasks() as tasks:
-            if not download.has_begun:
+            if download.file is None:
                 self._connect(tasks, self._stream(RequestedRange()), age_s)
-                await asyncio.wait([download.opened])
-            file = download.file
+            file = await download.wait_opened()
             is_large = file.size >= MIN_SIZE
-            async for _ in file.changed.changes(_PARALLEL_TICK_S if is_large else None):
+            async for _ in download.changed.changes(_PARALLEL_TICK_S if is_large else None):
                 if is_large and self._whole is None:
                     self._add_connections(tasks, file)
                 for run in file.window.wanted():
@@ -89,9 +90,8 @@ class OriginFetch:
                 if not self._connections and not file.window.wanted():
                     return
 
-    async def fetch_one_segment(self) -> None:
-        """Fetch the first missing segment, if there is one."""
-        file = self._download.file
+    async def fetch_one_segment(self, file: BlobFile) -> None:
+        """Fetch the first missing segment, if there is one. Raises as `run` does."""
         if (run := file.window.next_wanted(file.range)) is not None:
             first = file.layout.split(run)[0]
             await self._receive(self._stream(RequestedRange(first.start, first.stop)), 0.0)
@@ -132,7 +132,7 @@ class OriginFetch:
         parallelism = self._parallelism
         needed = file.window.needed(file.range)
         left = sum(run.length for run in needed)
-        is_saturated = self._scheduler.is_link_full or patience.is_late()
+        is_saturated = self._scheduler.is_link_full or clock.is_overloaded()
         parallelism.update(monotonic(), left=left, is_saturated=is_saturated)
         while parallelism.limit > max(1, parallelism.connections):
             if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
@@ -147,7 +147,9 @@ class OriginFetch:
         covered = IntervalSet()
         for each in self._connections.values():
             stop = max(each.offset + _SOON, each.offset_after(_STRAGGLER_S))
-            stop = each.stop if patience.is_late() else min(stop, each.stop)  # no fault of its own
+            stop = (
+                each.stop if clock.is_overloaded() else min(stop, each.stop)
+            )  # no fault of its own
             if each not in self._short:  # it has requested all the rest
                 stop = min(stop, each.offset + size)
             if stop > each.offset:
@@ -174,11 +176,11 @@ class OriginFetch:
         self._added.discard(stream)
         self._short.discard(stream)
         self._parallelism.connections -= 1
-        self._download.notify()
+        self._download.changed.notify()
 
     def _stream(self, wanted: RequestedRange) -> ResumingStream:
         download = self._download
-        size = download.file.size if download.has_begun else None
+        size = download.file.size if download.file is not None else None
         return ResumingStream(
             self._source,
             wanted,
@@ -197,7 +199,7 @@ class OriginFetch:
             async with stream:
                 if not stream.has_ranges:
                     raise Unavailable("its origin ignores ranges")
-                await self._write_all(self._download.file, stream)
+                await self._write_all(await self._download.wait_opened(), stream)
         except (Unavailable, Denied) as error:
             if self._parallelism.limit > 1:
                 log.info("%s continues over one connection: %s", self._download.digest, error)
@@ -206,7 +208,7 @@ class OriginFetch:
     async def _receive(self, stream: ResumingStream, age_s: float) -> None:
         await self._scheduler.pause(self._download)
         async with stream:
-            file = await self._download.begin(stream.size, age_s)
+            file = await self._download.open(stream.size, age_s)
             file.source = "registry"
             if not stream.has_ranges:
                 if self._whole not in (None, stream) and self._whole in self._connections.values():
@@ -233,7 +235,7 @@ class OriginFetch:
             while stream.offset < run.start:
                 await stream.copy(run.start - stream.offset, self._download.note_progress)
         blocked_until = monotonic() + _MAX_BLOCKED_S
-        async for _ in file.changed.changes(_WINDOW_TICK_S):
+        async for _ in file.changed.changes(WINDOW_POLL_S):
             if stream.offset >= stream.stop or not file.window.is_needed(stream.offset):
                 break
             if (writer := await file.claim(self._next_claim(file, stream))) is not None:
@@ -273,7 +275,6 @@ class OriginFetch:
 
 
 _MAX_ORIGINS = 256
-_SLOW_TICK_S = 1.0
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often, so that its clients do not time out."""
 _FIRST_SEGMENT_S = 3.0
@@ -300,21 +301,15 @@ class OriginSource:
         self._parallelism = BoundedDict[str, Parallelism](_MAX_ORIGINS)
         """By server; "" is the blob store."""
 
+    def is_slow(self, download: Download) -> bool:
+        """Whether ``download`` waits for an origin that is slow. `registry.waiting` ends that."""
+        is_fetching = self._scheduler.is_active(download)
+        return is_fetching and self._upstreams.is_slow(download.request.blob.registry)
+
     async def fetch(self, download: Download) -> None:
         """Fetch until nothing that is wanted is missing. Raises the errors of origin and file."""
-        async with background(self._note_waiting(download), name="slow origin"):
-            await self._fetch(download)
-
-    async def _note_waiting(self, download: Download) -> None:
-        """Waiting for a slow origin counts as progress. `registry.waiting` ends that wait."""
-        while True:
-            await asyncio.sleep(_SLOW_TICK_S)
-            if self._upstreams.is_slow(download.request.blob.registry):
-                download.note_progress()
-
-    async def _fetch(self, download: Download) -> None:
         request = download.request
-        if download.has_begun:
+        if download.file is not None:
             download.file.source = "registry"
         with (
             span("origin fetch", "internal", request.blob.attributes),
@@ -326,7 +321,7 @@ class OriginSource:
             note({"eagle.source": "registry"})
             source = self._upstreams.source(request.blob, request.credentials)
             fetch = self._fetch_from(request.blob.registry, download, source)
-            is_new = not download.has_begun or not download.file.pieces.here()
+            is_new = download.file is None or not download.file.pieces.here()
             if (
                 request.is_whole
                 and download.requested.done()
@@ -344,19 +339,19 @@ class OriginSource:
 
     async def _wait_for_turn(self, download: Download, fetch: OriginFetch) -> None:
         """Queue behind other downloads, if a HEAD request tells the readers the size."""
-        if not download.has_begun and not await self._begin_by_head(download):
+        if (file := download.file or await self._open_by_head(download)) is None:
             return
         with self._scheduler.waiting(download):
             pause_s = _FIRST_SEGMENT_S if download.request.blob.url_path else _KEEPALIVE_S
-            while not await self._scheduler.wait_turn(download, pause_s):
+            while not await self._scheduler.wait_turn(download, file, pause_s):
                 pause_s = _KEEPALIVE_S
                 try:
-                    await fetch.fetch_one_segment()
+                    await fetch.fetch_one_segment(file)
                 except Unavailable as error:
                     log.info("%s is no longer queued behind others: %s", download.digest, error)
                     return
 
-    async def _begin_by_head(self, download: Download) -> bool:
+    async def _open_by_head(self, download: Download) -> BlobFile | None:
         request = download.request
         try:
             size = (await self._upstreams.check_blob(request.blob, request.credentials)).size
@@ -364,11 +359,12 @@ class OriginSource:
             if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
                 raise
             log.debug("%s: the size is unknown: %s", request.blob, error)
-            return False
-        if size is not None:
-            await download.begin(size, age_s=0.0)
-            download.file.source = "registry"
-        return size is not None
+            return None
+        if size is None:
+            return None
+        file = await download.open(size, age_s=0.0)
+        file.source = "registry"
+        return file
 
     async def _from_blob_store(self, download: Download) -> bool:
         """False if the blob is missing there, or the store fails."""

@@ -112,7 +112,8 @@ class DownloadManager:
         download = self.downloads.start(request)
 
         def remember(_: object) -> None:
-            if (age_s := monotonic() - download.authorized_at) < math.inf:
+            age_s = monotonic() - download.authorized_at
+            if download.file is not None and age_s < math.inf:
                 size = download.file.size
                 self._authorizations.put_allowed(request.blob, request.credentials, size, age_s)
 
@@ -260,7 +261,7 @@ class OpenBlob:
 
     async def wait_whole(self, *, is_for_this_host: bool = False) -> None:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
-        while not self._is_whole:
+        while not self.is_whole:
             if self.file.window.is_sliding:
                 raise _no_space(self._cache, self.request.blob)
             try:
@@ -276,11 +277,12 @@ class OpenBlob:
             if download.finished.done():
                 download.finished.result()
                 return
-            if file.window.is_sliding or self._is_whole:
+            if file.window.is_sliding or self.is_whole:
                 return
 
     @property
-    def _is_whole(self) -> bool:
+    def is_whole(self) -> bool:
+        """Whether the blob is verified, and no piece is missing."""
         return self.file.is_verified and not self.file.missing(self.file.range)
 
     async def reopen(self, error: EagleError, *, has_served: bool) -> None:

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.download.download import Download
 
@@ -58,6 +59,10 @@ class OriginScheduler:
             if self._ended is not None:
                 self._ended.set_result(None)
                 self._ended = None
+
+    def is_active(self, download: Download) -> bool:
+        """Whether ``download`` reads from the registry, or is queued for that."""
+        return download in self._active
 
     @contextmanager
     def has_downloaders(self) -> Iterator[None]:
@@ -116,11 +121,11 @@ class OriginScheduler:
             self.queued.discard(download)
             self._active[download] = self._clock()
 
-    async def wait_turn(self, download: Download, timeout_s: float) -> bool:
+    async def wait_turn(self, download: Download, file: BlobFile, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` until ``download`` may start; whether it may."""
         until = self._clock() + timeout_s
-        while self.must_wait(download, download.file.size):
-            if download.file.window.wanted_ranges():  # a client that reads a range does not queue
+        while self.must_wait(download, file.size):
+            if file.window.wanted_ranges():  # a client that reads a range does not queue
                 return True
             if self._clock() >= until:
                 return False
@@ -153,4 +158,4 @@ class OriginScheduler:
 
 def _left(download: Download) -> float:
     """Bytes that are still to come; endless as long as nobody knows."""
-    return download.file.size - download.file.received if download.has_begun else math.inf
+    return math.inf if download.file is None else download.file.size - download.file.received

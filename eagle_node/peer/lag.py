@@ -25,6 +25,9 @@ from eagle_node.tracker.messages import LagReport
 
 log = logging.getLogger(__name__)
 _MIN_INTERVAL_S = 0.08
+"""A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
+_RELAXED_S = 3 * _MIN_INTERVAL_S
+"""An upload that keeps up is looked at only so often. All uploads share these moments."""
 _MIN_SHARE = 0.4
 """A child lags below this share of its parent's rate. Each of two children may get only half."""
 _INTERVALS = 3
@@ -45,6 +48,11 @@ class LagDetector:
         self._sent = sent
         self._lagging_intervals = 0
         self._needed_intervals = _INTERVALS
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether the child has lagged in the latest interval."""
+        return self._lagging_intervals > 0
 
     def observe(self, now: float, *, arrived: float, sent: float) -> bool:
         """Whether to report the child now. Each report doubles the time to the next one.
@@ -129,7 +137,8 @@ class UploadWatch:
                 log.debug("%s: node %s falls behind", file.digest, child.node_id)
                 with suppress(Unavailable):  # the client logs it, and a later report follows
                     await reporter.tracker.report_lag(report)
-            await asyncio.sleep(_MIN_INTERVAL_S)
+            relaxed_s = _RELAXED_S - monotonic() % _RELAXED_S
+            await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
         self._watched = None
 
 

@@ -90,8 +90,8 @@ MAX_REPLY = 2 * MAX_MANIFEST
 """Bytes of a reply's line."""
 MAX_ROOTS = 256
 """Roots in one reply."""
-MAX_BODY = 64 << 10
-"""Bytes of the largest blob that a `Header` carries. JSON makes them a third more."""
+MAX_BODY = 256 << 10
+"""Bytes of the largest blob that a `Header` carries: one segment. JSON makes them a third more."""
 MAX_PREFETCHED = 256
 """Blobs in one `PrefetchCall`."""
 MAX_REPORTED = 8

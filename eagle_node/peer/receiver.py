@@ -49,8 +49,8 @@ from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
-_CONNECT_S = 1.5
-"""Allows for one lost SYN (RFC 6298)."""
+PING_S = 1.5
+"""Time to connect, and to answer a ping. It allows for one lost SYN (RFC 6298)."""
 _POLL_S = WAITING_S / 2
 """A wait for bytes is counted in such steps, so a ping is at most so much overdue."""
 _MAX_TEXT = 1000
@@ -158,7 +158,7 @@ class Receiver:
 
     async def _dial(self, peer: Address, is_alive: Callable[[], bool]) -> TransferSocket:
         try:
-            async with clock.timeout(_CONNECT_S):
+            async with clock.timeout(PING_S):
                 connection = TransferSocket(await connect(peer, Preface.TRANSFER))
             try:
                 limit_receive_buffer(connection.socket, self.traffic.download.rate)
@@ -566,7 +566,7 @@ class _Replies:
         """
         self._receiver.health.suspect(self.peer)
         try:
-            with socket.create_connection((self.peer.host, self.peer.port), _CONNECT_S) as probe:
+            with socket.create_connection((self.peer.host, self.peer.port), PING_S) as probe:
                 probe.shutdown(socket.SHUT_WR)
                 self._wait_for_end(probe)
         except OSError as error:

@@ -92,7 +92,7 @@ class _Blob:
         self.has_image = False
 
     def sample(self, download: Download, now: float) -> None:
-        if download.has_begun:
+        if download.file is not None:
             self.size = download.file.size
             self.have_bytes = download.file.window.seen().total
             self.received = download.file.received
@@ -100,7 +100,7 @@ class _Blob:
         finished = download.finished
         if finished.done() and not finished.cancelled() and finished.exception():
             self.error = str(finished.exception())
-        is_whole = download.has_begun and download.file.is_verified
+        is_whole = download.file is not None and download.file.is_verified
         if finished.done() or (is_whole and not self.trace.uses_origin):
             self.download = None
             self.ended_at = now

@@ -67,7 +67,7 @@ class Observer(Struct, frozen=True, kw_only=True):
     def of_download(self, download: Download) -> Bottleneck:
         """What a running download waits for."""
         trace = download.trace
-        if not download.has_begun:
+        if download.file is None:
             return _PERMISSION
         if self.traffic.limits.download and self.traffic.download.has_waiters:
             return self.here(Cause.DOWNLOAD_LIMIT, limit=self.traffic.limits.download)
@@ -107,7 +107,7 @@ class Observer(Struct, frozen=True, kw_only=True):
     def _without_requests(self, download: Download, *, has_parent: bool) -> Bottleneck:
         """No piece is on its way from a parent. With a parent, the next root is missing."""
         trace = download.trace
-        if download.file.window.is_sliding and not download.file.window.is_waited_for:
+        if download.file and download.file.window.is_sliding and not download.is_waited_for:
             return self.here(Cause.CLIENT)
         if trace.uses_origin:
             is_full = self.scheduler.is_link_full

@@ -6,6 +6,7 @@ its own login if it has one.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,16 +19,19 @@ from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.window import Cursor, Reading
+from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import monotonic
+from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
+from eagle_node.download.peers import find_holders
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.download.seeders import MAX_HOLDERS, find_holders
+from eagle_node.download.sources import MAX_HOLDERS
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     MAX_BODY,
@@ -63,8 +67,11 @@ from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
 _TICK_S = 0.8 * HEARTBEAT_S
-_TRANSFER_S = 5.0
-"""The caller asks for the bytes within this time after the last root."""
+"""Heartbeats with progress come before the server sends empty ones."""
+_BODY_COPIES = 3
+"""Memory for a blob in a header, in blobs: its bytes, and their base64 in a connection's buffer."""
+_TRANSFER_S = SILENCE_S + HEARTBEAT_S
+"""The caller asks for the bytes within this time after the last root: its plan may take so long."""
 
 
 class SeederService(Struct, frozen=True):
@@ -194,26 +201,46 @@ class RootService:
             if self._prefetcher is not None:
                 self._prefetcher.requested(blob.digest)
             wanted = _wanted(call, opened.file)
-            if call.accepts_body and is_whole and (body := await _small_body(opened)):
-                header = msgspec.structs.replace(self._header(call, opened, wanted), body=body)
-                await self._traffic.upload.take(len(body))
-                self._traffic.count_sent(blob.digest, address_of(call.node).address, len(body))
-                yield header
-                return
-            if call.stop is None and len(opened.file.layout.segments) > 1:
-                await self._announcer.report_soon(blob.digest)
-            header = self._header(call, opened, wanted)
-            stream = _RootStream(call, opened, wanted, self._scheduler)
-            async with aclosing(stream.replies(header)) as replies:
+            has_body = call.accepts_body and is_whole and 0 < opened.file.size <= MAX_BODY
+            if has_body:
+                answer = self._with_body(call, caller, opened)
+            else:
+                answer = self._with_roots(call, opened, wanted)
+            async with aclosing(answer) as replies:
                 async for reply in replies:
                     yield reply
-            self._cache.keep_open(opened.file, _TRANSFER_S)
+
+    async def _with_roots(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Replies:
+        """Plans must know this node. For the first call they do if the trackers know its role."""
+        needs_plan = call.stop is None and len(opened.file.layout.segments) > 1
+        if needs_plan and (call.start > 0 or not self._announcer.is_known_as_seeder):
+            await self._announcer.report_soon(call.blob.digest)
+        stream = _RootStream(call, opened, wanted, self._scheduler)
+        async with aclosing(stream.replies(self._header(call, opened, wanted))) as replies:
+            async for reply in replies:
+                yield reply
+        self._cache.keep_open(opened.file, _TRANSFER_S)
+
+    async def _with_body(self, call: FetchCall, caller: Caller, opened: OpenBlob) -> Replies:
+        """Heartbeats while the blob arrives, then the header with its verified bytes."""
+        if not opened.is_whole:
+            async with background(opened.wait_whole(), name="small blob") as arriving:
+                while not (await asyncio.wait([arriving], timeout=_TICK_S))[0]:
+                    yield Heartbeat(received=opened.file.progress)
+                arriving.result()
+        size = opened.file.size
+        async with current_budget().uploads.use(caller.host, _BODY_COPIES * size):
+            while len(body := await _read_whole(opened.file)) < size:
+                await opened.wait_whole()  # a piece was damaged
+            await self._traffic.upload.take(size)
+            self._traffic.count_sent(call.blob.digest, address_of(call.node).address, size)
+            yield msgspec.structs.replace(self._header(call, opened, opened.file.range), body=body)
 
     async def _holders(self, call: FetchCall) -> tuple[PeerAddress, ...]:
         """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
         digest = call.blob.digest
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
-        if any(not each.has_begun or each.file.window.wants_all for each in running):
+        if any(each.file is None or each.file.window.wants_all for each in running):
             return ()
         found = await find_holders(self._tracker, digest, call.node)
         whole = (each.peer for each in found if each.segments is None)
@@ -328,16 +355,11 @@ class _RootStream:
         return Heartbeat(available=self._stop) if root is None else Verdict(root=root)
 
 
-async def _small_body(opened: OpenBlob) -> bytes:
-    """The verified bytes of a blob that fits into a header; empty for others."""
-    if opened.file.size > MAX_BODY:
-        return b""
-    await opened.wait_whole()
-    file = opened.file
+async def _read_whole(file: BlobFile) -> bytes:
+    """The verified bytes of a small blob, up to the first damaged piece."""
     buffer = memoryview(bytearray(file.size))
     with file.window.cursor(Reading.UPLOAD, file.range) as cursor:
-        data = await file.run(file.read, cursor, buffer, 0.0)
-    return bytes(data) if len(data) == file.size else b""
+        return bytes(await file.run(file.read, cursor, buffer, 0.0))
 
 
 def _check_room(file: BlobFile) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from eagle_node.download.plan import PAUSE_S
+from eagle_node.download.peers import PAUSE_S
 from eagle_node.peer.lag import LagDetector
 from eagle_node.tracker.messages import Announcement, LagReport, MeasuredRate, Plan, PlanRequest
 from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState

@@ -14,6 +14,7 @@ from typing import Any, Self
 from aiohttp import web
 from msgspec import Struct
 
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.http_server import SocketHandler
@@ -33,9 +34,10 @@ from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
+from eagle_node.download.peers import Peers, Torrents
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.reader import BlobReader
-from eagle_node.download.seeders import Peers, Torrents
+from eagle_node.download.sources import Timeouts
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import PeerHealth
 from eagle_node.peer.protocol import FetchCall
@@ -450,19 +452,18 @@ class LocalNode:
         self.origins.fetched.clear()
         return self.origins.add(data, repository=repository)
 
-    async def download(self, blob: BlobRef) -> Download:
-        """The running download of ``blob``, once it has a file."""
+    async def file(self, blob: BlobRef) -> BlobFile:
+        """The file of the running download of ``blob``, once it has one."""
 
         def find() -> Download | None:
             return next((d for d in self.downloads.running() if d.digest == blob.digest), None)
 
         download = await until(find, what="a download", interval=0.002)
-        await download.wait_opened()
-        return download
+        return await download.wait_opened()
 
     async def until_received(self, blob: BlobRef, count: int) -> None:
         """Wait until the running download has the first ``count`` bytes, which are segments."""
-        file = (await self.download(blob)).file
+        file = await self.file(blob)
         await once(file.changed, lambda: not file.missing(ByteRange(0, count)))
 
     async def until_idle(self) -> None:
@@ -513,9 +514,9 @@ class LocalNode:
             forwarding=forwarding,
             authorizations=self.authorizations,
             metrics=self.metrics,
-            window=options.window,
+            parallel_segments=options.window,
             torrents=options.torrents,
-            election_s=options.election_s,
+            timeouts=Timeouts(options.timeout_s, options.election_s),
         )
 
     async def _has_holder(self, digest: Digest) -> bool:

@@ -245,7 +245,7 @@ class Faulty(OriginSource):
             await super().fetch(download)
             return
         self.has_failed = True
-        file = await download.begin(SIZE, age_s=0.0)
+        file = await download.open(SIZE, age_s=0.0)
         writer = await file.claim(file.range)
         assert writer is not None
         with writer:
@@ -279,7 +279,7 @@ class CancellingItself(Faulty):
 
 class ChangingTheSize(Faulty):
     async def fail(self, download: Download) -> None:
-        await download.begin(SIZE + 1)
+        await download.open(SIZE + 1)
 
 
 @pytest.mark.parametrize("source", [Hanging, SwallowingCancellation])
@@ -333,7 +333,7 @@ async def test_a_source_that_outlives_its_download_opens_no_file(nodes: Nodes) -
             with suppress(asyncio.CancelledError):
                 await for_ever()
             with pytest.raises(Unavailable, match="has ended"):
-                await download.begin(SIZE)
+                await download.open(SIZE)
             has_ended.set()
 
     node = await nodes.start(origin_source=Late, deadline_s=0.5)

@@ -127,7 +127,7 @@ async def test_a_quick_stripe_goes_on_while_another_waits(nodes: Nodes, swarm: S
     swarm.first.serve_transfer = silent
     swarm.child.tracker.set_plan([swarm.first], [swarm.second])
     nodes.start_reading(swarm.child, BLOB)
-    file = (await swarm.child.download(BLOB)).file
+    file = await swarm.child.file(BLOB)
     await once(
         file.changed, lambda: list(file.pieces.here()) == [each.range for each in SEGMENTS[1::2]]
     )
@@ -160,7 +160,7 @@ async def test_a_former_parent_is_left_at_once_and_no_byte_is_written_twice(
     swarm.first.traffic.change(upload=MIB // 4)
     child.tracker.set_plan([swarm.first])
     reading = nodes.start_reading(child, BLOB)
-    file = (await child.download(BLOB)).file
+    file = await child.file(BLOB)
     await until(lambda: file.received)
     child.tracker.set_plan(*[[swarm.second], [swarm.seeder]][:stripes])
     assert await reading == DATA

@@ -193,7 +193,7 @@ async def test_a_seeder_passes_on_no_roots_of_a_lying_holder(nodes: Nodes) -> No
     await until_lied(liar, seeder)
     child = await nodes.start(seeder, trust=Trust.CONFIGURED)
     reading = nodes.start_reading(child, BLOB, who=ANONYMOUS)
-    await child.download(BLOB)
+    await child.file(BLOB)
     finish(liar)
     assert await own == await reading == DATA
     assert total(child.metrics.peer_download_bytes) == SIZE

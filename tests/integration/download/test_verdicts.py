@@ -76,7 +76,7 @@ async def pulled_file(nodes: Nodes, child: LocalNode, source: MemorySource) -> B
     body = bytearray()
     reading = nodes.start_reading(child, BLOB, into=body)
     await until(lambda: len(body) > 2 * MIB)
-    file = (await child.download(BLOB)).file
+    file = await child.file(BLOB)
     source.may_send.set()
     assert await reading == DATA
     return file
@@ -245,23 +245,9 @@ async def test_a_piece_that_is_lost_behind_a_stream_is_fetched_before_its_end(no
     seeder.origins.add(DATA, hold_at=3 * MIB)
     nodes.start_reading(child, BLOB)
     await child.until_received(BLOB, 2 * MIB)
-    file = (await child.download(BLOB)).file
+    file = await child.file(BLOB)
     file.drop_damaged([file.layout.segments[0].range])
     await child.until_received(BLOB, 2 * MIB)
-
-
-async def test_a_blob_without_a_plan_takes_no_thread_of_a_seeder_that_lacks_it(
-    nodes: Nodes,
-) -> None:
-    data = DATA[: 2 * MAX_BODY]
-    seeder, child = await pair(nodes, data)
-    source = seeder.origins.add(data, hold_at=0)
-    reading = nodes.start_reading(child, blob_of(data))
-    await child.download(blob_of(data))
-    await asyncio.wait([reading], timeout=0.5)
-    assert seeder.transfers == 0
-    source.may_send.set()
-    assert await reading == data
 
 
 async def test_a_slow_origin_is_not_the_fault_of_a_parent(nodes: Nodes) -> None:

@@ -213,7 +213,7 @@ async def test_heartbeats_tell_the_progress_and_that_a_blob_is_queued(node: Loca
     node.origins.add(DATA, hold_at=4 * PIECE)
     async with aclosing(fetch(node)) as replies:
         await anext(replies)
-        node.scheduler.queued.add(await node.download(BLOB))
+        node.scheduler.queued.update(node.downloads.running())
         async for reply in replies:
             assert isinstance(reply, Heartbeat)
             assert reply.is_queued
@@ -252,7 +252,7 @@ async def test_a_stream_goes_on_in_another_file_after_a_disk_failure(node: Local
     replies = fetch(node)
     await anext(replies)
     reading = asyncio.create_task(roots_in(replies))
-    node.cache.discard((await node.download(BLOB)).file, DiskFailure("the disk is gone"))
+    node.cache.discard(await node.file(BLOB), DiskFailure("the disk is gone"))
     source.may_send.set()
     assert await reading == ALL
 

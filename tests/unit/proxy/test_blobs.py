@@ -264,7 +264,7 @@ async def test_a_disconnect_ends_the_wish_for_a_range(proxy: RunningProxy) -> No
     proxy.node.origins.add(DATA, hold_at=CHUNK)
     async with proxy.client.get(proxy.url + PATH, headers={"Range": "bytes=1-"}) as answer:
         assert await answer.content.readexactly(1000) == DATA[1:1001]
-        file = (await proxy.node.download(BLOB)).file
+        file = await proxy.node.file(BLOB)
     await until(lambda: not file.window.wanted())
 
 

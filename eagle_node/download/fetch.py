@@ -1,0 +1,464 @@
+"""Runs the tasks that fill a download. `download.sources` decides which ones there are.
+
+`Fetcher` uses other nodes, and the origin when none is left. From other nodes it runs one `_Fetch`
+for the whole blob, and one for each range that a client needs sooner. The loop of a fetch keeps
+these tasks in line with its `Choice`:
+
+    the call      `Roots.read`          one at a time, to a seeder or a holder
+    the plan      `follow_plan`         a long poll at the tracker
+    the stripes   `receive_stripe`      one transfer from each parent
+
+A task only reports how its source has failed. The next source continues after the last verified
+piece, so clients notice nothing.
+
+The loops wake on `Download.changed`. `Downloads` fires that twice a second while no byte arrives.
+While streams deliver, nothing does: such a download costs the event loop its start and its end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from eagle_node.cache.blob_file import BlobFile, WrongPiece
+from eagle_node.common import clock
+from eagle_node.common.errors import (
+    Denied,
+    DiskFailure,
+    EagleError,
+    Unavailable,
+    Unreachable,
+)
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import Subtasks, monotonic
+from eagle_node.common.threads import Signal
+from eagle_node.download.download import Download, unexpected
+from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.from_parent import Stripe, receive_stripe
+from eagle_node.download.peers import Peers, TorrentParents, Torrents, follow_plan
+from eagle_node.download.roots import Roots
+from eagle_node.download.sources import Call, Choice, Kind, Need, NotShared, Wait
+from eagle_node.download.swarm import Swarm
+from eagle_node.download.trace import SourceUse
+from eagle_node.peer.health import Missing
+from eagle_node.peer.protocol import Child, Header
+from eagle_node.peer.receiver import TransferTerms
+from eagle_node.peer.seeder_calls import Refusals
+from eagle_node.tracker.messages import PeerAddress
+from eagle_node.tracker.nodes import COMPLAINT_TTL_S
+
+log = logging.getLogger(__name__)
+_MAX_RANGES = 8
+"""Ranges of one blob that are fetched at a time: as many as a client requests in parallel."""
+_MAX_URGENT = 4 << 20
+"""While the whole blob is fetched, a longer range waits for it."""
+_SOON = 512 << 10
+"""A range is left to another one that is within so many bytes of it."""
+_POLL_S = 0.1
+"""A fetch that waits for an election or for its first plan looks again so often. That adds little
+to either wait."""
+_END_S = 0.25
+"""Once all bytes are here, transfers and the call get so long to end by themselves, so that their
+connections are used again. It allows for one retransmission, which Linux makes after 0.2 s."""
+_AVOID_PEERS_S = COMPLAINT_TTL_S / 2
+"""After other nodes have failed, further ranges come from the origin for so long. Each would
+otherwise wait for the same timeouts."""
+_DIGEST_RATE = 500_000_000
+"""Bytes/s at which a node can compute the digest itself. It waits no longer for a verdict."""
+
+
+class Fetcher:
+    """Fills one download. ``fell_back`` is fired when it leaves other nodes for the origin."""
+
+    def __init__(
+        self,
+        download: Download,
+        origin: OriginSource,
+        peers: Peers | None,
+        metrics: Metrics,
+        fell_back: Signal,
+    ) -> None:
+        self._download = download
+        self._origin = origin
+        self._peers = peers if download.first.may_use_peers else None
+        self._refusals = self._peers.client.refusals if self._peers is not None else Refusals()
+        self._metrics = metrics
+        self._fell_back = fell_back
+        self._swarm: Swarm | None = None
+        self._peers_failed_at = -math.inf
+
+    async def fetch(self) -> None:
+        """Fetch until nothing that is wanted is missing. Raises the errors of origin and file."""
+        download = self._download
+        while True:
+            try:
+                if not await self._from_peers():
+                    await self._from_origin()
+                return
+            except Denied as error:
+                if download.file is None or not download.use_latest_credentials():
+                    raise
+                text = "%s continues with another client's credentials: %s"
+                log.info(text, download.digest, error)
+                self._swarm = None
+
+    async def _from_peers(self) -> bool:
+        """False if the origin has to send the rest."""
+        download = self._download
+        if self._peers is None or clock.now() - self._peers_failed_at < _AVOID_PEERS_S:
+            return False
+        try:
+            self._swarm = self._swarm or Swarm(self._peers, download)
+            await _Fetches(self._swarm).run()
+            return True
+        except NotShared as reason:
+            log.debug("%s comes from its origin: %s", download.digest, reason)
+        except Unavailable as error:
+            self._note_fallback(error)
+        except EagleError:
+            raise
+        except Exception as error:  # noqa: BLE001 - a runtime does not fall back after a 200
+            self._note_fallback(unexpected(download, error))
+        self._swarm = None
+        self._peers_failed_at = clock.now()
+        return False
+
+    async def _from_origin(self) -> None:
+        """The outcome tells whether the seeders' refusals were about them."""
+        download = self._download
+        question = download.request.question
+        download.note_progress()
+        download.trace.parent = None
+        download.trace.uses_origin = True
+        try:
+            await self._origin.fetch(download)
+        except Denied as error:
+            self._refusals.origin_refused(question, error)
+            raise
+        finally:
+            download.trace.uses_origin = False
+        self._refusals.served(question)
+
+    def _note_fallback(self, error: Unavailable) -> None:
+        log.warning("%s: %s; falling back to the registry", self._download.digest, error)
+        self._download.trace.note_change(f"{error}; falling back to the registry")
+        self._metrics.fallbacks.labels("registry").inc()
+        self._fell_back.notify()
+
+
+class _Fetches:
+    """Starts a `_Fetch` for the whole blob, and one for each range that needs its own."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+        self._download = swarm.download
+        self._running: dict[asyncio.Task[None], ByteRange | None] = {}
+        """None is the whole blob."""
+
+    async def run(self) -> None:
+        """Fetch until nothing that is wanted is missing. Raises as `_Fetch.run` does."""
+        await self._swarm.prepare()
+        async with Subtasks() as tasks:
+            async for _ in self._download.changed.changes():
+                file = self._download.file
+                wants_whole = file is None or file.window.wanted_of_whole()
+                if wants_whole and None not in self._running.values():
+                    self._start(tasks, None)
+                if file is None:
+                    continue
+                for run in file.window.wanted_ranges():
+                    if self._needs_fetch(file, run):
+                        self._start(tasks, run)
+                if not (self._running or file.window.wanted()):
+                    return
+
+    def _needs_fetch(self, file: BlobFile, run: ByteRange) -> bool:
+        ranges = [each for each in self._running.values() if each is not None]
+        if len(ranges) >= _MAX_RANGES or not file.window.is_needed(run.start):
+            return False
+        if run.length > _MAX_URGENT and file.window.wants_all and not file.window.is_sliding:
+            return False
+        heads = filter(None, map(file.window.next_wanted, ranges))
+        return not any(
+            each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads
+        )
+
+    def _start(self, tasks: Subtasks, run: ByteRange | None) -> None:
+        task = tasks.start(self._fetch(run), name="whole blob" if run is None else "range")
+        self._running[task] = run
+        task.add_done_callback(self._running.pop)
+        task.add_done_callback(self._download.changed.notify)
+
+    async def _fetch(self, run: ByteRange | None) -> None:
+        file = self._download.file
+        holders = None if run is None or file is None else await self._swarm.holders_of(file, run)
+        async with Subtasks() as tasks:
+            await _Fetch(self._swarm, tasks, run, holders).run()
+
+
+class _Fetch:
+    """Gets the whole blob along a plan, or else ``run`` from ``holders`` and others."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        tasks: Subtasks,
+        run: ByteRange | None,
+        holders: Sequence[PeerAddress] | None,
+    ) -> None:
+        self._swarm = swarm
+        self._peers = swarm.peers
+        self._download = swarm.download
+        self._tasks = tasks
+        self._run = run
+        self._choice = Choice(swarm.sources, holders)
+        self._roots = Roots(swarm, self._choice, run, has_holders=bool(holders))
+        self._call: tuple[Call, asyncio.Task[None]] | None = None
+        self._lookup: asyncio.Task[None] | None = None
+        self._plan: asyncio.Task[None] | None = None
+        self._torrent: asyncio.Task[None] | None = None
+        self._stripes: dict[Stripe, asyncio.Task[None]] = {}
+        self._losses = 0
+
+    async def run(self) -> None:
+        """Fetch until nothing of it is wanted and missing.
+
+        Raises `Unavailable` if the origin has to send the rest; also a final `Denied`, and the
+        file's errors.
+        """
+        changed = self._download.changed
+        while True:
+            seen = changed.version
+            if self._lacks_bytes():
+                await self._follow_choice()
+            elif await self._have_transfers_ended():
+                break
+            await changed.wait(seen, _POLL_S if self._choice.is_waiting else None)
+        await self._take_verdict()
+
+    def _lacks_bytes(self) -> bool:
+        lacks_header = self._run is None and self._roots.header is None
+        return lacks_header or self._swarm.next_wanted(self._run) is not None
+
+    async def _follow_choice(self) -> None:
+        """Let the choice follow the download's state, and the tasks the choice."""
+        choice = self._choice
+        now = clock.now()
+        need = Need(
+            received=self._download.received,
+            is_at_seeder=self._roots.is_next_at_seeder(),
+            is_waited_for=self._download.is_waited_for,
+            may_use_holders=self._swarm.may_use_holders,
+        )
+        if (error := choice.stall(now, need)) is not None:
+            self._call_failed(error)
+        choice.update(now, need)
+        self._follow_call()
+        if choice.wait is Wait.HOLDERS and self._lookup is None:
+            self._lookup = self._start(self._swarm.look_up_holders(), "holders")
+        if (file := self._download.file) is not None and self._may_use_parents(file):
+            await self._follow_parents(file, choice.parents(now))
+
+    def _start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = self._tasks.start(work, name=name)
+        task.add_done_callback(self._download.changed.notify)
+        return task
+
+    # The call
+
+    def _follow_call(self) -> None:
+        call = self._choice.call
+        if self._call is not None and self._call[0] is call:
+            return
+        if self._call is not None:
+            self._call[1].cancel()
+        self._call = None
+        if call is not None:
+            self._call = call, self._tasks.start(self._make_call(call), name="call")
+
+    async def _make_call(self, call: Call) -> None:
+        """While a node is overloaded, the call for a whole blob keeps its slot (`CallLimit`)."""
+        swarm = self._swarm
+        node = call.source.address
+        credentials = await swarm.credentials_for(node)
+        log.debug("%s: asking %s", self._download.digest, call.source)
+        try:
+            async with self._peers.client.limit.slot(node, is_for_blob=self._run is None) as slot:
+                await self._roots.read(call, slot, credentials)
+                self._download.changed.notify()
+                if not self._choice.is_calling:
+                    self._call = None
+                    await slot.released.wait()
+        except DiskFailure:
+            raise
+        except EagleError as error:
+            if call is not self._choice.call:
+                return
+            is_seeder = call.source.kind is Kind.SEEDER
+            if is_seeder and isinstance(error, Denied) and swarm.hides_credentials(credentials):
+                raise NotShared(f"it is private: {error}") from error
+            self._call_failed(error)
+            self._download.changed.notify()
+
+    def _call_failed(self, error: EagleError) -> None:
+        """Raises ``error`` if no other node would help."""
+        assert self._choice.call is not None
+        source = self._choice.call.source
+        if source.kind is Kind.SEEDER:
+            refusals = self._peers.client.refusals
+            refusals.seeder_failed(self._swarm.request.question, source.address, error)
+        reason = self._choice.call_failed(clock.now(), error, self._download.received)
+        log.info("%s: %s", self._download.digest, reason)
+        self._download.trace.note_change(str(reason))
+
+    async def _take_verdict(self) -> None:
+        """The blob has arrived. No other seeder is called only for its verdict."""
+        file = self._download.file
+        if self._run is not None or file is None or file.missing(file.range):
+            return
+        if (call := self._choice.call) is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_END_S + file.size / _DIGEST_RATE):
+                    async for _ in self._download.changed.changes():
+                        if self._choice.call is not call:
+                            break
+        if self._roots.verdict is not None and not file.is_verified:
+            await file.run(file.accept_verdict, self._roots.verdict)
+
+    # The plan
+
+    def _may_use_parents(self, file: BlobFile) -> bool:
+        """For the whole blob, start the plan; and BitTorrent, which comes before transfers."""
+        if self._run is not None:
+            return True
+        if (header := self._roots.header) is None:
+            return False
+        if len(file.layout.segments) <= 1:  # a small blob needs no plan
+            self._choice.note_plan(())
+            return True
+        if self._plan is None:
+            torrents = self._torrents_for(file, header)
+            self._download.trace.awaits_whole_blob = bool(torrents and self._choice.is_calling)
+            if self._download.trace.awaits_whole_blob:
+                return False
+            self._choice.plan_requested(clock.now())
+            self._request_plan(file)
+            if torrents is not None:
+                self._torrent = self._start(self._fetch_torrent(torrents, file, header), "torrent")
+        return self._torrent is None or self._torrent.done()
+
+    def _request_plan(self, file: BlobFile) -> None:
+        """A new request carries the complaints, so it replaces the long poll."""
+        if self._plan is not None:
+            self._plan.cancel()
+        sources = self._swarm.sources
+        following = follow_plan(self._peers, file, sources, self._choice, self._download.changed)
+        self._plan = self._tasks.start(following, name="plan")
+
+    # The parents
+
+    async def _follow_parents(self, file: BlobFile, parents: Sequence[PeerAddress | None]) -> None:
+        """Run one task for each stripe. A former parent is left at once: it may be a child now."""
+        count = len(parents)
+        wanted = [Stripe(index, count, parent) for index, parent in enumerate(parents) if parent]
+        over = [each for each, task in self._stripes.items() if each not in wanted or task.done()]
+        if wanted and any(not self._stripes[each].done() for each in over):
+            names = ", ".join(dict.fromkeys(str(each.parent.address) for each in wanted))
+            self._download.trace.note_change(f"the plan has changed: from {names} now")
+        if self._losses != file.losses and self._roots.is_streaming:
+            over = list(self._stripes)  # the lost pieces may lie behind the streams
+        self._losses = file.losses
+        if over:
+            await self._stop(over)
+            self._download.changed.notify()  # the choice may have changed meanwhile
+            return
+        for stripe in wanted:
+            if stripe not in self._stripes:
+                self._stripes[stripe] = self._start(self._receive(file, stripe), "stripe")
+
+    async def _stop(self, stripes: Sequence[Stripe]) -> None:
+        tasks = [self._stripes.pop(each) for each in stripes]
+        if running := [task for task in tasks if task.cancel()]:
+            await asyncio.wait(running)
+
+    async def _have_transfers_ended(self) -> bool:
+        """Nothing is missing. A stream may still bring what ranges have fetched, so it is ended."""
+        running = [task for task in self._stripes.values() if not task.done()]
+        if running and self._roots.is_streaming:
+            await asyncio.wait(running, timeout=_END_S)
+            await self._stop(list(self._stripes))
+            return not self._lacks_bytes()
+        return not running and (self._torrent is None or self._torrent.done())
+
+    async def _receive(self, file: BlobFile, stripe: Stripe) -> None:
+        parent = stripe.parent
+        is_alive = partial(self._choice.is_living_seeder, parent, self._peers.client.health)
+        transfer = self._peers.receiver.transfer(
+            parent.address, file, self._terms(stripe), is_alive=is_alive
+        )
+        try:
+            with self._download.trace.receiving(parent, transfer, stripe.index):
+                async with transfer:
+                    await receive_stripe(self._swarm, self._roots, file, transfer, stripe)
+        except (Unavailable, WrongPiece) as error:
+            self._parent_failed(file, parent, error)
+
+    def _terms(self, stripe: Stripe) -> TransferTerms:
+        accepts_unverified = not self._swarm.sources.must_verify(clock.now(), stripe.parent)
+        if self._plan is None:
+            return TransferTerms(accepts_unverified=accepts_unverified)
+        return TransferTerms(
+            child=Child(self._peers.own_node.node_id, stripe.index, stripe.count),
+            batch_size=self._peers.receiver.traffic.download.step(self._choice.batch_size),
+            accepts_unverified=accepts_unverified,
+        )
+
+    def _parent_failed(self, file: BlobFile, parent: PeerAddress, error: EagleError) -> None:
+        peers = self._peers
+        is_given_up = self._choice.parent_failed(clock.now(), parent, error, file.received)
+        is_wrong = isinstance(error, WrongPiece)
+        if is_wrong:
+            peers.metrics.piece_hash_failures.inc()
+        if is_wrong or is_given_up:
+            log.log(logging.WARNING if is_wrong else logging.INFO, "%s: %s", file.digest, error)
+            self._download.trace.note_change(str(error))
+        if not is_given_up:
+            return
+        peers.metrics.fallbacks.labels("parent").inc()
+        if isinstance(error, Unreachable):
+            peers.tracker.report_unreachable(parent.node_id)
+        if self._plan is not None and not isinstance(error, Missing):
+            self._request_plan(file)
+
+    # BitTorrent
+
+    def _torrents_for(self, file: BlobFile, header: Header) -> Torrents | None:
+        """BitTorrent fills only an empty file, from a seeder that runs it and has all the blob."""
+        is_possible = header.grpc_port and not file.pieces.here() and not file.window.is_sliding
+        return self._peers.torrents if is_possible else None
+
+    async def _fetch_torrent(self, torrents: Torrents, file: BlobFile, header: Header) -> None:
+        root = self._swarm.root_at(file, file.range)
+        if (source := self._choice.called_source) is None or root is None:
+            return
+        credentials = await self._swarm.credentials_for(source.address)
+        parents = TorrentParents(self._choice, partial(self._parent_failed, file))
+        trace = self._download.trace
+        trace.parent = header.node
+        trace.uses_torrent = True
+        began = monotonic()
+        try:
+            await torrents.download(self._download, file, header, root, credentials, parents)
+            log.debug("%s: BitTorrent has sent it", file.digest)
+        except Unavailable as error:
+            log.info("%s: BitTorrent does not send it: %s", file.digest, error)
+            trace.note_change(f"BitTorrent does not send it: {error}")
+        finally:
+            trace.uses_torrent = False
+            trace.torrent = SourceUse(file.received, began, monotonic())

@@ -1,0 +1,87 @@
+"""Requests one stripe of a blob from one parent: by streams if it can, and else span by span."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.common.ranges import ByteRange, joined
+from eagle_node.download.download import WINDOW_POLL_S
+from eagle_node.download.roots import Roots
+from eagle_node.download.swarm import Swarm
+from eagle_node.peer.protocol import MAX_RUNS
+from eagle_node.peer.receiver import NeedsRoots, Transfer
+from eagle_node.tracker.messages import PeerAddress
+
+
+class Stripe(Struct, frozen=True):
+    """Every ``count``-th segment from ``index`` on, and the node that sends them."""
+
+    index: int
+    count: int
+    parent: PeerAddress
+
+
+async def receive_stripe(
+    swarm: Swarm, roots: Roots, file: BlobFile, transfer: Transfer, stripe: Stripe
+) -> None:
+    """Returns when the fetch of ``roots`` lacks nothing. Raises what ends ``transfer``."""
+    changed = swarm.download.changed
+    with suppress(NeedsRoots):
+        async for _ in changed.changes():
+            if not roots.is_streaming or file.window.is_sliding:
+                break
+            if swarm.next_wanted(None) is None:
+                return
+            if runs := _stream_runs(swarm, file, stripe)[:MAX_RUNS]:
+                await transfer.stream(runs, swarm.request.origins, roots.is_at_seeder)
+                changed.notify()
+    roots.stop_streaming()
+    while True:
+        seen = changed.version
+        await _request_spans(swarm, file, transfer, _spans(swarm, file, roots.run, stripe))
+        if not transfer.pending() and swarm.next_wanted(roots.run) is None:
+            return
+        await changed.wait(seen, WINDOW_POLL_S if file.window.is_sliding else None)
+
+
+def _stream_runs(swarm: Swarm, file: BlobFile, stripe: Stripe) -> Sequence[ByteRange]:
+    if stripe.count == 1:
+        return _needed(swarm, file, None)
+    return joined(_spans(swarm, file, None, stripe))
+
+
+async def _request_spans(
+    swarm: Swarm, file: BlobFile, transfer: Transfer, spans: Iterator[ByteRange]
+) -> None:
+    """Request the next ``spans`` that have roots, up to ``--parallel-segments`` at a time."""
+    while transfer.pending() < swarm.peers.parallel_segments:
+        if (span := next(spans, None)) is None or (root := swarm.root_at(file, span)) is None:
+            return
+        if (
+            writer := await file.claim(ByteRange(span.start, min(span.stop, root.stop)))
+        ) is not None:
+            transfer.request(writer, root)
+
+
+def _needed(swarm: Swarm, file: BlobFile, run: ByteRange | None) -> list[ByteRange]:
+    """The pieces of ``run``, or of the whole blob, that are wanted and that nobody has claimed."""
+    if (first := swarm.next_wanted(run)) is None:
+        return []
+    return file.window.needed(run or ByteRange(first.start, file.size))
+
+
+def _spans(
+    swarm: Swarm, file: BlobFile, run: ByteRange | None, stripe: Stripe
+) -> Iterator[ByteRange]:
+    """The stripe's part of what is needed, cut at the borders of segments."""
+    for needed in _needed(swarm, file, run):
+        start = needed.start
+        while start < needed.stop:
+            segment = file.layout.at(start)
+            if segment.index % stripe.count == stripe.index:
+                yield ByteRange(start, min(needed.stop, segment.stop))
+            start = segment.stop

@@ -1,0 +1,179 @@
+"""What all downloads from other nodes work with, and their questions to the trackers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.common import clock
+from eagle_node.common.dial import is_peer
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import Address
+from eagle_node.common.threads import Signal
+from eagle_node.common.values import Digest
+from eagle_node.download.download import Download
+from eagle_node.download.own_node import OwnNode
+from eagle_node.download.sources import FIRST_PLAN_S, Choice, Sources, Timeouts
+from eagle_node.peer.client import SeederClient
+from eagle_node.peer.health import SILENCE_S
+from eagle_node.peer.protocol import Header, Root
+from eagle_node.peer.receiver import Receiver
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.credentials import CredentialForwarding, Credentials
+from eagle_node.registry.names import BlobRef
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import Holder, NodeInfo, PeerAddress, PlanRequest
+
+log = logging.getLogger(__name__)
+PAUSE_S = 0.1
+"""Minimum seconds between two changes of a plan, which are frequent at the start of a wave."""
+TRACKER_S = FIRST_PLAN_S / 2
+"""Time for a tracker to name holders, for which a cold blob waits. It is also the pause between
+two requests for a plan while no tracker answers."""
+
+
+class TorrentParents(Struct, frozen=True):
+    """The parents of a torrent are those of ``choice``."""
+
+    choice: Choice
+    report: Callable[[PeerAddress, Unavailable], None]
+    """Gives a parent up."""
+
+
+class Torrents(Protocol):
+    """The BitTorrent transport."""
+
+    async def download(
+        self,
+        download: Download,
+        file: BlobFile,
+        header: Header,
+        root: Root,
+        credentials: Credentials,
+        parents: TorrentParents,
+    ) -> None:
+        """Fill an empty file with the blob that the node of ``header`` has whole.
+
+        ``root`` is that of the first segment.
+        Raises `Unavailable` if the rest has to come otherwise, and the errors of the file.
+        """
+
+
+class Peers(Struct, frozen=True, kw_only=True):
+    """This node's ways to other nodes."""
+
+    own_node: OwnNode
+    client: SeederClient
+    receiver: Receiver
+    tracker: TrackerClient
+    forwarding: CredentialForwarding
+    authorizations: AuthorizationCache
+    metrics: Metrics
+    timeouts: Timeouts
+    parallel_segments: int
+    torrents: Torrents | None = None
+
+    @property
+    def can_stream(self) -> bool:
+        """Whether whole blobs can come without roots. BitTorrent needs them."""
+        return self.receiver.can_stream and self.torrents is None
+
+    def dialable(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
+        """Those of ``peers`` that are other nodes, at addresses where a node can be."""
+        own = self.own_node
+        return [p for p in peers if p.node_id != own.node_id and is_peer(p.host, own.host)]
+
+
+class BlobRoles(Struct, frozen=True):
+    """The `Roles` for ``blob``. Nodes that must not learn its name are left out."""
+
+    peers: Peers
+    blob: BlobRef
+
+    def seeders(self) -> Sequence[Address]:
+        """See `Roles.seeders`."""
+        return self.permitted(self.peers.own_node.owners(self._key))
+
+    def fallback_seeders(self) -> Sequence[Address]:
+        """See `Roles.fallback_seeders`."""
+        return self.permitted(self.peers.own_node.fallback_seeders(self._key))
+
+    def is_self(self, seeder: Address) -> bool:
+        """See `Roles.is_self`."""
+        return self.peers.own_node.is_self(seeder)
+
+    def has_elections(self) -> bool:
+        """See `Roles.has_elections`."""
+        return self.peers.own_node.has_elections
+
+    def expects_plan(self) -> bool:
+        """See `Roles.expects_plan`."""
+        return self.peers.tracker.expects_plan(self.blob.digest)
+
+    def permitted(self, nodes: Sequence[Address]) -> list[Address]:
+        """Those of ``nodes`` that may see the blob's name."""
+        return [each for each in nodes if self.peers.forwarding.may_see_name(each, self.blob)]
+
+    @property
+    def _key(self) -> str:
+        return self.blob.owner_key or self.blob.digest
+
+
+async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
+    """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
+    try:
+        async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
+            holders = await tracker.holders(digest, near)
+    except (Unavailable, TimeoutError) as error:
+        log.debug("%s: its holders are unknown: %s", digest, error)
+        return []
+    return [each for each in holders if each.peer.node_id != near.node_id]
+
+
+async def follow_plan(
+    peers: Peers, file: BlobFile, sources: Sources, choice: Choice, changed: Signal
+) -> None:
+    """Tell ``choice`` the plan and each change of it, and fire ``changed``; until cancelled.
+
+    Each request has the complaints of ``sources``. All but the first are long polls.
+    """
+    own = peers.own_node
+    revision = ""
+
+    def segments_done() -> int:
+        return sum(1 for _ in file.layout.indexes_within(file.window.seen()))
+
+    while True:
+        stalled, unreachable = sources.complaints(clock.now())
+        request = PlanRequest(
+            node=own.info(),
+            digest=file.digest,
+            size=file.size,
+            stalled=stalled,
+            unreachable=unreachable,
+            seeder=choice.latest_node_id,
+            known_revision=revision,
+        )
+        try:
+            plan = await peers.tracker.plan(request, segments_done=segments_done)
+        except Unavailable as error:
+            if not choice.has_plan:
+                log.warning("tracker gave no peers for %s: %s", file.digest, error)
+                choice.note_plan(())
+                changed.notify()
+            await asyncio.sleep(TRACKER_S)
+            continue
+        stripes = tuple(tuple(p for p in each if p.node_id != own.node_id) for each in plan.stripes)
+        if plan.revision != revision and stripes:
+            parents = sorted({str(each[0].address) for each in stripes if each})
+            log.debug("%s: parents: %s", file.digest, ", ".join(parents) or "nobody")
+        revision = plan.revision
+        choice.note_plan(stripes, plan.batch_size)
+        changed.notify()
+        await asyncio.sleep(PAUSE_S)

@@ -1,0 +1,546 @@
+"""Decides where a download gets its bytes, and when it gives a source up. It does no I/O.
+
+A download **calls** one node, which checks the permission and says how far the blob has come. It
+gets the bytes from **parents**. Each source has a successor, and the last one is the origin:
+
+    parents   the planned parent ─▶ the plan's fallbacks ─▶ the node that is called
+    calls     the seeders that rank before this node ─▶ holders ─▶ a newly elected seeder
+              ─▶ two fallback seeders, the same for all nodes ─▶ the origin
+
+A seeder that lacks the blob refers to holders, which then come first.
+
+`download.fetch` reports what happens, and runs the calls and transfers that `Choice` names:
+
+    what happens                            what follows
+    a parent freezes, dies, stalls or       `Sources.parent_failed`: it is skipped for a minute, and
+      sends a wrong piece                     the tracker gets a complaint
+    a parent lacks a piece, or waits long   it is skipped until the next header, without a complaint
+    the called node fails as a parent       `Choice.parent_failed`: it is called again, so that it
+                                              fetches what it has lost; at last the next one is
+    the called node dies or refuses         `Choice.call_failed`: the next one is called
+    the called node makes no progress       `Choice.stall`: the same
+    no node is left to call                 parents send what they can, and the origin the rest
+
+All times are those of `clock.now`, so this node's own stalls count against nobody.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from typing import Protocol
+
+from msgspec import Struct
+
+from eagle_node.cache.blob_file import WrongPiece
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable, Unreachable
+from eagle_node.common.net import Address
+from eagle_node.common.values import NodeId
+from eagle_node.peer.health import MIN_PROGRESS, SILENCE_S, Missing, PeerHealth, Stalled
+from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
+from eagle_node.peer.receiver import DamagedPiece, Disconnected
+from eagle_node.tracker.messages import PeerAddress, UnreachablePeer
+from eagle_node.tracker.nodes import COMPLAINT_TTL_S
+
+ELECTION_S = 8.0
+"""How long a download waits for a new seeder. An election takes 3 s, and 6 s without a leader."""
+FIRST_PLAN_S = 1.0
+"""How long the first plan may take: twice the tracker's delay for a slow node. A tracker that is
+alive gets `SILENCE_S`, because its link may be full, and more children would fill the seeder's."""
+MAX_HOLDERS = 3
+"""Holders that are tried for one purpose."""
+_ATTEMPTS = 3
+"""Timeouts that a called node is allowed, because its origin may be slow."""
+_UNTRUSTED_TIMEOUTS = 5
+"""Timeouts for which an untrusted node's heartbeats count without a new root."""
+_TWO_HEARTBEATS_S = 2 * HEARTBEAT_S
+"""A node that works has sent a heartbeat within this time, even if one was delayed."""
+
+
+class NotShared(Unavailable):
+    """No other node can be asked for this blob. That is no failure."""
+
+
+class Timeouts(Struct, frozen=True):
+    """The durations that a user or a test can change."""
+
+    source_s: float
+    """``--source-timeout``."""
+    election_s: float = ELECTION_S
+
+
+class Roles(Protocol):
+    """The cluster's roles at this moment, for one blob."""
+
+    def seeders(self) -> Sequence[Address]:
+        """The seeders in the order to ask them. This node may be one."""
+
+    def fallback_seeders(self) -> Sequence[Address]:
+        """The members that fetch the blob for all if no seeder does, in order."""
+
+    def is_self(self, seeder: Address) -> bool:
+        """Whether a seeder is this node."""
+
+    def has_elections(self) -> bool:
+        """Whether a seeder that has failed gets a successor."""
+
+    def expects_plan(self) -> bool:
+        """Whether the tracker is alive, so that an overdue plan is worth waiting for."""
+
+
+class Kind(enum.Enum):
+    """What a node is used as. One that fails as one kind may still serve as another."""
+
+    PARENT = "parent"
+    HOLDER = "node"
+    """It is called, but fetches nothing."""
+    SEEDER = "seeder"
+
+
+class Source(Struct, frozen=True):
+    """A node in one use."""
+
+    kind: Kind
+    address: Address
+
+    def __str__(self) -> str:
+        return f"{self.kind.value} {self.address}"
+
+
+class Wait(enum.Enum):
+    """Why no node can be called yet."""
+
+    HOLDERS = enum.auto()
+    """The tracker has to name them. Its answer goes to `Sources.add_holders`."""
+    ELECTION = enum.auto()
+
+
+class Need(Struct, frozen=True, kw_only=True):
+    """The state of a fetch that lacks bytes."""
+
+    received: int
+    """Bytes that the download has got so far, from any source."""
+    is_at_seeder: bool
+    """Whether a called node has had the next missing piece, so that parents can send it."""
+    is_waited_for: bool = True
+    """False while a full window waits for its readers."""
+    may_use_holders: bool = True
+    """Whether a node that is no seeder may be called."""
+
+
+class _Failure(Struct, frozen=True):
+    at: float
+    error: EagleError
+    node_id: NodeId | None = None
+    """That of a parent."""
+    is_excused: bool = False
+    excuses: frozenset[type[EagleError]] = frozenset()
+    """The kinds of errors for which a parent has had its second attempt."""
+
+
+class _Election(Struct, frozen=True):
+    until: float
+    received: int
+    """The download's bytes at its start. Only more bytes begin a new wait: an answer does not."""
+
+
+class Sources:
+    """The sources of one download, and the list of those that have failed."""
+
+    def __init__(self, roles: Roles, health: PeerHealth, timeouts: Timeouts) -> None:
+        self.roles = roles
+        self.timeouts = timeouts
+        self._health = health
+        self._failures: dict[Source, _Failure] = {}
+        """The latest last."""
+        self._holders: list[Source] | None = None
+        """None until a seeder has referred to them, or a tracker was asked."""
+        self._election: _Election | None = None
+        self._fallbacks: Sequence[Address] | None = None
+        """None until all seeders have failed."""
+
+    # Parents
+
+    def parent_failed(self, now: float, parent: PeerAddress, error: EagleError) -> bool:
+        """Skip ``parent`` for `COMPLAINT_TTL_S`. False if it gets a second attempt instead.
+
+        It does after a connection has ended, which may have been idle; and after a wrong piece that
+        it had not verified, which its disk may have changed.
+        """
+        earlier = self._parent_failure(now, parent.address)
+        excuses = earlier.excuses if earlier is not None else frozenset()
+        is_excused = isinstance(error, Disconnected | DamagedPiece) and type(error) not in excuses
+        if is_excused:
+            excuses |= {type(error)}
+        failure = _Failure(now, error, parent.node_id, is_excused, excuses)
+        self._add(Source(Kind.PARENT, parent.address), failure)
+        return not is_excused
+
+    def first_usable(self, now: float, parents: Iterable[PeerAddress]) -> PeerAddress | None:
+        """The first of ``parents`` that is not skipped."""
+        for parent in parents:
+            failure = self._parent_failure(now, parent.address)
+            if failure is None or failure.is_excused:
+                return parent
+        return None
+
+    def must_verify(self, now: float, parent: PeerAddress) -> bool:
+        """Whether ``parent`` has sent a wrong piece, and has to verify each before it leaves."""
+        failure = self._parent_failure(now, parent.address)
+        return failure is not None and DamagedPiece in failure.excuses
+
+    def complaints(self, now: float) -> tuple[tuple[NodeId, ...], tuple[UnreachablePeer, ...]]:
+        """The stalled and the unreachable parents, for the tracker.
+
+        One that has only lacked pieces is left out: the fault is further up its chain.
+        """
+        stalled = []
+        unreachable = []
+        for each in self._failures.values():
+            if each.node_id is None or each.is_excused or now - each.at >= COMPLAINT_TTL_S:
+                continue
+            if isinstance(each.error, Unreachable):
+                unreachable.append(UnreachablePeer(node_id=each.node_id, ago_s=now - each.at))
+            elif not isinstance(each.error, Missing):
+                stalled.append(each.node_id)
+        return tuple(stalled), tuple(unreachable)
+
+    def retry_lacking_parents(self) -> None:
+        """A node has sent a header, so the parents that have lacked pieces may get them now."""
+        failures = self._failures.items()
+        self._failures = {
+            source: each for source, each in failures if not isinstance(each.error, Missing)
+        }
+
+    def _parent_failure(self, now: float, address: Address) -> _Failure | None:
+        failure = self._failures.get(Source(Kind.PARENT, address)) if self._failures else None
+        return failure if failure is not None and now - failure.at < COMPLAINT_TTL_S else None
+
+    # Calls
+
+    @property
+    def accepts_referral(self) -> bool:
+        """Whether no holder has been named yet."""
+        return self._holders is None
+
+    @property
+    def is_own_turn(self) -> bool:
+        """Whether this node is a seeder, to which others turn after those that it has called."""
+        return any(map(self.roles.is_self, self._seeders()))
+
+    def has_role(self, source: Source) -> bool:
+        """Whether a node that is called as a seeder still is one."""
+        return source.kind is not Kind.SEEDER or source.address in self._seeders()
+
+    def add_holders(self, holders: Iterable[Address]) -> None:
+        """Call these nodes next, unless they have failed as seeders."""
+        new = [each for each in holders if Source(Kind.SEEDER, each) not in self._failures]
+        self._holders = [Source(Kind.HOLDER, each) for each in new[:MAX_HOLDERS]]
+
+    def call_failed(self, now: float, source: Source, error: Unavailable) -> None:
+        """Do not call ``source`` again, unless it was `Unreachable` and no other node is left."""
+        self._add(source, _Failure(now, error))
+
+    def next_to_call(self, now: float, need: Need) -> Source | Wait:
+        """Raises `Unavailable` if no node is left, and `NotShared` if there was none."""
+        before = takewhile(lambda each: not self.roles.is_self(each), self._seeders())
+        seeders = [Source(Kind.SEEDER, each) for each in self._health.live_first(list(before))]
+        holders = (self._holders or []) if need.may_use_holders else []
+        for source in (*holders, *seeders):
+            if source not in self._failures:
+                return source
+        if need.may_use_holders and self._holders is None:
+            return Wait.HOLDERS
+        if self._awaits_election(now, need.received):
+            return self._retried(now, seeders) or Wait.ELECTION
+        self._turn_to_fallbacks()
+        return self.next_to_call(now, need)
+
+    def _seeders(self) -> list[Address]:
+        return [*self.roles.seeders(), *(self._fallbacks or ())]
+
+    def _latest_seeder_failure(self) -> _Failure | None:
+        latest_first = reversed(self._failures.items())
+        return next((each for source, each in latest_first if source.kind is Kind.SEEDER), None)
+
+    def _awaits_election(self, now: float, received: int) -> bool:
+        latest = self._latest_seeder_failure()
+        if latest is None or not isinstance(latest.error, Unreachable):
+            return False
+        if self.is_own_turn or self._fallbacks is not None or not self.roles.has_elections():
+            return False
+        if self._election is None or self._election.received != received:
+            self._election = _Election(now + self.timeouts.election_s, received)
+        return now < self._election.until
+
+    def _retried(self, now: float, seeders: Sequence[Source]) -> Source | None:
+        """The seeder that has been unreachable longest. It may have restarted with its role."""
+        latest = self._latest_seeder_failure()
+        if latest is not None and now - latest.at < HEARTBEAT_S:
+            return None
+        failures = self._failures.items()
+        unreachable = (source for source, each in failures if isinstance(each.error, Unreachable))
+        return next((source for source in unreachable if source in seeders), None)
+
+    def _turn_to_fallbacks(self) -> None:
+        """Raises as `next_to_call` does if they were called already, or it is this node's turn."""
+        if (latest := self._latest_seeder_failure()) is None:
+            raise NotShared("this node is its seeder" if self.is_own_turn else "no seeder is known")
+        if self.is_own_turn or self._fallbacks is not None:
+            suffix = "; no new seeder was elected" if self._election else ""
+            raise Unavailable(f"{latest.error}{suffix}")
+        self._fallbacks = self.roles.fallback_seeders()
+
+    def call_answered(self, source: Source) -> None:
+        """A node that was called again during an election is back."""
+        self._failures.pop(source, None)
+
+    def _add(self, source: Source, failure: _Failure) -> None:
+        self._failures.pop(source, None)
+        self._failures[source] = failure
+
+
+class Call:
+    """One call to ``source``, and when it has last made progress."""
+
+    def __init__(self, now: float, source: Source, timeouts: Timeouts, received: int) -> None:
+        self.source = source
+        self._timeout_s = timeouts.source_s
+        self._replied_at: float | None = None
+        self._progressed_at = now
+        self._proved_at = now
+        """When the node has last sent something that it cannot make up."""
+        self._its_received = 0
+        self._own_received = received
+
+    def note_reply(self, now: float) -> None:
+        """The node has sent something. The call may have queued until its first reply."""
+        if self._replied_at is None:
+            self.note_news(now)
+        self._replied_at = now
+
+    def note_news(self, now: float) -> None:
+        """The node has sent its header, or a new root."""
+        self._progressed_at = now
+        self._proved_at = now
+
+    def note_heartbeat(self, now: float, heartbeat: Heartbeat, *, is_trusted: bool) -> bool:
+        """Returns whether it is progress: more bytes from the origin, or a wait with a reason."""
+        if not is_trusted and now - self._proved_at >= _UNTRUSTED_TIMEOUTS * self._timeout_s:
+            return False
+        has_reason = heartbeat.is_queued or heartbeat.is_overloaded
+        if not has_reason and heartbeat.received in (0, self._its_received):
+            return False
+        self._its_received = heartbeat.received
+        self._progressed_at = now
+        return True
+
+    def seconds_without_progress(self, now: float, need: Need) -> float:
+        """The download's own bytes are progress too, and so is a wait for its readers."""
+        if need.received > self._own_received or not need.is_waited_for:
+            self._own_received = need.received
+            self._progressed_at = now
+        return now - self._progressed_at
+
+    def is_answering(self, now: float) -> bool:
+        """Whether it sends heartbeats. If it does not, `PeerHealth` tells whether it is alive."""
+        return self._replied_at is not None and now - self._replied_at < _TWO_HEARTBEATS_S
+
+
+class _Answer(Struct, frozen=True):
+    source: Source
+    node: PeerAddress
+    readers: Sequence[PeerAddress]
+
+
+class Choice:
+    """The sources of one fetch at this moment: the `call`, and the `parents`.
+
+    A fetch gets the whole blob along a plan, or else one range, for which it knows ``holders``.
+    Report what happens, then `update`.
+    """
+
+    def __init__(self, sources: Sources, holders: Sequence[PeerAddress] | None = None) -> None:
+        self._sources = sources
+        self._holders = holders
+        self.call: Call | None = None
+        """The one that should run. A new object means a new call."""
+        self.wait: Wait | None = None
+        """Why there is no call, though one is needed."""
+        self._needs_call = holders is None
+        self._answer: _Answer | None = None
+        """That of the node that was called last, unless it has failed since."""
+        self._attempts = 0
+        self._received_at_attempt = 0
+        self._stripes: Sequence[Sequence[PeerAddress]] = ()
+        self._plan_requested_at: float | None = None
+        """None unless the first plan is waited for."""
+        self.batch_size = 0
+        """That of the latest `Plan`."""
+        self.latest_node_id = ""
+        """That of the latest header. The tracker plans with it as the seeder."""
+
+    @property
+    def called_node(self) -> PeerAddress | None:
+        """The node that has sent its header. It is the last parent of each stripe."""
+        return self._answer.node if self._answer is not None else None
+
+    @property
+    def called_source(self) -> Source | None:
+        """The `called_node`, as it was called."""
+        return self._answer.source if self._answer is not None else None
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether a call runs, or will follow."""
+        return self.call is not None or self._needs_call
+
+    @property
+    def has_plan(self) -> bool:
+        """Whether the wait for the first plan is over."""
+        return bool(self._stripes)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether time alone may change the choice, also while bytes arrive."""
+        return self.wait is Wait.ELECTION or self._plan_requested_at is not None
+
+    def update(self, now: float, need: Need) -> None:
+        """Choose a node to call, if one is needed.
+
+        Raises `Unavailable` if the origin has to send the rest; `NotShared` if that is no failure.
+        """
+        self._end_wait_for_plan(now)
+        self.wait = None
+        if self.call is not None:
+            return
+        is_stuck = not need.is_at_seeder or None in self.parents(now)
+        if not (self._needs_call or is_stuck):
+            return
+        try:
+            found = self._sources.next_to_call(now, need)
+        except Unavailable:
+            if is_stuck or self._sources.is_own_turn:  # its parents may be waiting for it
+                raise
+            self._needs_call = False
+            return
+        if isinstance(found, Wait):
+            self.wait = found
+        else:
+            self.call = Call(now, found, self._sources.timeouts, need.received)
+
+    def parents(self, now: float) -> list[PeerAddress | None]:
+        """The parent of each stripe, if it has one; no stripe while the plan is waited for."""
+        stripes = self._stripes if self._holders is None else [self._unplanned(self._holders)]
+        return [self._sources.first_usable(now, peers) or self.called_node for peers in stripes]
+
+    def is_living_seeder(self, parent: PeerAddress, health: PeerHealth) -> bool:
+        """Whether ``parent`` is the last one, and worth waiting for. Threads may call it."""
+        answer = self._answer
+        if answer is None or parent.address != answer.node.address:
+            return False
+        return health.is_alive(answer.source.address)
+
+    # The call
+
+    def stall(self, now: float, need: Need) -> Unavailable | None:
+        """The error for `call_failed`, if the called node is not worth waiting for any more.
+
+        A seeder that has lost its role gets less time: it may be waiting for its successor.
+        """
+        if (call := self.call) is None:
+            return None
+        quiet_s = call.seconds_without_progress(now, need)
+        if quiet_s >= _ATTEMPTS * self._sources.timeouts.source_s and call.is_answering(now):
+            return Stalled(f"it has made no progress for {quiet_s:.0f} s")
+        if quiet_s >= _TWO_HEARTBEATS_S and not self._sources.has_role(call.source):
+            return Unreachable("it has lost its role, and sends nothing")
+        return None
+
+    def note_header(self, now: float, node: PeerAddress, readers: Sequence[PeerAddress]) -> None:
+        """The called ``node`` permits the read. ``readers`` have asked for the range before."""
+        assert self.call is not None
+        self.call.note_news(now)
+        self._answer = _Answer(self.call.source, node, readers)
+        self.latest_node_id = node.node_id
+        self._sources.call_answered(self.call.source)
+        self._sources.retry_lacking_parents()
+
+    def call_ended(self) -> None:
+        """The called node has all that was asked for."""
+        self.call = None
+        self._needs_call = False
+
+    def call_again(self) -> None:
+        """End the call, if there is one, and make a new one."""
+        self.call = None
+        self._needs_call = True
+
+    def call_failed(self, now: float, error: EagleError, received: int) -> Unavailable:
+        """Give the called node up. Returns the reason, which names it.
+
+        Raises ``error`` if it is a seeder's `DigestMismatch`, and so about the bytes so far too.
+        """
+        assert self.call is not None
+        source = self.call.source
+        if isinstance(error, DigestMismatch) and source.kind is Kind.SEEDER and received:
+            raise error
+        text = str(error) if str(source.address) in str(error) else f"{source}: {error}"
+        reason = Unreachable(text) if isinstance(error, Unreachable) else Unavailable(text)
+        self._sources.call_failed(now, source, reason)
+        self._answer = None
+        self.call_again()
+        return reason
+
+    # The parents
+
+    def plan_requested(self, now: float) -> None:
+        """No parent is used until the plan comes, or `FIRST_PLAN_S` have passed."""
+        self._plan_requested_at = now
+
+    def note_plan(self, stripes: Sequence[Sequence[PeerAddress]], batch_size: int = 0) -> None:
+        """By stripe: the parent, then fallbacks. Without stripes, the former plan stays."""
+        self._stripes = stripes or self._stripes or [()]
+        self._plan_requested_at = None
+        self.batch_size = batch_size or self.batch_size
+
+    def parent_failed(
+        self, now: float, parent: PeerAddress, error: EagleError, received: int
+    ) -> bool:
+        """As `Sources.parent_failed`. If ``parent`` is the called node, a new call follows."""
+        if not self._sources.parent_failed(now, parent, error):
+            return False
+        if self._answer is not None and parent.address == self._answer.node.address:
+            if self._is_hopeless(error, received):
+                self._attempts = 0
+                kind = Unreachable if isinstance(error, Unreachable) else Unavailable
+                self._sources.call_failed(now, self._answer.source, kind(str(error)))
+            self._answer = None
+            self.call_again()
+        return True
+
+    def _is_hopeless(self, error: EagleError, received: int) -> bool:
+        """Count an attempt of the called node. Only those without progress count in a row."""
+        min_progress = 1 if isinstance(error, Missing) else (_ATTEMPTS + 1) * MIN_PROGRESS
+        if received - self._received_at_attempt >= min_progress:
+            self._attempts = 0
+        self._attempts += 1
+        self._received_at_attempt = received
+        return isinstance(error, Unreachable | WrongPiece) or self._attempts >= _ATTEMPTS
+
+    def _end_wait_for_plan(self, now: float) -> None:
+        if self._plan_requested_at is None:
+            return
+        waited_s = now - self._plan_requested_at
+        if waited_s < FIRST_PLAN_S:
+            return
+        if waited_s >= SILENCE_S or not self._sources.roles.expects_plan():
+            self.note_plan(())
+
+    def _unplanned(self, holders: Sequence[PeerAddress]) -> Sequence[PeerAddress]:
+        """The holders, then the earlier readers that the called node has named."""
+        if (answer := self._answer) is None:
+            return holders[:MAX_HOLDERS]
+        others = [each for each in holders if each.node_id != answer.node.node_id]
+        return [*others[:MAX_HOLDERS], *answer.readers]
