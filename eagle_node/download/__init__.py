@@ -3,8 +3,10 @@
 ``reader``            sends a blob to a client; opens it again if its file fails
 ``manager``           checks the permission, and opens the blob's file
 ``downloads``         runs one task for each file that lacks pieces, and ends it in time
-``from_peers``        fetches from other nodes: ``roots`` from ``seeders``, bytes along the ``plan``
-``swarm``             what a download knows of these nodes, and which of them it trusts
+``fetch``             the tasks: from other nodes, and from the origin when none is left
+``sources``           decides which nodes these are, and when one is given up; no I/O
+``roots``             reads the replies of a seeder; ``from_parent`` requests the bytes
+``swarm``             which nodes a download trusts; ``peers`` has the clients, and asks for plans
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them
 ``download``          what these share; its ``trace`` records sources and waits, for people

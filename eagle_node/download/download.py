@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 
 from msgspec import Struct
 
@@ -71,6 +72,8 @@ class Download:
         """None until a source has told the size."""
         self.changed = Signal()
         """Wakes its own tasks. It follows them, and the file's signal."""
+        self.callers = 0
+        """Calls of other nodes that wait for it, with this node as their seeder."""
         self.trace = Trace()
         self._cache = cache
         self._requests = [request]
@@ -93,6 +96,15 @@ class Download:
         if not any(map(request.is_same_client, self._requests)):
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
+
+    @contextmanager
+    def called(self) -> Iterator[None]:
+        """Another node's call waits for it during the block."""
+        self.callers += 1
+        try:
+            yield
+        finally:
+            self.callers -= 1
 
     async def wait_opened(self) -> BlobFile:
         """The file, or the download's error. A cancellation does not affect other callers."""

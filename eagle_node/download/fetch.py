@@ -46,7 +46,6 @@ from eagle_node.download.roots import Roots
 from eagle_node.download.sources import Call, Choice, Kind, Need, NotShared, Wait
 from eagle_node.download.swarm import Swarm
 from eagle_node.download.trace import SourceUse
-from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import Child, Header
 from eagle_node.peer.receiver import TransferTerms
 from eagle_node.peer.seeder_calls import Refusals
@@ -255,6 +254,7 @@ class _Fetch:
             is_at_seeder=self._roots.is_next_at_seeder(),
             is_waited_for=self._download.is_waited_for,
             may_use_holders=self._swarm.may_use_holders,
+            has_callers=self._download.callers > 0,
         )
         if (error := choice.stall(now, need)) is not None:
             self._call_failed(error)
@@ -433,7 +433,7 @@ class _Fetch:
         peers.metrics.fallbacks.labels("parent").inc()
         if isinstance(error, Unreachable):
             peers.tracker.report_unreachable(parent.node_id)
-        if self._plan is not None and not isinstance(error, Missing):
+        if self._plan is not None and self._swarm.sources.has_complaint(clock.now(), parent):
             self._request_plan(file)
 
     # BitTorrent

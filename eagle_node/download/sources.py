@@ -19,6 +19,8 @@ A seeder that lacks the blob refers to holders, which then come first.
                                               fetches what it has lost; at last the next one is
     the called node dies or refuses         `Choice.call_failed`: the next one is called
     the called node makes no progress       `Choice.stall`: the same
+    other nodes call this one as their      the origin sends the rest, because this node's parents
+      seeder, and its parents send nothing    may be waiting for these callers
     no node is left to call                 parents send what they can, and the origin the rest
 
 All times are those of `clock.now`, so this node's own stalls count against nobody.
@@ -54,6 +56,8 @@ _ATTEMPTS = 3
 """Timeouts that a called node is allowed, because its origin may be slow."""
 _UNTRUSTED_TIMEOUTS = 5
 """Timeouts for which an untrusted node's heartbeats count without a new root."""
+_OVERLOADED_TIMEOUTS = 10
+"""Timeouts for which a node may say only that it is short of CPU: as long as containerd waits."""
 _TWO_HEARTBEATS_S = 2 * HEARTBEAT_S
 """A node that works has sent a heartbeat within this time, even if one was delayed."""
 
@@ -127,6 +131,8 @@ class Need(Struct, frozen=True, kw_only=True):
     """False while a full window waits for its readers."""
     may_use_holders: bool = True
     """Whether a node that is no seeder may be called."""
+    has_callers: bool = False
+    """Whether other nodes have given up their seeders, and call this node as the next one."""
 
 
 class _Failure(Struct, frozen=True):
@@ -137,6 +143,11 @@ class _Failure(Struct, frozen=True):
     is_excused: bool = False
     excuses: frozenset[type[EagleError]] = frozenset()
     """The kinds of errors for which a parent has had its second attempt."""
+
+    @property
+    def is_complaint(self) -> bool:
+        """A parent that only lacks pieces is not at fault: that is further up its chain."""
+        return not self.is_excused and not isinstance(self.error, Missing)
 
 
 class _Election(Struct, frozen=True):
@@ -169,6 +180,8 @@ class Sources:
         it had not verified, which its disk may have changed.
         """
         earlier = self._parent_failure(now, parent.address)
+        if earlier is not None and earlier.is_complaint and isinstance(error, Missing):
+            return True
         excuses = earlier.excuses if earlier is not None else frozenset()
         is_excused = isinstance(error, Disconnected | DamagedPiece) and type(error) not in excuses
         if is_excused:
@@ -190,19 +203,21 @@ class Sources:
         failure = self._parent_failure(now, parent.address)
         return failure is not None and DamagedPiece in failure.excuses
 
-    def complaints(self, now: float) -> tuple[tuple[NodeId, ...], tuple[UnreachablePeer, ...]]:
-        """The stalled and the unreachable parents, for the tracker.
+    def has_complaint(self, now: float, parent: PeerAddress) -> bool:
+        """Whether the tracker has to hear of ``parent``."""
+        failure = self._parent_failure(now, parent.address)
+        return failure is not None and failure.is_complaint
 
-        One that has only lacked pieces is left out: the fault is further up its chain.
-        """
+    def complaints(self, now: float) -> tuple[tuple[NodeId, ...], tuple[UnreachablePeer, ...]]:
+        """The stalled and the unreachable parents, for the tracker."""
         stalled = []
         unreachable = []
         for each in self._failures.values():
-            if each.node_id is None or each.is_excused or now - each.at >= COMPLAINT_TTL_S:
+            if each.node_id is None or not each.is_complaint or now - each.at >= COMPLAINT_TTL_S:
                 continue
             if isinstance(each.error, Unreachable):
                 unreachable.append(UnreachablePeer(node_id=each.node_id, ago_s=now - each.at))
-            elif not isinstance(each.error, Missing):
+            else:
                 stalled.append(each.node_id)
         return tuple(stalled), tuple(unreachable)
 
@@ -311,6 +326,10 @@ class Call:
         self._progressed_at = now
         self._proved_at = now
         """When the node has last sent something that it cannot make up."""
+        self._moved_at = now
+        """When its work has last moved, by its own word."""
+        self.is_queued = False
+        """Whether it waits for its origin, by its latest heartbeat."""
         self._its_received = 0
         self._own_received = received
 
@@ -324,15 +343,19 @@ class Call:
         """The node has sent its header, or a new root."""
         self._progressed_at = now
         self._proved_at = now
+        self._moved_at = now
 
     def note_heartbeat(self, now: float, heartbeat: Heartbeat, *, is_trusted: bool) -> bool:
         """Returns whether it is progress: more bytes from the origin, or a wait with a reason."""
         if not is_trusted and now - self._proved_at >= _UNTRUSTED_TIMEOUTS * self._timeout_s:
             return False
-        has_reason = heartbeat.is_queued or heartbeat.is_overloaded
-        if not has_reason and heartbeat.received in (0, self._its_received):
+        self.is_queued = heartbeat.is_queued
+        max_overload_s = _OVERLOADED_TIMEOUTS * self._timeout_s
+        if heartbeat.is_queued or heartbeat.received not in (0, self._its_received):
+            self._its_received = heartbeat.received
+            self._moved_at = now
+        elif not (heartbeat.is_overloaded and now < self._moved_at + max_overload_s):
             return False
-        self._its_received = heartbeat.received
         self._progressed_at = now
         return True
 
@@ -354,6 +377,13 @@ class _Answer(Struct, frozen=True):
     readers: Sequence[PeerAddress]
 
 
+class _Starved(Struct, frozen=True):
+    """Since when parents have sent next to nothing, though a called node has had the pieces."""
+
+    since: float
+    received: int
+
+
 class Choice:
     """The sources of one fetch at this moment: the `call`, and the `parents`.
 
@@ -373,6 +403,7 @@ class Choice:
         """That of the node that was called last, unless it has failed since."""
         self._attempts = 0
         self._received_at_attempt = 0
+        self._starved: _Starved | None = None
         self._stripes: Sequence[Sequence[PeerAddress]] = ()
         self._plan_requested_at: float | None = None
         """None unless the first plan is waited for."""
@@ -412,6 +443,9 @@ class Choice:
         Raises `Unavailable` if the origin has to send the rest; `NotShared` if that is no failure.
         """
         self._end_wait_for_plan(now)
+        self._note_need(now, need)
+        if need.has_callers and self._starved_s(now) >= self._sources.timeouts.source_s:
+            raise Unavailable("its parents send nothing, and other nodes call it as their seeder")
         self.wait = None
         if self.call is not None:
             return
@@ -511,23 +545,39 @@ class Choice:
         """As `Sources.parent_failed`. If ``parent`` is the called node, a new call follows."""
         if not self._sources.parent_failed(now, parent, error):
             return False
+        if self._starved is not None and received - self._starved.received >= MIN_PROGRESS:
+            self._starved = None
         if self._answer is not None and parent.address == self._answer.node.address:
-            if self._is_hopeless(error, received):
+            if self._is_hopeless(now, error, received):
                 self._attempts = 0
-                kind = Unreachable if isinstance(error, Unreachable) else Unavailable
-                self._sources.call_failed(now, self._answer.source, kind(str(error)))
+                self._starved = None
+                reason = error if isinstance(error, Unreachable) else Stalled(str(error))
+                self._sources.parent_failed(now, parent, reason)
+                self._sources.call_failed(now, self._answer.source, reason)
             self._answer = None
             self.call_again()
         return True
 
-    def _is_hopeless(self, error: EagleError, received: int) -> bool:
+    def _is_hopeless(self, now: float, error: EagleError, received: int) -> bool:
         """Count an attempt of the called node. Only those without progress count in a row."""
         min_progress = 1 if isinstance(error, Missing) else (_ATTEMPTS + 1) * MIN_PROGRESS
         if received - self._received_at_attempt >= min_progress:
             self._attempts = 0
         self._attempts += 1
         self._received_at_attempt = received
-        return isinstance(error, Unreachable | WrongPiece) or self._attempts >= _ATTEMPTS
+        if isinstance(error, Unreachable | WrongPiece) or self._attempts >= _ATTEMPTS:
+            return True
+        is_queued = self.call is not None and self.call.is_queued
+        return not is_queued and self._starved_s(now) >= _ATTEMPTS * self._sources.timeouts.source_s
+
+    def _note_need(self, now: float, need: Need) -> None:
+        if not (need.is_at_seeder and need.is_waited_for):
+            self._starved = None
+        elif self._starved is None or need.received - self._starved.received >= MIN_PROGRESS:
+            self._starved = _Starved(now, need.received)
+
+    def _starved_s(self, now: float) -> float:
+        return now - self._starved.since if self._starved is not None else 0.0
 
     def _end_wait_for_plan(self, now: float) -> None:
         if self._plan_requested_at is None:

@@ -306,7 +306,7 @@ class _RootStream:
             cursor.wants_roots = not self._call.accepts_stream
             if file.window.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
-                self._opened.download()
+                stack.enter_context(self._opened.download().called())
             yield cursor
 
     async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:

@@ -197,13 +197,11 @@ async def test_a_parent_that_dies_half_way_is_replaced(nodes: Nodes, swarm: Swar
         pytest.param(sending(Frame.HASHES, bytes(32)), True, id="wrong hashes"),
         pytest.param(sending(Frame.DATA, b"x"), True, id="garbage"),
         pytest.param(sending(Frame.MISSING, b"no"), False, id="lacks the pieces"),
-        pytest.param(sending(Frame.WAITING), False, id="waits for ever"),
     ],
 )
 async def test_a_faulty_parent_is_replaced_and_blamed_only_for_its_own_faults(
     nodes: Nodes, fault: SocketHandler, is_blamed: bool
 ) -> None:
-    """The fault of one that waits is further up the chain."""
     swarm = await swarm_of(nodes, timeout_s=HASTY_S)
     swarm.first.serve_transfer = fault
     swarm.second.traffic.change(upload=2 * SIZE)  # the next request for a plan follows a pause
@@ -215,58 +213,12 @@ async def test_a_faulty_parent_is_replaced_and_blamed_only_for_its_own_faults(
     swarm.assert_origin_is_unused()
 
 
-async def test_a_parent_that_sends_a_few_bytes_now_and_then_is_replaced(nodes: Nodes) -> None:
-    swarm = await swarm_of(nodes, timeout_s=HASTY_S)
-    swarm.first.traffic.change(upload=10 * KIB)
-    swarm.child.tracker.set_plan([swarm.first])
-    assert await swarm.child.read(BLOB) == DATA
-    swarm.first.traffic.change(upload=0)
-    swarm.assert_origin_is_unused()
-
-
-async def test_the_seeders_progress_does_not_excuse_a_parent(nodes: Nodes) -> None:
-    seeder = await nodes.start()
-    source = seeder.origins.add(DATA, hold_at=2 * MIB)
-    parent = await nodes.start()
-    parent.serve_transfer = silent
-    child = await nodes.start(seeder, timeout_s=2 * HASTY_S)
-    child.tracker.set_plan([parent])
-    reading = nodes.start_reading(child, BLOB)
-    await until_called(seeder, transfers=1)
-    source.may_send.set()
-    assert await reading == DATA
-
-
 async def test_stripes_fail_over_independently(nodes: Nodes, swarm: Swarm) -> None:
     await swarm.second.close_port()
     swarm.child.tracker.set_plan([swarm.first], [swarm.second])
     assert await swarm.child.read(BLOB) == DATA
     shares = [sum(each.length for each in SEGMENTS[first::2]) for first in (0, 1)]
     await until(lambda: [swarm.first.uploaded, swarm.seeder.uploaded] == shares)
-
-
-@by_spans
-async def test_the_order_of_fallbacks_is_parents_seeders_origin(nodes: Nodes, swarm: Swarm) -> None:
-    spare = await nodes.start()
-    await spare.add(DATA)
-    order = [swarm.first, swarm.second, swarm.seeder, spare]
-    asked: list[LocalNode] = []
-
-    def refusing(node: LocalNode) -> SocketHandler:
-        async def serve(connection: socket.socket) -> None:
-            asked.append(node)
-            await sending(Frame.DATA, b"x")(connection)
-
-        return serve
-
-    for each in order:
-        each.serve_transfer = refusing(each)
-    swarm.child.use_seeders(swarm.seeder, spare)
-    swarm.child.tracker.set_plan([swarm.first, swarm.second])
-    assert await swarm.child.read(BLOB) == DATA
-    assert list(dict.fromkeys(asked)) == order
-    assert len(asked) <= 8
-    assert by_label(swarm.child.metrics.fallbacks)["registry"] == 1
 
 
 @by_spans

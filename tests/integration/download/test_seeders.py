@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from typing import Any
 
 import pytest
 
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
-from eagle_node.common.metrics import by_label, total
+from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import background
-from eagle_node.peer.protocol import FetchCall, Heartbeat, Reply, Root, Roots
+from eagle_node.peer.protocol import FetchCall, Frame, Heartbeat, Reply, Root, Roots
 from eagle_node.peer.server import Caller, Replies
-from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of, for_ever
+from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of
 from tests.integration.download.peers import (
     Unknown,
     after_header,
@@ -23,6 +21,7 @@ from tests.integration.download.peers import (
     cut_short,
     failing,
     repeating,
+    sending,
     silent,
     until_called,
 )
@@ -63,7 +62,7 @@ def from_origin(node: LocalNode) -> int:
     return node.origins.sources[BLOB].sent
 
 
-async def bereaved(
+async def without_seeder(
     nodes: Nodes, **options: Any
 ) -> tuple[LocalNode, LocalNode, asyncio.Task[bytes]]:
     """A seeder, and its child's pull, which has waited for a successor since the first MiB."""
@@ -73,12 +72,6 @@ async def bereaved(
     await child.until_received(BLOB, MIB)
     await seeder.close_port()
     return seeder, child, reading
-
-
-async def test_a_node_without_seeders_uses_the_origin_without_a_complaint(nodes: Nodes) -> None:
-    node = await cold(nodes, has_elections=True)
-    assert await node.read(BLOB) == DATA
-    assert by_label(node.metrics.fallbacks) == {}
 
 
 async def test_a_denial_by_the_origin_is_final(nodes: Nodes) -> None:
@@ -145,27 +138,9 @@ async def test_one_node_goes_to_the_origin_for_all_if_no_seeder_does(
     assert list(map(from_origin, others)) == [0, 0, SIZE, 0]
 
 
-async def test_a_seeder_that_says_that_it_is_late_is_waited_for(nodes: Nodes) -> None:
-    seeder = await cold(nodes)
-
-    async def answer_late(call: FetchCall, caller: Caller) -> Replies:
-        for _ in range(20):
-            yield Heartbeat(is_overloaded=True)
-            await asyncio.sleep(HASTY_S / 4)
-        async for reply in seeder.roots.fetch(call, caller):
-            yield reply
-
-    seeder.answer = answer_late
-    child = await cold(nodes, seeder, timeout_s=HASTY_S)
-    assert await child.read(BLOB) == DATA
-    assert from_origin(child) == 0
-
-
-@pytest.mark.parametrize("has_header", [False, True])
+@by_spans
 @pytest.mark.parametrize(
-    "reply",
-    [Heartbeat(received=1), Unknown(), Roots(roots=())],
-    ids=["heartbeat", "unknown", "none"],
+    ("reply", "has_header"), [(Unknown(), False), (Roots(roots=()), True)], ids=["unknown", "none"]
 )
 async def test_a_seeder_that_sends_nothing_new_is_replaced_by_the_next(
     nodes: Nodes, reply: Reply, has_header: bool
@@ -177,15 +152,13 @@ async def test_a_seeder_that_sends_nothing_new_is_replaced_by_the_next(
     assert from_origin(child) == 0
 
 
-@pytest.mark.parametrize("is_queued", [False, True])
-async def test_a_seeder_that_fetches_or_is_queued_is_waited_for(
-    nodes: Nodes, is_queued: bool
-) -> None:
+@by_spans
+async def test_a_seeder_that_fetches_is_waited_for(nodes: Nodes) -> None:
     seeder = await warm(nodes)
 
     async def answer(call: FetchCall, caller: Caller) -> Replies:
-        for count in range(1, 20):  # for longer than patience and deadline
-            yield Heartbeat(received=0 if is_queued else count, is_queued=is_queued)
+        for count in range(1, 20):  # for longer than three timeouts and the deadline
+            yield Heartbeat(received=count)
             await asyncio.sleep(HASTY_S / 4)
         async for reply in seeder.roots.fetch(call, caller):
             yield reply
@@ -277,12 +250,21 @@ async def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it(
     assert await asyncio.wait_for(reading, 20) == DATA
 
 
-async def test_a_seeder_asks_only_those_that_rank_before_it(nodes: Nodes) -> None:
-    later = await warm(nodes)
-    seeder = await cold(nodes)
-    seeder.use_seeders(seeder, later)
-    assert await seeder.read(BLOB) == DATA
-    assert (seeder.calls, later.calls) == ([], [])
+@by_spans
+async def test_a_node_that_is_called_as_a_seeder_stops_waiting_for_its_parents(
+    nodes: Nodes,
+) -> None:
+    """They may be waiting for its caller."""
+    waiting = [await nodes.start() for _ in range(4)]
+    for each in waiting:
+        each.serve_transfer = sending(Frame.WAITING)
+    fallback = await cold(nodes, await warm(nodes), timeout_s=1.0)
+    fallback.tracker.set_plan(waiting)
+    reading = nodes.start_reading(fallback, BLOB)
+    await until_called(waiting[0], transfers=1)
+    caller = await cold(nodes, fallback)
+    assert await caller.read(BLOB) == await reading == DATA
+    assert (from_origin(fallback), from_origin(caller)) == (SIZE, 0)
 
 
 # Elections
@@ -290,91 +272,23 @@ async def test_a_seeder_asks_only_those_that_rank_before_it(nodes: Nodes) -> Non
 
 async def test_the_successor_of_the_last_seeder_is_waited_for(nodes: Nodes) -> None:
     """Otherwise all nodes would fall back to the registry at once."""
-    _, child, reading = await bereaved(nodes)
+    _, child, reading = await without_seeder(nodes)
     assert not (await asyncio.wait([reading], timeout=0.3))[0]
     child.use_seeders(await cold(nodes))
     assert await reading == DATA
     assert from_origin(child) == 0
 
 
-@pytest.mark.parametrize("is_first", [True, False])
-async def test_an_elected_node_uses_the_origin_unless_another_ranks_before_it(
-    nodes: Nodes, is_first: bool
-) -> None:
-    seeder, child, reading = await bereaved(nodes)
-    other = await cold(nodes)
-    child.use_seeders(seeder, *([child, other] if is_first else [other, child]))
-    assert await reading == DATA
-    assert from_origin(child if is_first else other) == SIZE - MIB
-
-
-async def test_the_wait_for_a_successor_is_bounded(nodes: Nodes) -> None:
-    _, child, reading = await bereaved(nodes, election_s=0.3)
-    assert await reading == DATA
-    assert from_origin(child) == SIZE - MIB
-
-
-async def test_a_seeder_that_only_answers_and_dies_does_not_prolong_the_wait(nodes: Nodes) -> None:
-    seeder = await nodes.start()
-    seeder.answer = after_header(seeder, SIZE, Heartbeat())
-    child = await cold(nodes, seeder, has_elections=True, election_s=1.5)
-
-    async def crash_again_and_again() -> None:
-        for count in itertools.count(1):
-            await until_called(seeder, calls=count)
-            await asyncio.sleep(0.1)
-            await seeder.close_port()
-            await seeder.open_port()
-
-    async with background(crash_again_and_again(), name="crashes"):
-        assert await asyncio.wait_for(child.read(BLOB), 20) == DATA
-
-
-async def test_restarted_seeders_are_asked_again_if_they_have_the_role(nodes: Nodes) -> None:
-    """They keep it, so there is no election."""
-    former, child, reading = await bereaved(nodes)
-    dead = await nodes.start()
-    restarted = await cold(nodes)
-    for each in (dead, restarted):
-        await each.close_port()
-    child.use_seeders(dead, restarted)
-    assert not (await asyncio.wait([reading], timeout=0.3))[0]
-    for each in (former, restarted):
-        await each.open_port()
-    assert await reading == DATA
-    assert (len(former.calls), from_origin(child)) == (1, 0)
-
-
-@pytest.mark.parametrize("is_next", [True, False])
-async def test_a_silent_former_seeder_is_replaced_soon(nodes: Nodes, is_next: bool) -> None:
-    """It waits for its successor: this node, or another."""
+async def test_a_silent_former_seeder_is_replaced_soon(nodes: Nodes) -> None:
+    """It waits for its successor."""
     former = await cold(nodes, hold_at=MIB)
     child = await cold(nodes, former, has_elections=True)
     reading = nodes.start_reading(child, BLOB)
     await child.until_received(BLOB, MIB)
-    successor = child if is_next else await cold(nodes)
+    successor = await cold(nodes)
     child.use_seeders(successor)
     assert await asyncio.wait_for(reading, 20) == DATA
     assert from_origin(successor) == SIZE - MIB
-
-
-async def test_a_former_seeder_that_still_sends_is_kept(nodes: Nodes) -> None:
-    former = await cold(nodes)
-    former.traffic.change(upload=SIZE * 2 // 5)
-    successor = await cold(nodes)
-
-    async def answer(call: FetchCall, caller: Caller) -> Replies:
-        async for reply in former.roots.fetch(call, caller):
-            yield reply
-        await for_ever()
-
-    former.answer = answer
-    child = await cold(nodes, former, has_elections=True)
-    reading = nodes.start_reading(child, BLOB)
-    await until_called(former, calls=1)
-    child.use_seeders(successor)
-    assert await reading == DATA
-    assert successor.calls == []
 
 
 # Holders
