@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
-from typing import TypeVar
+from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from typing import Any, TypeVar
 
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
@@ -21,17 +21,25 @@ class ExpiringDict(MutableMapping[K, V]):
     while others look keys up.
     """
 
-    def __init__(self, max_size: int, ttl_s: float = math.inf, *, clock: Clock = monotonic) -> None:
+    def __init__(
+        self,
+        max_size: int,
+        ttl_s: float = math.inf,
+        *,
+        clock: Clock = monotonic,
+        kind: Callable[[int], MutableMapping[Any, Any]] = BoundedDict,
+    ) -> None:
+        """``kind`` keeps the entries. A `DocumentCache` charges them to the budget."""
         self._ttl_s = ttl_s
         self._clock = clock
-        self._entries = BoundedDict[K, tuple[V, float]](max_size)
+        self._entries: MutableMapping[K, tuple[V, float]] = kind(max_size)
 
     def set(self, key: K, value: V, *, ttl_s: float) -> None:
         """Write an entry with a lifetime of its own."""
         now = self._clock()
         entries = self._entries
         while entries and next(iter(entries.values()))[1] <= now:
-            entries.popitem(last=False)
+            del entries[next(iter(entries))]
         entries[key] = value, now + ttl_s
 
     def left_s(self, key: K) -> float:

@@ -11,9 +11,10 @@ from msgspec import Struct, field
 from multidict import CIMultiDict
 
 from eagle_node.common.errors import EagleError, Unverifiable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import Clock, TaskSet, monotonic
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.tracing import note
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.proxy.blobs import (
@@ -58,15 +59,15 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     notify: Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
     has_blob: Callable[[Digest], bool]
     authorizations: AuthorizationCache
-    clock: Clock = monotonic
     _tasks: TaskSet = field(default_factory=TaskSet)
     _images: BoundedDict[BlobRef, Mapping[Digest, BlobDescriptor]] = field(
         default_factory=lambda: BoundedDict(_MAX_IMAGES)
     )
     """The blobs of each served manifest, the latest last."""
-    _quiet_until: BoundedDict[AuthorizationKey, float] = field(
-        default_factory=lambda: BoundedDict(_MAX_NOTIFIED)
+    prefetched: ExpiringDict[AuthorizationKey, None] = field(
+        default_factory=lambda: ExpiringDict(_MAX_NOTIFIED, _DEDUPE_S)
     )
+    """The images whose prefetch each client has started lately."""
 
     async def aclose(self) -> None:
         """Cancel the notifications that are still running."""
@@ -92,8 +93,8 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
             del self._images[manifest]  # a lazy puller may read its small layers whole
         else:
             key = self.authorizations.key(manifest, credentials)
-            if self.clock() >= self._quiet_until.get(key, 0.0):
-                self._quiet_until[key] = self.clock() + _DEDUPE_S
+            if key not in self.prefetched:
+                self.prefetched[key] = None
                 self._ask_seeders(blob.repository, blobs.values(), credentials)
 
     def _latest_manifest_with(self, blob: BlobRef) -> BlobRef | None:

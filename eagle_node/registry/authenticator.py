@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import parse_url
 from eagle_node.common.tasks import Clock, SingleFlight
 from eagle_node.registry.connections import MAX_FIELD
@@ -140,8 +141,10 @@ class Authenticator:
         self._logins = logins
         self._clock = clock
         self._challenges = DocumentCache[tuple[str, str], Challenge](_MAX_CACHED)
-        self._tokens = DocumentCache[tuple[str, ...], tuple[str, float]](_MAX_CACHED)
-        """``Authorization`` and its time of renewal, by registry, challenge and login."""
+        self._tokens = ExpiringDict[tuple[str, ...], str](
+            _MAX_CACHED, clock=clock, kind=DocumentCache
+        )
+        """``Authorization`` until it is due for renewal, by registry, challenge and login."""
         self._in_flight = SingleFlight[tuple[str, ...], str]("registry token")
 
     async def open(
@@ -230,8 +233,7 @@ class Authenticator:
         secret = login.authorization + login.identity_token if login else ""
         fingerprint = hashlib.sha256(secret.encode()).hexdigest()
         key = (endpoint.name, challenge.realm, challenge.service, challenge.scope, fingerprint)
-        header, renew_at = self._tokens.get(key, (None, 0.0))
-        if header not in (None, rejected) and self._clock() < renew_at:
+        if (header := self._tokens.get(key)) not in (None, rejected):
             return header
         self._tokens.pop(key, None)
 
@@ -239,7 +241,7 @@ class Authenticator:
             requested_at = self._clock()
             token, lifetime_s = await self._fetch_token(challenge, endpoint, login)
             renew_at = requested_at + lifetime_s - min(_MARGIN_S, lifetime_s / 5)
-            self._tokens[key] = f"Bearer {token}", renew_at
+            self._tokens.set(key, f"Bearer {token}", ttl_s=renew_at - self._clock())
             return f"Bearer {token}"
 
         return await self._in_flight.run(key, renew)

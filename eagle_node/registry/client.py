@@ -24,6 +24,7 @@ from eagle_node.common import clock
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
@@ -81,6 +82,7 @@ _NOT_FOUND = frozenset({404, 410})
 _MAX_SIZES = 65536
 _MAX_REDIRECTS_KEPT = 256
 _REDIRECT_TTL_S = 240.0
+"""Registries sign the URLs of their storage for five minutes or more."""
 _NOT_FORWARDED = ("host", "expect")
 LOOP_HEADER = "CDN-Loop"
 """Names the cluster in its requests to mirrors, since one may be a node of it (RFC 8586)."""
@@ -161,10 +163,10 @@ class RegistryClient(RegistryApi):
         self._pings = SingleFlight[str, int]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
         self._clock = clock
-        self._redirects = DocumentCache[Resource, tuple[RegistryRequest, float]](
-            _MAX_REDIRECTS_KEPT
+        self._redirects = ExpiringDict[Resource, RegistryRequest](
+            _MAX_REDIRECTS_KEPT, _REDIRECT_TTL_S, clock=clock, kind=DocumentCache
         )
-        """The request to a blob's storage, and until when it is repeated for ranges."""
+        """The request to a blob's storage, which is repeated for ranges."""
         self.own_login = self._logins.get
 
     async def __aenter__(self) -> Self:
@@ -390,13 +392,12 @@ class RegistryClient(RegistryApi):
             return
         async with self.read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
             if reply.was_redirected and reply.status in (200, 206):
-                self._redirects[resource] = reply.request, self._clock() + _REDIRECT_TTL_S
+                self._redirects[resource] = reply.request
             yield reply
 
     async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
         """None at any failure: the signature of the URL may have expired."""
-        request, until = self._redirects.get(resource, (None, 0.0))
-        if request is None or self._clock() > until:
+        if (request := self._redirects.get(resource)) is None:
             return None
         with suppress(Unavailable, TimeoutError):
             headers = {**request.headers, **wanted.headers()}

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import fnmatch
 import logging
-import math
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from msgspec import Struct
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
@@ -73,6 +73,7 @@ def identity_of(credentials: Credentials) -> str:
 
 HELPER_TTL_S = 60.0
 """A helper's result is cached this long, because a process per blob is too expensive."""
+_MAX_HELPER_RESULTS = 1024
 _MIN_HELPER_AGE_S = 1.0
 """Denials run a helper at most once in this time."""
 _HUB_SERVER = "https://index.docker.io/v1/"
@@ -223,12 +224,13 @@ class DockerCredentials:
     ) -> None:
         self._path = path
         self._helper_timeout_s = helper_timeout_s
-        self._clock = clock
         self._version: object = None
         self._config = DockerConfig()
         self._is_missing = False
-        self._helper_results: dict[str, tuple[RegistryLogin | None, float]] = {}
-        """Each registry's login from its helper, and when it expires."""
+        self._helper_results = ExpiringDict[str, RegistryLogin | None](
+            _MAX_HELPER_RESULTS, HELPER_TTL_S, clock=clock
+        )
+        """Each registry's login from its helper."""
         self._in_flight = SingleFlight[str, RegistryLogin | None]("credential helper")
 
     def check_config(self) -> None:
@@ -243,17 +245,17 @@ class DockerCredentials:
         config = self._current()
         login = None
         if helper := config.helpers.get(registry, config.default_helper):
-            login, until = self._helper_results.get(registry, (None, -math.inf))
-            if until <= self._clock():
+            try:
+                login = self._helper_results[registry]
+            except KeyError:
                 login = await self._in_flight.run(registry, lambda: self._run(helper, registry))
-                self._helper_results[registry] = login, self._clock() + HELPER_TTL_S
+                self._helper_results[registry] = login
         return login or config.login(registry)
 
     async def renew(self, registry: str) -> RegistryLogin | None:
         """As `get`, after the registry has refused the login. A helper may have a new password."""
-        _, until = self._helper_results.get(registry, (None, math.inf))
-        if until - HELPER_TTL_S + _MIN_HELPER_AGE_S <= self._clock():
-            del self._helper_results[registry]
+        if HELPER_TTL_S - self._helper_results.left_s(registry) >= _MIN_HELPER_AGE_S:
+            self._helper_results.pop(registry, None)
         return await self.get(registry)
 
     async def effective(self, registry: str, credentials: Credentials) -> Credentials:

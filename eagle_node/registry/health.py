@@ -19,6 +19,7 @@ from prometheus_client import Gauge
 
 from eagle_node.common.dial import RefusedAddress
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import Credentials, identity_of
@@ -60,30 +61,32 @@ class RegistryHealth:
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
         self._salt = secrets.token_bytes(16)
-        self._limits = BoundedDict[tuple[str, bytes], tuple[float, EagleError]](_MAX_LIMITS)
-        """The end of each rate limit and its error, by `_key`."""
-        self._failing = BoundedDict[str, _Failure](_MAX_REGISTRIES)
-        self._silent_at = BoundedDict[str, float](_MAX_REGISTRIES)
-        self._down = BoundedDict[str, _Failure](_MAX_REGISTRIES)
+        self._limits = ExpiringDict[tuple[str, bytes], EagleError](_MAX_LIMITS, clock=clock)
+        """The error of each current rate limit, by `_key`."""
+        self._failing = ExpiringDict[str, _Failure](_MAX_REGISTRIES, FORGET_S, clock=clock)
+        self._unusable = ExpiringDict[str, _Failure](_MAX_REGISTRIES, FORGET_S, clock=clock)
+        self._silent = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
+        self._down = ExpiringDict[str, str](_MAX_REGISTRIES, RECENT_S, clock=clock)
+        """The timeout of each registry that is down."""
+        self._served_elsewhere = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._heard_at = BoundedDict[str, float](_MAX_REGISTRIES)
-        self._served_elsewhere_at = BoundedDict[str, float](_MAX_REGISTRIES)
-        self._unusable = BoundedDict[str, _Failure](_MAX_REGISTRIES)
 
     def admit(self, registry: str, credentials: Credentials, quota: str = "") -> None:
         """Raise `Denied` or `Unavailable` during a rate limit."""
-        now = self._clock()
-        until, error = self._limits.get(self._key(registry, credentials, quota), (now, None))
-        if (left := math.ceil(until - now)) > 0:
-            message = f"{error}; next attempt in {left} s"
-            if isinstance(error, Denied):
-                raise Denied(message, status=error.status, code=error.code, retry_after=str(left))
-            raise Unavailable(message)
+        key = self._key(registry, credentials, quota)
+        if (error := self._limits.get(key)) is None:
+            return
+        left = math.ceil(self._limits.left_s(key))
+        message = f"{error}; next attempt in {left} s"
+        if isinstance(error, Denied):
+            raise Denied(message, status=error.status, code=error.code, retry_after=str(left))
+        raise Unavailable(message)
 
     def heard(self, registry: str) -> None:
         """Record a response of any kind. The registry is neither silent nor down."""
         self._heard_at[registry] = self._clock()
         self._down.pop(registry, None)
-        if self._silent_at.pop(registry, None) is not None:
+        if self._silent.pop(registry, None) is not None:
             self._failing.pop(registry, None)
 
     def heard_at(self, registry: str) -> float:
@@ -102,7 +105,7 @@ class RegistryHealth:
         self.heard(registry)
         reason = f"registry {registry} answers {status}"
         if status < 400:
-            self._served_elsewhere_at.pop(registry, None)
+            self._served_elsewhere.pop(registry, None)
             self._unusable.pop(registry, None)
         elif status in (403, 451):
             self._record_unusable(registry, reason)
@@ -128,11 +131,11 @@ class RegistryHealth:
             case NoResponse():
                 if self.heard_at(registry) < sent_at:
                     self.fell_silent(registry, str(error))
-                    self._down[registry] = self._failing[registry]
+                    self._down[registry] = str(error)
             case RefusedAddress():  # caused by the client, not by the registry
                 pass
             case Unavailable():
-                self._silent_at.pop(registry, None)
+                self._silent.pop(registry, None)
                 self._down.pop(registry, None)
                 self._record_failure(registry, str(error))
             case Denied(status=status, retry_after=retry_after):
@@ -146,29 +149,26 @@ class RegistryHealth:
     def fell_silent(self, registry: str, reason: str) -> None:
         """Record that neither requests nor pings are answered. They are still waited for."""
         self._record_failure(registry, reason)
-        self._silent_at[registry] = self._clock()
+        self._silent[registry] = True
 
     def is_silent(self, registry: str) -> bool:
         """Whether the registry has recently been silent or down, and has not answered since."""
-        return self._clock() - self._silent_at.get(registry, -math.inf) < RECENT_S
+        return registry in self._silent
 
     def why_down(self, registry: str) -> str | None:
         """The recent timeout after which the registry has not answered; None if it is not down."""
-        failure = self._down.get(registry)
-        if failure is None or self._clock() - failure.last_at >= RECENT_S:
-            return None
-        return failure.reason
+        return self._down.get(registry)
 
     def reported_alive(self, registry: str, age_s: float) -> None:
         """Another node got a response ``age_s`` ago: forget older failures."""
         failure = self._failing.get(registry)
         if failure is not None and self._clock() - age_s > failure.last_at:
             del self._failing[registry]
-            self._silent_at.pop(registry, None)
+            self._silent.pop(registry, None)
 
     def reported_served_elsewhere(self, registry: str) -> None:
         """The registry has served another node a request that has failed here."""
-        self._served_elsewhere_at[registry] = self._clock()
+        self._served_elsewhere[registry] = True
 
     def unusable(self) -> list[RegistryFailure]:
         """The registries that serve other nodes, but not this one.
@@ -185,12 +185,12 @@ class RegistryHealth:
     def _current(self, failures: Mapping[str, _Failure]) -> list[RegistryFailure]:
         now = self._clock()
         waits: dict[str, float] = {}
-        for (registry, _), (until, _) in self._limits.items():
-            waits[registry] = max(waits.get(registry, 0.0), until - now)
+        for key in self._limits:
+            registry, _ = key
+            waits[registry] = max(waits.get(registry, 0.0), self._limits.left_s(key))
         return [
             RegistryFailure(registry, each.reason, now - each.first_at, waits.get(registry, 0.0))
             for registry, each in failures.items()
-            if now - each.last_at < FORGET_S
         ]
 
     def _record_failure(self, registry: str, reason: str) -> None:
@@ -198,18 +198,18 @@ class RegistryHealth:
         self._record_unusable(registry, reason)
 
     def _record_unusable(self, registry: str, reason: str) -> None:
-        if self._clock() - self._served_elsewhere_at.get(registry, -math.inf) < RECENT_S:
+        if registry in self._served_elsewhere:
             self._unusable[registry] = self._continued(self._unusable.get(registry), reason)
 
     def _continued(self, last: _Failure | None, reason: str) -> _Failure:
         now = self._clock()
-        if last is None or now - last.last_at >= FORGET_S:
+        if last is None:
             return _Failure(reason, now, now)
         return _Failure(reason, last.first_at, now)
 
     def _limit(self, key: tuple[str, bytes], headers: Mapping[str, str], error: EagleError) -> None:
         if (wait_s := retry_after_s(headers)) > 0:
-            self._limits[key] = self._clock() + wait_s, error
+            self._limits.set(key, error, ttl_s=wait_s)
 
     def _key(self, registry: str, credentials: Credentials, quota: str) -> tuple[str, bytes]:
         identity = f"{quota} {identity_of(credentials)}".encode("utf-8", "surrogateescape")

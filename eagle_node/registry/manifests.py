@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from eagle_node.common.budget import DocumentCache, current_budget
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
-from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
+from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.names import Repository
@@ -214,16 +215,19 @@ class ManifestCache:
         self._store = store
         self._authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
-        self._clock = clock
-        self._recent = DocumentCache[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
-        """The source's last responses, each with its time."""
+        self._recent = ExpiringDict[bytes, Manifest | Denied](
+            _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
+        )
+        """The source's last responses."""
         self._in_flight = SingleFlight[tuple[bytes, bool, bool], Manifest]("manifest")
-        self._written = BoundedDict[tuple[Repository, str], float](_MAX_RECENT)
+        self._written = ExpiringDict[tuple[Repository, str], None](
+            _MAX_RECENT, _CHANGED_S, clock=clock
+        )
 
     def invalidate(self, repository: Repository, reference: str) -> None:
         """Bypass the cache for ``reference`` for a while, after a push or delete of it."""
         self._source.repository_changed(repository)
-        self._written[repository, reference] = self._clock() + _CHANGED_S
+        self._written[repository, reference] = None
 
     async def discard(self, repository: Repository) -> None:
         """Delete the tags and documents of a repository, after its origin has contradicted one."""
@@ -239,7 +243,7 @@ class ManifestCache:
         repository = query.repository
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
         query = replace(query, credentials=credentials)
-        if self._written.get((repository, query.reference), 0.0) > self._clock():
+        if (repository, query.reference) in self._written:
             query = replace(query, no_cache=True)
         if (found := await self._immutable(query)) is not None:
             return found
@@ -280,7 +284,7 @@ class ManifestCache:
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
-                    self._put_recent(key, error.copy())
+                    self._recent[key] = error.copy()
                 await self._revoke(query, error)
                 raise
             if found := await self._stale(query):
@@ -292,7 +296,7 @@ class ManifestCache:
             async with current_budget().documents.charged(query.registry, len(result.body)):
                 await self._save(query, result, result.digest, references)
         if not result.stale:
-            self._put_recent(key, result)
+            self._recent[key] = result
         return result
 
     async def _ask_source(self, query: Query) -> tuple[Manifest, Sequence[str]]:
@@ -393,18 +397,11 @@ class ManifestCache:
     def _get_recent(self, key: bytes, query: Query) -> Manifest | None:
         if _bypasses_cache(query):
             return None
-        answered_at, outcome = self._recent.get(key, (0.0, None))
-        if outcome is None or (age_s := self._clock() - answered_at) >= self._tag_ttl_s:
-            return None
+        outcome = self._recent.get(key)
         if isinstance(outcome, Denied):
             raise outcome.copy()
-        return replace(outcome, age_s=outcome.age_s + age_s)
-
-    def _put_recent(self, key: bytes, outcome: Manifest | Denied) -> None:
-        now = self._clock()
-        self._recent[key] = now, outcome
-        while self._recent and next(iter(self._recent.values()))[0] + self._tag_ttl_s <= now:
-            del self._recent[next(iter(self._recent))]
+        age_s = self._tag_ttl_s - self._recent.left_s(key)
+        return outcome and replace(outcome, age_s=outcome.age_s + age_s)
 
 
 def _is_head(query: Query) -> bool:
