@@ -344,7 +344,9 @@ async def start_proxy(
             blobs=BlobHandler(
                 parts.manager, parts.authorizations, parts.metrics, pulls, prefetch.blob_requested
             ),
-            manifests=ManifestHandler(manifests, logins, parts.metrics, pulls, on_manifest),
+            manifests=ManifestHandler(
+                manifests, parts.registry.endpoints, logins, parts.metrics, pulls, on_manifest
+            ),
             resolver=ResolveHandler(parts.files_via_seeder, parts.files),
             hub=HubMirror(model_files, ReverseProxy(parts.registry, parts.metrics)),
             registry_client=parts.registry,

@@ -271,8 +271,5 @@ def _list_of(tree: Tree, paths: list[str]) -> bytes:
 
 
 def _response(request: _Request, page: Page) -> web.Response:
-    headers: dict[str, str] = {hdrs.CONTENT_TYPE: page.media_type}
-    if page.next:
-        headers[hdrs.LINK] = f'<{page.next}>; rel="next"'
-    moved = with_hub_links(headers, hub=request.hub.url, mirror=request.endpoint)
+    moved = with_hub_links(page.response_headers(), hub=request.hub.url, mirror=request.endpoint)
     return web.Response(body=page.body, headers=moved)

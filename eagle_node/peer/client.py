@@ -174,7 +174,7 @@ class SeederClient:
         """Fetch a list, or a document of a hub, through a seeder."""
         call = HubCall(registry=query.registry, prefix=query.prefix, path=query.path)
         if query.is_page:
-            call = PageCall(**asdict(call), body=query.body)
+            call = PageCall(**asdict(call), body=query.body, no_cache=query.no_cache)
         reply = await self._ask(seeder, call, query.credentials, ManifestReply)
         return Manifest(**asdict(reply), source="peers")
 

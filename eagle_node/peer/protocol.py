@@ -213,6 +213,7 @@ class PageCall(HubCall, frozen=True, kw_only=True):
     PATH = "/v1/seeder/page"
     body: Annotated[bytes, Meta(max_length=MAX_QUESTION)] = b""
     """That of a read by POST."""
+    no_cache: bool = False
 
 
 class CheckCall(Call, frozen=True, kw_only=True):

@@ -163,7 +163,10 @@ class RegistryViaSeeder(Struct, frozen=True):
         if not self.seeder_client.trust.believes_nodes or not self.tags:
             return await direct()
         question = Question(query.registry, str(query), query.credentials)
-        inquiry = Inquiry(question, query.repository, self._seeders(query.repository))
+        seeders = self._seeders(query.repository)
+        if query.no_cache:  # so that the other nodes get the new answer too
+            seeders = iter(self.order(str(query.repository))[:MAX_SEEDERS])
+        inquiry = Inquiry(question, query.repository, seeders)
         return await self._request(_Request(query.repository, inquiry, ask, direct))
 
     async def _manifest_from(self, seeder: Address, query: ManifestQuery) -> Manifest:

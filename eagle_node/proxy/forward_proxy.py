@@ -1,6 +1,6 @@
 """The forward proxy: requests that name their server, in plain HTTP or on intercepted connections.
 
-Reads of blobs and manifests are served from the cluster if the server is an intercepted host, or a
+Reads of blobs, manifests and lists are served from the cluster if the server is intercepted, or a
 plain HTTP registry of ``--registry``. ``--p2p-url-pattern`` (regular expressions over the whole
 URL) adds other GETs. Their URL must contain the SHA-256 of the content in hex, so that it can be
 verified: in the pattern's group ``digest``, or else as the first 64 hex digits.
@@ -48,8 +48,8 @@ class UrlRules:
 
     def route_at(
         self, registry: str, method: str, url: URL, named_by: NamedBy = NamedBy.ANOTHER_HOST
-    ) -> BlobRef | ImageReference | None:
-        """The blob or manifest that a request reads. None: the request is forwarded."""
+    ) -> Route | None:
+        """The blob, manifest or list that a request reads. None: the request is forwarded."""
         if method not in READ_METHODS:
             return None
         route = _parsed(method, registry, url, named_by)
@@ -57,6 +57,8 @@ class UrlRules:
             return route
         if method != hdrs.METH_GET:
             return None
+        if route is not None and route.kind in ("tags", "referrers"):
+            return route
         for pattern in self._patterns:
             if (match := pattern.search(str(url))) is None:
                 continue

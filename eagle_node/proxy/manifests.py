@@ -1,8 +1,9 @@
-"""GET and HEAD of manifests; tells seeders which blobs the client will ask for next."""
+"""Reads of manifests and lists; tells seeders which blobs the client will ask for next."""
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
@@ -10,13 +11,20 @@ from aiohttp import hdrs, web
 from msgspec import Struct, field
 from multidict import CIMultiDict
 
-from eagle_node.common.errors import EagleError, Unverifiable
+from eagle_node.common.errors import (
+    Denied,
+    EagleError,
+    NoResponse,
+    Unavailable,
+    Unverifiable,
+    is_outage,
+)
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.tracing import note
-from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.common.values import BoundedDict, Digest, digest_of
 from eagle_node.proxy.blobs import (
     API_VERSION,
     Forward,
@@ -29,9 +37,11 @@ from eagle_node.proxy.logins import Client, Logins
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey, ManifestQuery
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.documents import DocumentQuery, Page
+from eagle_node.registry.endpoints import Endpoints, with_mirror_links, without_ns
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
-from eagle_node.registry.manifests import ManifestCache
-from eagle_node.registry.names import BlobRef, ImageReference, Repository
+from eagle_node.registry.manifests import ManifestCache, Query
+from eagle_node.registry.names import BlobRef, ImageReference, OtherRoute, Repository
 from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
@@ -42,6 +52,8 @@ _MAX_IMAGES = 128
 _MAX_NOTIFIED = 4096
 _MAX_PARALLEL = 64
 """Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
+_REFERRERS_TAG = re.compile(r"sha256-[0-9a-f]{64}(?:\.\w+)?")
+"""The referrers tag schema (OCI distribution-spec), and cosign's ``.sig``, ``.att``, ``.sbom``."""
 _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
 
@@ -123,13 +135,14 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
 
 
 class ManifestHandler(Struct, frozen=True):
-    """GET and HEAD of manifests.
+    """GET and HEAD of manifests, and GET of the lists of tags and referrers.
 
     A stale response has the headers ``Warning`` and ``Age``. A request with ``Cache-Control:
     no-cache`` always goes to the registry.
     """
 
     manifests: ManifestCache
+    endpoints: Endpoints
     logins: Logins
     metrics: Metrics
     pulls: Pulls
@@ -148,7 +161,7 @@ class ManifestHandler(Struct, frozen=True):
         note({**repository.attributes, "oci.manifest.reference": str(route.reference)})
         with self.pulls.manifest(request, route) as progress:
             try:
-                manifest = await self._get(request, query, client)
+                manifest = await self._manifest(request, query, client)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
@@ -165,9 +178,58 @@ class ManifestHandler(Struct, frozen=True):
             progress.served(manifest.source, len(manifest.body))
             return web.Response(body=manifest.body, headers=headers)
 
-    async def _get(
+    async def handle_list(
+        self, request: web.BaseRequest, route: OtherRoute, forward: Forward, client: Client
+    ) -> web.StreamResponse:
+        """Serve a page of tags or referrers. If the node has none, forward the request."""
+        parameters = without_ns(request.rel_url.raw_query_string)
+        query = DocumentQuery(
+            route.registry,
+            "",
+            f"{route.path}?{parameters}" if parameters else route.path,
+            credentials_of(request),
+            client.named_by,
+            no_cache=_bypasses_caches(request),
+        )
+        try:
+            found = await self._get(request, query, client)
+            page = await Page.unpack(found)
+        except NoResponse:
+            raise
+        except (Unverifiable, Unavailable) as error:
+            log.debug("%s; forwarding the request to the registry", error)
+            return await forward()
+        base = self.endpoints.of(route.registry).base
+        headers = with_mirror_links(page.response_headers(), base=base, registry=route.registry)
+        headers.update(API_VERSION)
+        if found.stale:
+            self.metrics.stale_responses.labels("tag").inc()
+            headers.update(_stale_headers(found))
+        return web.Response(status=page.status, headers=headers, body=page.body)
+
+    async def _manifest(
         self, request: web.BaseRequest, query: ManifestQuery, client: Client
     ) -> Manifest:
+        """Clients look for signatures under tags that may be absent, so a 404 is kept too.
+
+        It is kept as a permission, and is the stale answer if there is no manifest.
+        """
+        if not _REFERRERS_TAG.fullmatch(query.reference):
+            return await self._get(request, query, client)
+        authorizations = self.manifests.authorizations
+        absence = query.permission(digest_of(f"no {query.reference}".encode()))
+        credentials = await authorizations.effective_credentials(absence, query.credentials)
+        try:
+            return await self._get(request, query, client)
+        except EagleError as error:
+            if isinstance(error, Denied) and error.status == 404:
+                authorizations.put_allowed(absence, credentials)
+            elif is_outage(error) and await authorizations.get_stale(absence, credentials):
+                why = f"{error}; it had no manifest {query} when it last answered"
+                raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
+            raise
+
+    async def _get(self, request: web.BaseRequest, query: Query, client: Client) -> Manifest:
         fresh = self.manifests.get(query)
         if hdrs.AUTHORIZATION in request.headers:
             return await fresh
@@ -191,15 +253,22 @@ class ManifestHandler(Struct, frozen=True):
 
 def query_of(request: web.BaseRequest, route: ImageReference) -> ManifestQuery:
     """What a GET or HEAD of a manifest asks for."""
-    no_cache = "no-cache" in request.headers.get(hdrs.CACHE_CONTROL, "").lower()
     return ManifestQuery(
         repository=route.repository,
         reference=route.reference,
         method=request.method,
         accept=tuple(request.headers.getall(hdrs.ACCEPT, ())),
         credentials=credentials_of(request),
-        no_cache=no_cache or (route.is_digest and may_push(request)),
+        no_cache=_bypasses_caches(request) or (route.is_digest and may_push(request)),
     )
+
+
+def _bypasses_caches(request: web.BaseRequest) -> bool:
+    return "no-cache" in request.headers.get(hdrs.CACHE_CONTROL, "").lower()
+
+
+def _stale_headers(found: Manifest) -> dict[str, str]:
+    return {hdrs.AGE: str(int(found.age_s)), hdrs.WARNING: _STALE}
 
 
 def _headers(manifest: Manifest) -> CIMultiDict[str]:
@@ -209,8 +278,7 @@ def _headers(manifest: Manifest) -> CIMultiDict[str]:
         headers["Docker-Content-Digest"] = manifest.digest
         headers[hdrs.ETAG] = f'"{manifest.digest}"'
     if manifest.stale:
-        headers[hdrs.AGE] = str(int(manifest.age_s))
-        headers[hdrs.WARNING] = _STALE
+        headers.update(_stale_headers(manifest))
     for warning in manifest.warnings:
         headers.add(hdrs.WARNING, warning)
     return headers

@@ -1,4 +1,4 @@
-"""Forwards the requests that the node does not serve itself: tags, referrers, uploads and others.
+"""Forwards the requests that the node does not serve itself: uploads, the catalog and others.
 
 Clients that put the registry in the path (podman, skopeo, buildah) send ``GET /v2/`` first, without
 a registry, and take the challenge from this response alone. If the mirror sent a challenge, they

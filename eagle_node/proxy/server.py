@@ -277,6 +277,8 @@ class Proxy:
                     return await self._blobs.get(request, blob, forward)
                 case ImageReference() if request.method in READ_METHODS:
                     return await self._manifests.handle(request, route, forward, client)
+                case OtherRoute("tags" | "referrers") if request.method == hdrs.METH_GET:
+                    return await self._manifests.handle_list(request, route, forward, client)
             response = await forward()
         except Denied as error:
             raise with_login_hint(self._logins.for_client(client, error), request, route) from error
@@ -337,6 +339,8 @@ class Proxy:
                 return await self._blobs.get(request, blob, forward)
             case ImageReference() as manifest:
                 return await self._manifests.handle(request, manifest, forward, client)
+            case OtherRoute("tags" | "referrers") as listed if request.method == hdrs.METH_GET:
+                return await self._manifests.handle_list(request, listed, forward, client)
         response = await forward()
         for route in self._rules.writes_at(registry, request.method, url):
             self._invalidate(request, route, url.query, response.status)

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar, Literal
 
 import msgspec
@@ -35,6 +35,7 @@ _MAX_PACKED = MAX_PAGE + (64 << 10)
 """Bytes of a page with its headers."""
 _IN_THREAD = 32 << 10
 """Compressing more bytes would hold the event loop for over a millisecond."""
+_KEPT_HEADERS = ("Content-Type", "OCI-Filters-Applied", "X-Total-Count")
 Revocation = Literal["nothing", "document", "repository"]
 
 
@@ -52,6 +53,8 @@ class DocumentQuery(Struct, frozen=True):
     """Whether the answer is a packed `Page`. Else it is the bare body, with all pages joined."""
     body: bytes = b""
     """With a body the request is a POST."""
+    no_cache: bool = False
+    """Whether a page is fetched again, also by a seeder."""
     stale_after_s: ClassVar[float] = math.inf
     """A stale answer replaces one that takes longer, even if the origin answers pings."""
 
@@ -93,7 +96,8 @@ class Page(Struct, frozen=True):
     """One response of an origin. Nodes store it, and pass it on, as the body of a `Manifest`."""
 
     body: bytes
-    media_type: str = "application/json"
+    headers: Mapping[str, str] = {}
+    """Those that describe the body."""
     next: str = ""
     """The URL of the next page at the origin; empty for the last one."""
     status: int = 200
@@ -108,9 +112,14 @@ class Page(Struct, frozen=True):
         body = await reply.read(MAX_PAGE, too_long=Unverifiable)
         link = next_link(reply.headers.getall("Link", ()))
         target = str(next_url([reply.request.url], link, may_leave_tls=True)) if link else ""
-        media_type = reply.headers.get("Content-Type", "")[:255]
-        is_usable = media_type and media_type.isprintable()
-        return cls(body, media_type if is_usable else "application/json", target)
+        kept = {name: reply.headers.get(name, "")[:255] for name in _KEPT_HEADERS}
+        headers = {name: value for name, value in kept.items() if value and value.isprintable()}
+        return cls(body, headers, target)
+
+    def response_headers(self) -> dict[str, str]:
+        """Those for a client. The link still leads to the origin."""
+        link = {"Link": f'<{self.next}>; rel="next"'} if self.next else {}
+        return {"Content-Type": "application/json", **self.headers, **link}
 
     async def pack(self) -> Manifest:
         """The compressed page. Raises `Unverifiable` if it is still too large."""

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.budget import DocumentCache, current_budget
-from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.sqlite import AnswerStore, OptionalStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
@@ -185,8 +185,12 @@ class ManifestStore(AnswerStore):
 
 
 Query = ManifestQuery | DocumentQuery
+_DOCUMENTS = ""
+"""It stands for all documents of a repository where a reference is expected."""
 _MAX_RECENT = 1024
 """Responses that are cached for ``tag_ttl_s``. Each has a few KiB."""
+_TOO_LARGE_S = 600.0
+"""A bare document that is too large is asked for only as a page for so long. It will not shrink."""
 _CHANGED_S = 600.0
 """A manifest bypasses the cache for this long after a push or delete through this node.
 
@@ -213,21 +217,22 @@ class ManifestCache:
     ) -> None:
         self._source = authorizations.source
         self._store = store
-        self._authorizations = authorizations
+        self.authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
-        self._recent = ExpiringDict[bytes, Manifest | Denied](
+        self._recent = ExpiringDict[bytes, Manifest | Denied | str](
             _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
         )
-        """The source's last responses."""
+        """The source's last responses; a text is why a document is too large."""
         self._in_flight = SingleFlight[tuple[bytes, bool, bool], Manifest]("manifest")
         self._written = ExpiringDict[tuple[Repository, str], None](
             _MAX_RECENT, _CHANGED_S, clock=clock
         )
 
     def invalidate(self, repository: Repository, reference: str) -> None:
-        """Bypass the cache for ``reference`` for a while, after a push or delete of it."""
+        """After a push or delete of ``reference``, bypass the cache for it, and for lists."""
         self._source.repository_changed(repository)
         self._written[repository, reference] = None
+        self._written[repository, _DOCUMENTS] = None
 
     async def discard(self, repository: Repository) -> None:
         """Delete the tags and documents of a repository, after its origin has contradicted one."""
@@ -243,19 +248,20 @@ class ManifestCache:
         repository = query.repository
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
         query = replace(query, credentials=credentials)
-        if (repository, query.reference) in self._written:
+        name = query.reference if isinstance(query, ManifestQuery) else _DOCUMENTS
+        if (repository, name) in self._written:
             query = replace(query, no_cache=True)
         if (found := await self._immutable(query)) is not None:
             return found
         parts = (query.registry, repository.name, query.reference, *sorted(_accepts(query)))
-        key = self._authorizations.salted(*parts, credentials=credentials).digest()
+        key = self.authorizations.salted(*parts, credentials=credentials).digest()
         recent = self._get_recent(key, query)
         if recent is not None and (found := await self._with_body(query, recent)):
             return found
-        flight = (key, _is_head(query), _bypasses_cache(query))
+        flight = (key, _is_head(query), query.no_cache)
         fresh = self._in_flight.run(flight, partial(self._fetch, key, query))
         stale = partial(self._stale, query)
-        return await self._authorizations.wait(repository, fresh, stale, query.stale_after_s)
+        return await self.authorizations.wait(repository, fresh, stale, query.stale_after_s)
 
     async def needs_login(self, query: Query) -> bool:
         """Whether the answer is stored, but this client was not allowed to read it."""
@@ -267,10 +273,10 @@ class ManifestCache:
     async def _immutable(self, query: Query) -> Manifest | None:
         """The stored answer, if it never changes and the client's permission is cached."""
         is_immutable = query.is_digest if isinstance(query, ManifestQuery) else query.is_immutable
-        if not is_immutable or _bypasses_cache(query):
+        if not is_immutable or query.no_cache:
             return None
         for digest in await self._last_digests(query):
-            permission = self._authorizations.get(query.permission(digest), query.credentials)
+            permission = self.authorizations.get(query.permission(digest), query.credentials)
             if found := await self._stored(query, digest, permission):
                 return found
         return None
@@ -281,6 +287,10 @@ class ManifestCache:
             return recent  # an equal request has ended since the caller looked
         try:
             result, references = await self._ask_source(query)
+        except Unverifiable as error:
+            if isinstance(query, DocumentQuery) and not query.is_page:
+                self._recent.set(key, str(error), ttl_s=_TOO_LARGE_S)
+            raise
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
@@ -311,7 +321,7 @@ class ManifestCache:
         """The last answer that this client was allowed to read."""
         for digest in await self._last_digests(query):
             name = query.permission(digest)
-            permission = await self._authorizations.get_stale(name, query.credentials)
+            permission = await self.authorizations.get_stale(name, query.credentials)
             if found := await self._stored(query, digest, permission):
                 return replace(found, stale=True)
         return None
@@ -369,7 +379,7 @@ class ManifestCache:
         digests = await self._last_digests(query, any_accept=True)
         # The denial of the repository is recorded even if no digest is known.
         for digest in digests or [digest_of(b"")]:
-            self._authorizations.revoke(query.permission(digest), query.credentials, denial)
+            self.authorizations.revoke(query.permission(digest), query.credentials, denial)
 
     async def _last_digests(self, query: Query, any_accept: bool = False) -> list[Digest]:
         """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
@@ -389,27 +399,25 @@ class ManifestCache:
         if has_name and result.body and result.source != "cache":
             await self._store.put(result, query.registry)
         name = query.permission(digest)
-        self._authorizations.put_allowed(name, query.credentials, age_s=result.age_s)
+        self.authorizations.put_allowed(name, query.credentials, age_s=result.age_s)
         response = TagResponse(digest, result.media_type, _accepts(query))
         for reference in references:
             await self._store.tag(query.repository, reference, response)
 
     def _get_recent(self, key: bytes, query: Query) -> Manifest | None:
-        if _bypasses_cache(query):
+        if query.no_cache:
             return None
         outcome = self._recent.get(key)
         if isinstance(outcome, Denied):
             raise outcome.copy()
+        if isinstance(outcome, str):
+            raise Unverifiable(outcome)
         age_s = self._tag_ttl_s - self._recent.left_s(key)
         return outcome and replace(outcome, age_s=outcome.age_s + age_s)
 
 
 def _is_head(query: Query) -> bool:
     return isinstance(query, ManifestQuery) and query.method == "HEAD"
-
-
-def _bypasses_cache(query: Query) -> bool:
-    return isinstance(query, ManifestQuery) and query.no_cache
 
 
 def _accepts(query: Query) -> frozenset[str]:

@@ -267,7 +267,7 @@ _OtherKind = Literal["ping", "catalog", "tags", "referrers", "upload", "otherdig
 
 
 class OtherRoute(Struct, frozen=True):
-    """An endpoint whose responses are not cached.
+    """An endpoint of something else than a manifest or a blob.
 
     ``otherdigest`` is content whose digest is not sha256, which the node cannot verify.
     """

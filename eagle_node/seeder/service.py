@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import islice
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.window import Cursor, Reading
@@ -112,14 +112,10 @@ class SeederService(Struct, frozen=True):
         yield _manifest_reply(await self.registries.manifest(query), is_head=call.is_head)
 
     async def _document(self, call: HubCall, caller: Caller) -> Replies:
-        query = DocumentQuery(
-            caller.registry(call.registry),
-            call.prefix,
-            call.path,
-            caller.credentials,
-            is_page=isinstance(call, PageCall),
-            body=call.body if isinstance(call, PageCall) else b"",
-        )
+        registry = caller.registry(call.registry)
+        query = DocumentQuery(registry, call.prefix, call.path, caller.credentials, is_page=False)
+        if isinstance(call, PageCall):
+            query = structs.replace(query, is_page=True, body=call.body, no_cache=call.no_cache)
         yield _manifest_reply(await self.registries.document(query), is_head=False)
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:

@@ -11,7 +11,7 @@ from eagle_node.common.errors import Denied
 from eagle_node.common.values import Digest, Origin
 from eagle_node.registry.client import RegistryClient, Resource
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.documents import DocumentQuery, Page
+from eagle_node.registry.documents import MAX_PATH, DocumentQuery, Page
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef, Repository, oci_error
 from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRange
@@ -64,7 +64,11 @@ class OciUpstream(Struct, frozen=True):
     def recognize(self, query: DocumentQuery) -> DocumentQuery | None:
         """A page of tags or of referrers."""
         is_plain = query.is_page and not query.prefix and not query.body
-        return query if is_plain and _LIST_PATH.fullmatch(query.path) else None
+        return (
+            query
+            if is_plain and _LIST_PATH.fullmatch(query.path) and len(query.path) <= MAX_PATH
+            else None
+        )
 
     async def document(self, query: DocumentQuery) -> Manifest:
         """A 404 for referrers is an answer: it tells clients to look for a tag instead."""

@@ -157,7 +157,12 @@ async def proxying(
             listener,
             blobs=BlobHandler(node.manager, authorizations, metrics, pulls, lambda *_: None),
             manifests=ManifestHandler(
-                manifests, Logins(client, authorizations), metrics, pulls, lambda *_: None
+                manifests,
+                client.endpoints,
+                Logins(client, authorizations),
+                metrics,
+                pulls,
+                lambda *_: None,
             ),
             resolver=ResolveHandler(resolver, files),
             hub=HubMirror(model_files, ReverseProxy(client, metrics)),

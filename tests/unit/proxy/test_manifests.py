@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
@@ -195,7 +196,7 @@ class Seeders:
             notify=self.record,
             has_blob=self.cached.__contains__,
             authorizations=AuthorizationCache(Source(), Config()),
-            clock=lambda: self.now,
+            prefetched=ExpiringDict(16, 60.0, clock=lambda: self.now),
         )
 
     async def record(self, *request: Any) -> None:
