@@ -95,6 +95,11 @@ class BlobReader:
             on_failure.pop_all()
         return reader
 
+    @property
+    def is_verified(self) -> bool:
+        """Whether the blob had its digest before the first byte was read."""
+        return self._is_hit
+
     def __enter__(self) -> Self:
         return self
 

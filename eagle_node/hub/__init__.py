@@ -2,6 +2,7 @@
 
 ``mirror``     answers a client's request, or forwards it
 ``files``      sends a file; ``xet`` does so for the clients that insist on Xet
+``ranges``     verifies a file that a client reads in ranges
 ``models``     from revision and path to a blob that the client may read
 ``upstream``   asks the hub; the layers below know it as an `Upstream`
 ``documents``  which requests are reads, and what their answers say

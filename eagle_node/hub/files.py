@@ -1,6 +1,6 @@
 """Sends a hub's files to clients that check no hash, hardly retry, and wait ten seconds.
 
-- A file is complete only after its digest is right, also if the client resumes it.
+- A file is complete only after its digest is right, also if it is resumed or read in ranges.
 - A body never pauses: its last bytes so far are held back, and sent one by one while nothing comes.
 - A client that may have got wrong bytes is not resumed. It gets a 200, and starts again.
 """
@@ -12,14 +12,15 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Self
 
 from aiohttp import hdrs, web
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Overloaded, Unverifiable
-from eagle_node.common.http_server import BodyWriter, sending
+from eagle_node.common.http_server import BodyWriter, client_of, sending
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
 from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
@@ -30,6 +31,7 @@ from eagle_node.download.manager import DownloadManager
 from eagle_node.download.reader import BlobReader
 from eagle_node.hub.models import ModelFile, Models
 from eagle_node.hub.names import HubReference, repository_of_file
+from eagle_node.hub.ranges import RangeResponse, SentRanges, VerifiedFile, Write
 from eagle_node.proxy.blobs import break_off, origin_to_ask
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.files import FileStore
@@ -44,8 +46,8 @@ _RESUMED = re.compile(r"\s*bytes=[0-9]+-\s*", re.IGNORECASE)
 _REFUSE_S = 30.0
 """A file that was wrong again is refused for so long. huggingface_hub 2.8 would retry for ever."""
 _MAX_MISMATCHES = 1024
-Write = Callable[[memoryview], None]
-"""Sends bytes towards the client; blocks."""
+_SMALL_FILE = 256 << 10
+"""Bytes of a file that is fetched whole for any range. A range would fetch as much."""
 
 
 class _Mismatch(Struct, frozen=True):
@@ -105,6 +107,7 @@ class FileSender(Struct, frozen=True):
     pulls: Pulls
     on_file: Callable[[HubReference, str, BlobDescriptor], None]
     """Called with model, commit and blob of each file that a client asks for."""
+    _ranges: SentRanges = field(default_factory=SentRanges)
 
     async def blob(self, found: ModelFile) -> BlobRef:
         """The blob of a file that a client asks for. Raises `EagleError`."""
@@ -116,10 +119,11 @@ class FileSender(Struct, frozen=True):
     async def get(
         self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]
     ) -> web.StreamResponse:
-        """Serve the file, or one range. A range with an end is fetched alone, and not verified."""
+        """Serve the file, or one range. A range with an end is fetched alone. Raises `EagleError`."""
         size = found.file.size
-        if not size:
-            return web.Response(headers=headers)
+        if not size:  # hf-hub for Rust reads the size from the answer to a range
+            ranged = {hdrs.CONTENT_RANGE: "bytes */0"} if hdrs.RANGE in request.headers else {}
+            return web.Response(headers={**headers, **ranged})
         with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
             blob = await self.blob(found)
             progress.note_blob(blob.digest)
@@ -137,12 +141,23 @@ class FileSender(Struct, frozen=True):
             response.content_length = wanted.length
             if part is not None:
                 response.headers[hdrs.CONTENT_RANGE] = content_range(part, size)
-            is_whole = is_resumed or wanted.length == size
+            is_whole = is_resumed or wanted.length == size or size <= _SMALL_FILE
             async with (
                 self.reading(request, found, blob, is_whole=is_whole) as reader,
                 reader.fetching([wanted]),
             ):
-                return await send(request, response, reader, wanted, progress)
+                if size <= _SMALL_FILE:  # it is verified by now
+                    return await send(request, response, reader, wanted, progress)
+                file = VerifiedFile(
+                    blob.digest,
+                    size,
+                    read=partial(self._read_whole, found, blob),
+                    mismatches=partial(self.mismatches.count, blob.digest),
+                    is_cached=reader.is_verified,
+                )
+                host = client_of(request)
+                with self._ranges.response(host, file, wanted, is_whole=is_whole) as check:
+                    return await send(request, response, reader, wanted, progress, check=check)
 
     @asynccontextmanager
     async def reading(
@@ -152,6 +167,10 @@ class FileSender(Struct, frozen=True):
         async with sending(request, origin_to_ask(self.manager, blob)):
             with await self._open(found, blob, is_whole=is_whole) as reader:
                 yield reader
+
+    async def _read_whole(self, found: ModelFile, blob: BlobRef, write: Write) -> None:
+        with await self._open(found, blob, is_whole=True) as reader:
+            await reader.send(ByteRange(0, reader.size), lambda data, _: write(data))
 
     async def _open(self, found: ModelFile, blob: BlobRef, *, is_whole: bool) -> BlobReader:
         self.mismatches.check(found, blob.digest)
@@ -170,8 +189,13 @@ async def send(
     wanted: ByteRange,
     progress: ResponseProgress,
     encoded: Callable[[Write], Write] = lambda write: write,
+    *,
+    check: RangeResponse | None = None,
 ) -> web.StreamResponse:
-    """Send the headers of ``response``, then the ``wanted`` bytes. An error cuts the body."""
+    """Send the headers of ``response``, then the ``wanted`` bytes. An error cuts the body.
+
+    With a ``check``, the last bytes wait until that has verified the client's earlier ranges.
+    """
     await response.prepare(request)
     try:
         async with BodyWriter(request, response) as client:
@@ -179,12 +203,16 @@ async def send(
 
             def write(data: memoryview, source: Source) -> None:
                 progress.is_writing = True
+                if check is not None:
+                    check.take(data)
                 body.write(data)
                 progress.is_writing = False
                 progress.served(source, len(data))
 
             async with background(body.fill_pauses(), name="steady body"):
                 await reader.send(wanted, write)
+                if check is not None:
+                    await check.finish()
             await start_thread(body.flush)
     except EagleError as error:
         break_off(request, reader, progress, error)

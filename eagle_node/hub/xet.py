@@ -35,9 +35,10 @@ from eagle_node.common.ranges import (
 )
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.hub.documents import HubFile
-from eagle_node.hub.files import FileSender, Write, send
+from eagle_node.hub.files import FileSender, send
 from eagle_node.hub.models import HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import HubReference
+from eagle_node.hub.ranges import Write
 from eagle_node.proxy.tickets import Tickets
 from eagle_node.registry.names import BlobRef
 
