@@ -6,7 +6,8 @@ such requests.
 
 Outside loopback any ``Host`` may be valid, and browsers send no ``Sec-Fetch-Site`` over plain HTTP.
 There ``Accept-Language`` identifies them: a page cannot omit it, and registry clients never send
-it.
+it. The ``fetch()`` of Node.js does, but also sends ``Sec-Fetch-Mode`` without ``Sec-Fetch-Site``. A
+browser sends both or none, and a page can set neither.
 """
 
 from __future__ import annotations
@@ -567,7 +568,8 @@ def csrf_error(
             f"this server is not called {host[:100]!r}: on loopback it answers to localhost and "
             "loopback addresses only"
         )
-    is_browser = names is None and not has_pages and "Accept-Language" in headers
+    is_node_js = "Sec-Fetch-Mode" in headers and "Sec-Fetch-Site" not in headers
+    is_browser = names is None and not has_pages and "Accept-Language" in headers and not is_node_js
     if is_browser and not parse_ip(_host_of(host or "")):  # an address rules out DNS rebinding
         return "browsers may use this server by its IP address only, not by a name"
     followed = (headers.get("Sec-Fetch-Mode"), headers.get("Sec-Fetch-Dest"))
