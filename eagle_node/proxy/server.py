@@ -16,7 +16,7 @@ from yarl import URL
 from eagle_node.common.accepted import host_of
 from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.http_server import (
     ACCEPT_BATCH,
     CONNECTION_BYTES,
@@ -272,7 +272,8 @@ class Proxy:
             match route:
                 case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                     registry = self._registry_client if may_push(request) else None
-                    return await self._blobs.head(request, blob, registry)
+                    with suppress(Unverifiable):
+                        return await self._blobs.head(request, blob, registry)
                 case BlobRef() as blob if request.method == hdrs.METH_GET:
                     return await self._blobs.get(request, blob, forward)
                 case ImageReference() if request.method in READ_METHODS:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import parse_url
 from eagle_node.common.tasks import Clock, SingleFlight
@@ -53,7 +53,7 @@ _MARGIN_S = 10.0
 _MAX_TOKEN_LENGTH = MAX_FIELD - len("Authorization: Bearer ")
 _MAX_TOKEN_RESPONSE = 1 << 20
 _MAX_CACHED = 1024
-_REPOSITORY = re.compile(r".*?/v2/(.+)/(?:manifests|blobs)/[^/]+")
+_REPOSITORY = re.compile(r".*?/v2/(.+)/(?:manifests|blobs|tags|referrers)/[^/]+")
 
 
 class BasicChallenge(Struct, frozen=True):
@@ -158,7 +158,9 @@ class Authenticator:
         if isinstance(credentials, ClientCredentials):
             header = credentials.authorization
             if request.body is not None or header[:6].lower() != "basic ":
-                return await self._transport.open(request.authorized(header))
+                reply = await self._transport.open(request.authorized(header))
+                is_moved = reply.status == 401 and reply.was_redirected
+                return await self._at_other_registry(reply) if is_moved else reply
             login = RegistryLogin(authorization=header)
             return await self._open(request, protection_space, login, header)
         if credentials != NODE_CREDENTIALS:
@@ -202,8 +204,10 @@ class Authenticator:
                 self._challenges.pop(key, None)
                 raise
         reply = await self._transport.open(request.authorized(header))
-        if reply.status != 401 or reply.was_redirected:
+        if reply.status != 401:
             return reply
+        if reply.was_redirected:
+            return await self._at_other_registry(reply)
         try:
             challenge = _answerable(parse_challenge(reply.challenge or "", reply.sender), request)
             answer = await self._answer(challenge, endpoint, login, header) if challenge else None
@@ -216,6 +220,31 @@ class Authenticator:
         if is_read:
             self._challenges[key] = challenge
         return await self._transport.open(request.authorized(answer))
+
+    async def _at_other_registry(self, refusal: Reply) -> Reply:
+        """Answer the 401 of a server to which the registry has redirected, as an anonymous client.
+
+        Credentials are for the first server alone, so neither this one nor its token service gets
+        any. Raises `Unverifiable` if it gives no such token: the client may have a login there.
+        """
+        request = refusal.request
+        challenge = _answerable(parse_challenge(refusal.challenge or "", refusal.sender), request)
+        if not isinstance(challenge, BearerChallenge):
+            return refusal
+        refusal.close()
+        try:
+            answer = await self._answer(challenge, request.endpoint, None)
+            reply = await self._transport.open(request.authorized(answer))
+            if reply.status == 401:  # a cached token may have been revoked
+                reply.close()
+                answer = await self._answer(challenge, request.endpoint, None, answer)
+                reply = await self._transport.open(request.authorized(answer))
+        except Denied as error:
+            if error.status == 429:
+                raise
+            raise Unverifiable(f"{refusal.name} wants a login of its own: {error}") from error
+        reply.was_redirected = True
+        return reply
 
     async def _answer(
         self,

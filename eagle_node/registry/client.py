@@ -570,6 +570,11 @@ class RegistryClient(RegistryApi):
         error = error_for_status(
             reply.status, reply.headers, body, reply.name, subject, not_found, reply.challenge
         )
+        if reply.was_redirected and _is_same_resource(reply, resource):
+            if reply.status in _NOT_FOUND:
+                raise error
+            if reply.status in (401, 403):  # the client may have a login at the other registry
+                raise Unverifiable(str(error))
         if reply.was_redirected:  # the registry has allowed the request, so this is no denial
             raise Unavailable(str(error))
         if not resource.is_client_url and await self._is_front_end(reply, body):
@@ -596,3 +601,12 @@ class RegistryClient(RegistryApi):
             return await self._pings.run(ping.endpoint.name, status) == reply.status
         except Unavailable:
             return False
+
+
+def _is_same_resource(reply: Reply, resource: Resource) -> bool:
+    """Whether a redirect has led to another registry, and not to storage with signed URLs."""
+    url = reply.request.url
+    path, _, query = resource.path.partition("?")
+    _, *last = path.rsplit("/", 2)
+    is_alike = url.raw_path.endswith("/".join(["", *last])) and url.raw_query_string == query
+    return is_alike and "/v2/" in url.raw_path and not resource.is_client_url
