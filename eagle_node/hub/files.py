@@ -119,11 +119,12 @@ class FileSender(Struct, frozen=True):
     async def get(
         self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]
     ) -> web.StreamResponse:
-        """Serve the file, or one range. A range with an end is fetched alone. Raises `EagleError`."""
+        """Serve the file, or one range. One with an end is fetched alone. Raises `EagleError`."""
         size = found.file.size
         if not size:  # hf-hub for Rust reads the size from the answer to a range
-            ranged = {hdrs.CONTENT_RANGE: "bytes */0"} if hdrs.RANGE in request.headers else {}
-            return web.Response(headers={**headers, **ranged})
+            if hdrs.RANGE in request.headers:
+                headers[hdrs.CONTENT_RANGE] = "bytes */0"
+            return web.Response(headers=headers)
         with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
             blob = await self.blob(found)
             progress.note_blob(blob.digest)

@@ -102,6 +102,7 @@ class RangeResponse:
             async with record.lock:
                 await self._verify()
         except BaseException:
+            record.is_verified = False
             record.sent.discard(ByteRange(self.wanted.stop - 1, self.wanted.stop))
             raise
 
