@@ -6,6 +6,8 @@ import re
 from contextlib import AbstractAsyncContextManager
 
 from msgspec import Struct
+from msgspec.structs import replace
+from yarl import URL
 
 from eagle_node.common.errors import Denied
 from eagle_node.common.values import Digest, Origin
@@ -19,7 +21,7 @@ from eagle_node.upstream.interface import ByteStream, Name
 
 _BLOB_PATH = re.compile(r"/v2/([a-z0-9._/-]+)/blobs/(sha256:[0-9a-f]{64})")
 _LIST_PATH = re.compile(
-    r"/v2/(?:[a-z0-9][a-z0-9._-]*/)+(?:tags/list|(?P<referrers>referrers/sha256:[0-9a-f]{64}))"
+    r"/v2/(?:[a-z0-9][a-z0-9._-]*/)+(?:tags/list|referrers/sha256:[0-9a-f]{64})"
     r"(?:\?[!-~]*)?"
 )
 
@@ -72,17 +74,24 @@ class OciUpstream(Struct, frozen=True):
 
     async def document(self, query: DocumentQuery) -> Manifest:
         """A 404 for referrers is an answer: it tells clients to look for a tag instead."""
+        path = query.path.partition("?")[0]
+        is_referrers = path.rsplit("/", 2)[1] == "referrers"
+        # oras takes NAME_UNKNOWN for a missing repository, and would not look for the tag.
+        not_found = "UNSUPPORTED" if is_referrers else "NAME_UNKNOWN"
         resource = Resource(
             query.repository, query.path, str(query), query.credentials, quota="lists"
         )
         try:
             async with self.client.read("GET", resource, {}) as reply:
                 if reply.status != 200:
-                    await self.client.raise_for_status(reply, resource, "NAME_UNKNOWN")
+                    await self.client.raise_for_status(reply, resource, not_found)
                 page = await Page.read(reply, resource.subject)
+            following = URL(page.next, encoded=True)
+            if following.raw_path == reply.request.url.raw_path:  # also behind a redirect
+                url = self.client.endpoints.of(query.registry).url(path, following.raw_query_string)
+                page = replace(page, next=str(url))
         except Denied as error:
-            found = _LIST_PATH.fullmatch(query.path)
-            if error.status != 404 or found is None or not found["referrers"]:
+            if error.status != 404 or not is_referrers:
                 raise
             status, _, body = oci_error(error)
             page = Page(body, status=status)
