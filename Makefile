@@ -15,7 +15,7 @@ STAMP := $(VENV)/stamp
 SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or install sudo)) --preserve-env=PATH
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
-BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard rollouts preheat control wave fast models
+BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard rollouts preheat control wave fast models datasets
 FUZZ_S ?= 10
 WORKERS ?= $(shell echo $$((2 * $$(nproc))))
 SIDE_BY_SIDE := --numprocesses=$(WORKERS) --dist=load
@@ -45,11 +45,19 @@ test-slow: $(STAMP) test-tools ## the tests that are too long for make test
 	@command -v promtool >/dev/null || .ci/apt-install prometheus || echo "without promtool, its test is skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
 	$(BIN)/python -m tests.support.model_clients
+	$(BIN)/python -m tests.differential install
 	$(PYTEST) -m slow
 	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
 	$(BIN)/python -m tests.public_hub
 	@# Builds need the package index, which tests cannot reach.
 	$(MAKE) package package-twice
+
+.PHONY: test-clients
+test-clients: $(STAMP) test-tools ## real clients directly and through nodes, against odd origins (part of test-slow)
+	$(BIN)/python -m tests.support.model_clients
+	$(BIN)/python -m tests.differential install
+	$(PYTEST) tests/differential $(if $(ONLY),-k '$(ONLY)')
+	$(BIN)/python -m tests.differential table
 
 .PHONY: nemesis
 nemesis: $(STAMP) test-tools ## pulls under ten seeded schedules of faults (root; 40 minutes)
@@ -125,7 +133,7 @@ LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --pyth
 
 .PHONY: lock
 lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--upgrade)
-	for tools in .ci .ci/site packaging tests/chart tests/fuzz tests/integration/models; do \
+	for tools in .ci .ci/site packaging tests/chart tests/differential tests/fuzz tests/integration/models; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --extra postgresql --extra dev --constraints requirements.lock \

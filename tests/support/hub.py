@@ -12,10 +12,11 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal
+from pathlib import PurePosixPath
+from typing import Any, Literal, TypeVar
 from urllib.parse import quote, unquote
 
 from aiohttp import web
@@ -24,6 +25,7 @@ from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.netns import Host
 
+H = TypeVar("H", bound="Hub")
 TOKEN = "hf_reader"
 Access = Literal["public", "gated", "private"]
 _LFS = (".safetensors", ".bin", ".gguf", ".parquet")
@@ -32,8 +34,10 @@ _CHUNK = 256 << 10
 _MAX_GET = 50_000_000_000
 _FILE = re.compile(r"(?:/api/resolve-cache)?/(?P<name>.+?)/resolve/(?P<rev>[^/]+)/(?P<path>.+)")
 _API = re.compile(
-    r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)(?:/(?P<what>[^/]+)(?:/(?P<rev>[^/]+))?)?"
+    r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)"
+    r"(?:/(?P<what>[^/]+)(?:/(?P<rev>[^/]+)(?:/(?P<path>.*))?)?)?"
 )
+_TRUE = ("true", "True", "1")
 _CHALLENGE = 'Bearer realm="Authentication required", charset="UTF-8"'
 
 
@@ -125,6 +129,13 @@ class Hub:
         self.answering.set()
         self.pause_at: int | None = None
         """Storage sends nothing from this offset on, for as long as it is set."""
+        self.page_size: int | None = None
+        """Entries of a tree's page. By default a large tree has two pages."""
+        self.latency_s = 0.0
+        """Each response waits so long."""
+        self.refusals: dict[str, int] = {}
+        """The status for a route of the API, such as ``tree``; 0 never answers."""
+        self._by_etag: dict[str, File] = {}
 
     @property
     def flags(self) -> tuple[str, str]:
@@ -146,6 +157,7 @@ class Hub:
         tree |= {path: File(path, content) for path, content in files.items()}
         commit = hashlib.sha1(repr([(f.path, f.etag) for f in tree.values()]).encode()).hexdigest()
         repository.commits[commit] = tree
+        self._by_etag |= {each.etag: each for each in tree.values()}
         repository.branches[branch] = commit
         return commit
 
@@ -155,6 +167,7 @@ class Hub:
         if not is_ping and not path.startswith(("/api/resolve-cache/", "/api/agent-harnesses")):
             self.requests.append(f"{request.method} {path}")
         await self.answering.wait()
+        await asyncio.sleep(self.latency_s)
         if self.status:
             return web.Response(status=self.status)
         if found := _FILE.fullmatch(path):
@@ -166,9 +179,8 @@ class Hub:
     async def serve_storage(self, request: web.Request) -> web.StreamResponse:
         if self.status or "Authorization" in request.headers or "signature" not in request.query:
             return web.Response(status=self.status or 400)
-        trees = (tree for each in self.repositories.values() for tree in each.commits.values())
-        files = (file for tree in trees for file in tree.values())
-        file = next(each for each in files if each.etag == request.match_info["etag"])
+        await asyncio.sleep(self.latency_s)
+        file = self._by_etag[request.match_info["etag"]]
         return await self._send(request, file, {"ETag": '"of-the-storage"'})
 
     def _open(self, request: web.Request, name: str, revision: str) -> tuple[Repository, str]:
@@ -189,6 +201,11 @@ class Hub:
 
     async def _api(self, request: web.Request, found: re.Match[str]) -> web.StreamResponse:
         name = found["name"] if found["kind"] == "models" else f"datasets/{found['name']}"
+        if (status := self.refusals.get(found["what"] or "revision")) is not None:
+            await asyncio.sleep(0 if status else 3600)
+            return web.Response(
+                status=status, headers={"Retry-After": "240"} if status == 429 else {}
+            )
         revision = unquote(found["rev"] or "main")
         repository, commit = self._open(request, name, revision)
         files = list(repository.commits[commit].values())
@@ -197,6 +214,7 @@ class Hub:
                 gated = "manual" if repository.access == "gated" else False
                 siblings = [{"rfilename": each.path} for each in files]
                 about = {"id": found["name"], "sha": commit, "gated": gated, "siblings": siblings}
+                about |= {"_id": "0" * 24, "tags": [], "lastModified": "2026-01-01T00:00:00.000Z"}
                 return web.json_response(about | {"private": repository.access == "private"})
             case "refs":
                 branches = [
@@ -205,7 +223,15 @@ class Hub:
                 ]
                 return web.json_response({"branches": branches, "tags": [], "converts": []})
             case "tree":
-                return self._tree(request, files, is_hidden=self._is_gated(request, repository))
+                entries = self._entries(request, repository, commit)
+                return self._tree(request, entries, unquote(found["path"] or "").strip("/"))
+            case "paths-info":
+                if request.content_type == "application/json":
+                    paths = (await request.json())["paths"]
+                else:
+                    paths = (await request.post()).getall("paths")
+                entries = self._entries(request, repository, commit)
+                return web.json_response([each for each in entries if each["path"] in paths])
             case "preupload":
                 named = (await request.json())["files"]
                 modes = [{**each, "uploadMode": "regular", "shouldIgnore": False} for each in named]
@@ -214,13 +240,32 @@ class Hub:
                 return await self._commit(request, name, revision)
         return web.Response(status=404)
 
-    def _tree(self, request: web.Request, files: list[File], *, is_hidden: bool) -> web.Response:
-        directories = {each.path.rpartition("/")[0] for each in files} - {""}
+    def _entries(
+        self, request: web.Request, repository: Repository, commit: str
+    ) -> list[dict[str, Any]]:
+        """All directories and files of a commit."""
+        files = repository.commits[commit]
+        parents = [PurePosixPath(each, "file") for each in {p.rpartition("/")[0] for p in files}]
+        directories = {str(each) for path in parents for each in path.parents} - {"."}
         entries = [
-            {"type": "directory", "oid": "0" * 40, "size": 0, "path": d} for d in directories
+            {"type": "directory", "oid": "0" * 40, "size": 0, "path": each}
+            for each in sorted(directories)
         ]
-        entries += [each.entry(is_hidden=is_hidden, has_xet=self.has_xet) for each in files]
-        size = max(_PAGE, len(entries) // 2 + 1)
+        is_hidden = self._is_gated(request, repository)
+        return entries + [
+            each.entry(is_hidden=is_hidden, has_xet=self.has_xet) for each in files.values()
+        ]
+
+    def _tree(
+        self, request: web.Request, entries: list[dict[str, Any]], directory: str
+    ) -> web.Response:
+        prefix = f"{directory}/" if directory else ""
+        entries = [each for each in entries if each["path"].startswith(prefix)]
+        if directory and not entries:
+            raise _error(web.HTTPNotFound, "EntryNotFound", "No such directory")
+        if request.query.get("recursive") not in _TRUE:
+            entries = [each for each in entries if "/" not in each["path"].removeprefix(prefix)]
+        size = self.page_size or max(_PAGE, len(entries) // 2 + 1)
         first = int(request.query.get("cursor", 0))
         more = f'<{request.url.update_query(cursor=first + size)}>; rel="next"'
         links = {"Link": more} if first + size < len(entries) else {}
@@ -249,9 +294,15 @@ class Hub:
             raise _error(web.HTTPNotFound, "EntryNotFound", "Entry not found", headers)
         if is_cache:
             return await self._send(request, file, headers | {"ETag": f'"{file.etag}"'})
-        headers["X-Linked-Etag"] = f'"{file.etag}"'
+        return await self._file(request, file, name, commit)
+
+    async def _file(
+        self, request: web.Request, file: File, name: str, commit: str
+    ) -> web.StreamResponse:
+        """The redirect to the file's bytes."""
+        headers = {"X-Repo-Commit": commit, "X-Linked-Etag": f'"{file.etag}"'}
         if not file.is_lfs:
-            target = f"{self.prefix}/api/resolve-cache/{name}/resolve/{commit}/{quote(path)}"
+            target = f"{self.prefix}/api/resolve-cache/{name}/resolve/{commit}/{quote(file.path)}"
             return web.Response(status=307, headers=headers | {"Location": target})
         headers["X-Linked-Size"] = str(len(file.content))
         headers["Location"] = f"{self.storage_url}/{file.etag}?signature=1"
@@ -269,6 +320,8 @@ class Hub:
         first, stop, _ = request.http_range.indices(size)
         if stop - first > _MAX_GET and request.method == "GET":
             return web.Response(status=400)
+        if "Range" in request.headers and first >= size:
+            return web.Response(status=416, headers={"Content-Range": f"bytes */{size}"})
         response = web.StreamResponse(headers=headers)
         if "Range" in request.headers:
             response.set_status(206)
@@ -304,17 +357,21 @@ def _error(
     return kind(headers=headers, text=json.dumps({"error": text}), content_type="application/json")
 
 
-@asynccontextmanager
-async def running_hub(*, on: Host | None = None, prefix: str = "") -> AsyncIterator[Hub]:
+def running_hub(*, on: Host | None = None, prefix: str = "") -> AbstractAsyncContextManager[Hub]:
     """An empty hub on loopback or ``on`` a host. ``prefix`` is the path of its URL."""
-    hub = Hub(prefix)
+    return serving_hub(Hub(prefix), on=on)
+
+
+@asynccontextmanager
+async def serving_hub(hub: H, *, on: Host | None = None) -> AsyncIterator[H]:
+    """Serve ``hub`` and its storage during the block."""
     namespace = on.namespace if on else None
     async with (
-        http.web_server(web.route("*", "/{path:.*}", hub.serve), namespace=namespace) as url,
+        http.web_server(web.route("*", "/{path:(?s:.*)}", hub.serve), namespace=namespace) as url,
         http.web_server(web.get("/{etag}", hub.serve_storage), namespace=namespace) as storage_url,
     ):
         address = on.address if on else "127.0.0.1"
-        hub.url = url.replace("127.0.0.1", address) + prefix
+        hub.url = url.replace("127.0.0.1", address) + hub.prefix
         hub.storage_url = storage_url.replace("127.0.0.1", address)
         try:
             yield hub

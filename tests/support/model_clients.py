@@ -22,7 +22,7 @@ from tests.support.process import run
 
 _OLD = ROOT / "build" / "models" / "venv"
 _CONDA = ROOT / "build" / "models" / "conda"
-_PACKAGES = ("ollama=*=cpu*", "llama.cpp=*=cpu*", "oras")
+_PACKAGES = ("ollama=0.24.0=cpu*", "llama.cpp=*=cpu*", "oras=1.2.3")
 PYTHONS = {"newest": Path(sys.executable), "0.36": _OLD / "bin" / "python"}
 _CALL = """
 import json, sys, huggingface_hub as hub

@@ -307,6 +307,13 @@ def test_cross_site_requests_are_refused(names: Names, has_pages: bool) -> None:
         assert refused(names, "POST", host=OWN, origin=origin, has_pages=has_pages)
 
 
+def test_node_js_is_no_browser_though_a_page_can_send_its_language() -> None:
+    fetch = {"host": "models.ml.svc", "accept_language": "*"}
+    assert refused(None, "GET", False, **fetch)
+    assert refused(None, "GET", False, **fetch, sec_fetch_mode="cors", sec_fetch_site="same-origin")
+    assert not refused(None, "GET", False, **fetch, sec_fetch_mode="cors")
+
+
 def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
     own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
     assert csrf_error("POST", own, names=())

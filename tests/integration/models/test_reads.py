@@ -1,0 +1,187 @@
+"""The node's own questions never cost a client its answer, and every read is shared."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from yarl import URL
+
+from eagle_node.registry.endpoints import next_link
+from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
+from tests.support import http
+from tests.support.hub import Hub, running_hub
+from tests.support.layers import random_bytes
+from tests.support.model_clients import HuggingFace, files_in
+from tests.support.node import EAGLE_NODE, Node, eagle_node
+from tests.support.process import run
+
+API = f"/hf/api/models/{MODEL}"
+BRIEF = ("--tag-ttl=0.2", "--authorization-ttl=0.2")
+
+
+async def begin_outage(hub: Hub) -> None:
+    """And wait until the answers of nodes with `BRIEF` have expired."""
+    hub.status = 503
+    await asyncio.sleep(0.3)
+
+
+async def pages(node: Node, path: str) -> list[bytes]:
+    found = []
+    url: str | None = node.proxy_url + path
+    while url is not None:
+        page = await http.get(URL(url, encoded=True))
+        assert page.status == 200
+        found.append(page.body)
+        url = next_link([page.headers.get("Link", "")])
+    return found
+
+
+@pytest.mark.parametrize(
+    ("route", "status"),
+    [("revision", 404), ("revision", 429), ("tree", 403), ("tree", 500), ("tree", 0)],
+)
+async def test_files_are_shared_whatever_the_api_answers(
+    tmp_path: Path, route: str, status: int
+) -> None:
+    """Status 0 is no answer at all. The 429 has a ``Retry-After``, which holds only for the API."""
+    async with mirrors(tmp_path, 3, *BRIEF) as here:
+        hub, (seeder, first, second) = here.hub, here.nodes
+        hub.refusals[route] = status
+        for node in (first, seeder):
+            for path, content in FILES.items():
+                assert (await ask(node, f"main/{path}")).body == content
+            assert (await ask(node, "main/absent", "HEAD")).headers[
+                "X-Error-Code"
+            ] == "EntryNotFound"
+        assert hub.sent == SIZE
+        await begin_outage(hub)
+        for path, content in FILES.items():
+            assert (await ask(second, f"main/{path}")).body == content
+        assert (await ask(second, "main/absent", "HEAD")).status == 404
+
+
+async def test_a_client_gets_the_refusal_of_its_own_request(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        here.hub.refusals |= {"tree": 400, "refs": 403}
+        for path, status in (("tree/main", 400), ("refs", 403), ("revision/main", 200)):
+            assert (await http.get(f"{here.nodes[1].proxy_url}{API}/{path}")).status == status
+
+
+async def test_any_name_that_git_allows_is_shared(tmp_path: Path) -> None:
+    names = ("soft\u00adhyphen", "line\nbreak.bin", "a\u2028b/c\u3000d", "x" * 200 + "/y" * 500)
+    files = {name: random_bytes(100, name) for name in names}
+    async with mirrors(tmp_path, 2) as here:
+        here.hub.commit(MODEL, files, branch="refs/pr/7")
+        for node in here.nodes:
+            for name, content in files.items():
+                url = URL(f"{node.proxy_url}/hf/{MODEL}/resolve/refs/pr/7") / name
+                assert (await http.get(url)).body == content
+        assert here.hub.sent == 100 * len(names)
+
+
+async def test_a_read_by_post_is_shared_and_only_a_successful_write_is_one(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 3, "--tag-ttl=3600") as here:
+        hub = here.hub
+        for node in here.nodes:
+            for call in ("preupload", "commit"):
+                await http.request("POST", f"{node.proxy_url}{API}/{call}/main", json={"files": []})
+            for path in ("README.md", WEIGHTS):
+                bodies: list[dict[str, Any]] = [
+                    {"json": {"paths": [path]}},
+                    {"data": {"paths": path}},
+                ]
+                for body in bodies:
+                    url = f"{node.proxy_url}{API}/paths-info/main"
+                    (entry,) = (await http.request("POST", url, **body)).json()
+                    assert (entry["path"], "xetHash" in entry) == (path, False)
+        assert sum("paths-info" in each for each in hub.requests) == 4
+
+
+async def test_reads_of_the_api_are_served_in_an_outage_to_those_who_may_read(
+    tmp_path: Path,
+) -> None:
+    async with mirrors(tmp_path, 3, *BRIEF) as here:
+        hub, (_, first, second) = here.hub, here.nodes
+        hub.commit("Team/private", {"a": b"a"}, access="private")
+        expanded = await pages(first, f"{API}/tree/main?expand=true&recursive=true")
+        assert len(expanded) == 2
+        url = f"{first.proxy_url}/hf/api/models/Team/private/paths-info/main"
+        post = partial(http.request, "POST", url, json={"paths": ["a"]})
+        entries = (await post(headers=READER)).json()
+        await begin_outage(hub)
+        assert await pages(second, f"{API}/tree/main?expand=true&recursive=true") == expanded
+        assert (await post(headers=READER)).json() == entries
+        assert (await post()).status == 502
+
+
+@pytest.mark.slow
+async def test_a_repository_of_100_000_files_is_listed_once_and_in_an_outage(
+    tmp_path: Path,
+) -> None:
+    """Its revision alone has more bytes than a manifest may have."""
+    names = [
+        f"images/{number // 1000}/a-picture-with-the-number-{number}" for number in range(100_000)
+    ]
+    async with mirrors(tmp_path, 3, "--tag-ttl=3600") as here:
+        hub, (seeder, first, second) = here.hub, here.nodes
+        commit = hub.commit(MODEL, dict.fromkeys(names, b"x"))
+        hub.page_size = 40_000
+
+        async def read(node: Node) -> list[bytes]:
+            listed = await pages(node, f"{API}/revision/main")
+            listed += await pages(node, f"{API}/tree/{commit}?recursive=true")
+            return [*listed, (await ask(node, f"{commit}/{names[-1]}")).body]
+
+        answers = await read(first)
+        assert (len(answers), answers[-1]) == (5, b"x")
+        requests = len(hub.requests)
+        assert await read(seeder) == answers
+        assert len(hub.requests) == requests
+        hub.status = 503
+        assert await read(second) == answers
+
+
+@pytest.mark.parametrize(
+    ("headers", "endpoint"),
+    [
+        ({"Host": "models.ml.svc"}, "http://models.ml.svc/hf"),
+        ({"Host": "a.test", "X-Forwarded-Proto": "https, http"}, "https://a.test/hf"),
+        ({"Forwarded": 'for=192.0.2.1;proto=https;host="a.test:8443"'}, "https://a.test:8443/hf"),
+        ({"X-Forwarded-Host": "[::1]", "X-Forwarded-Port": "81"}, "http://[::1]:81/hf"),
+        ({"Host": "a.test", "X-Forwarded-Prefix": "/mirror/"}, "http://a.test/mirror/hf"),
+    ],
+)
+async def test_links_lead_back_through_a_front_end(
+    tmp_path: Path, headers: dict[str, str], endpoint: str
+) -> None:
+    """The redirect to a file's commit is relative, so it needs nothing of the front end."""
+    async with mirrors(tmp_path, 1, "--models-listen=127.0.0.1:0") as here:
+        base = f"http://127.0.0.1:{here.nodes[0].port('models')}"
+        commit = here.hub.repositories[MODEL].branches["main"]
+        page = await http.get(f"{base}{API}/tree/main?expand=true", headers=headers)
+        assert page.headers["Link"].startswith(f"<{endpoint}/api/models/{MODEL}/tree/main?")
+        url = f"{base}/hf/{MODEL}/resolve/main/{WEIGHTS}"
+        head = await http.request("HEAD", url, headers=headers, allow_redirects=False)
+        pinned = f"{URL(endpoint).path}/{MODEL}/resolve/{commit}/{WEIGHTS}"
+        assert (head.status, head.headers["Location"]) == (307, pinned)
+
+
+async def test_two_hubs_have_repositories_of_the_same_name(tmp_path: Path) -> None:
+    async with running_hub() as first, running_hub(prefix="/own") as second:
+        first.commit(MODEL, {"config.json": b"first"})
+        second.commit(MODEL, {"config.json": b"second"})
+        async with eagle_node(
+            tmp_path / "node", *first.flags, f"--hub-url=team={second.url}"
+        ) as node:
+            for path, content in (("hf", b"first"), ("hf/~team", b"second")):
+                client = HuggingFace(tmp_path / path, f"{node.proxy_url}/{path}")
+                assert files_in(await client.snapshot(MODEL)) == {"config.json": content}
+            get = ["get", f"hf://~team/{MODEL}", f"--proxy={node.proxy_url}"]
+            await run([*EAGLE_NODE, *get, "-o", str(tmp_path / "got")])
+            assert files_in(tmp_path / "got") == {"config.json": b"second"}
+            unknown = await http.get(f"{node.proxy_url}/hf/~other/{MODEL}/resolve/main/config.json")
+            assert (unknown.status, "--hub-url other=URL" in unknown.text) == (404, True)
