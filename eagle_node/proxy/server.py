@@ -327,7 +327,8 @@ class Proxy:
         read = self._rules.route_at(registry, request.method, url, client.named_by)
         if read is not None and (response := self._check_image.handle(request, read)) is not None:
             return response
-        if read is not None and not self._registry_client.endpoints.serves(read.repository):
+        repository = None if read is None else read.repository
+        if repository is not None and not self._registry_client.endpoints.serves(repository):
             return await forward()
         match read:
             case BlobRef() as blob if request.method == hdrs.METH_HEAD:

@@ -189,13 +189,13 @@ async def test_a_cached_challenge_is_dropped_when_its_realm_fails(servers: Serve
     assert await read(client) == CONTENT
 
 
-async def test_the_challenge_of_a_redirect_target_is_not_answered(servers: Servers) -> None:
-    """Its token service would get the registry's password."""
+async def test_the_challenge_of_a_redirect_target_gets_no_password(servers: Servers) -> None:
+    """It is answered with an anonymous token, which does not help here."""
     service = await servers.serve(counting())
     _, client = await servers.connect(redirect((await servers.serve(Guarded(service.url))).url))
     with pytest.raises(Unavailable, match="answered 401"):
         await read(client, basic("user", "secret").authorization)
-    assert service.requests == []
+    assert set(service.authorizations) == {None}
 
 
 async def test_a_request_with_a_body_is_not_repeated_with_a_token(servers: Servers) -> None:
