@@ -12,6 +12,7 @@
 ``bencode``        the encoding of BitTorrent
 ``tasks``          background tasks, shared work, rate limits
 ``clock``          time and timeouts without this process's stalls; whether it is overloaded
+``ticks``          the moments at which periodic work runs
 ``budget``         the node's memory and threads, with a share for each host
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses

@@ -18,13 +18,14 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Protocol
 
+from eagle_node.common.ticks import IDLE_TICK_S, TICK_S, until_tick
+
 OVERLOADED = 0.03
 """The `stall_share` of timers that are 15 ms overdue, as under a cgroup's CPU limit."""
-_SAMPLE_S = 0.47
-"""At most so much of a stall counts. It is no multiple of a cgroup's period of 0.1 s, or each
-sample would find the quota just renewed."""
 _MEMORY_S = 5.0
 """The time constant of `stall_share`: one garbage collection does not make a node overloaded."""
+_IDLE_CPU_S = 0.02
+"""A process that has used less CPU time between two samples is idle, and takes half as many."""
 _STEPS = 4
 """A timeout has so many steps, and a stall ends at most one. Sockets are read between them."""
 _RECHECK_S = 0.25
@@ -140,6 +141,8 @@ class _LoopWatch:
         self._state = (math.inf, 0.0)
         """When the next sample is due, and all stalls so far. Threads read both at once."""
         self._share = 0.0
+        self._cpu_s = 0.0
+        """The process's CPU time at the last sample."""
 
     def now(self) -> float:
         self._watch()
@@ -164,10 +167,17 @@ class _LoopWatch:
                 self._schedule(self._loop, time.monotonic(), self._state[1])
 
     def _schedule(self, loop: asyncio.AbstractEventLoop, start: float, stalled_s: float) -> None:
-        # An overloaded process stalls often, so less of each stall may count.
-        pause_s = _SAMPLE_S / 2 if self._share >= OVERLOADED else _SAMPLE_S
+        pause_s = self._pause_s()
         self._state = (start + pause_s, stalled_s)
         loop.call_later(pause_s, self._sample, loop, self._state, pause_s)
+
+    def _pause_s(self) -> float:
+        """The time until the next sample. At most so much of a stall counts."""
+        cpu_before_s = self._cpu_s
+        self._cpu_s = time.process_time()
+        if self._share >= OVERLOADED:
+            return TICK_S / 2
+        return until_tick(IDLE_TICK_S if self._cpu_s - cpu_before_s < _IDLE_CPU_S else TICK_S)
 
     def _sample(
         self, loop: asyncio.AbstractEventLoop, state: tuple[float, float], pause_s: float
@@ -178,7 +188,7 @@ class _LoopWatch:
         sampled_at = time.monotonic()
         overdue_s = max(0.0, sampled_at - due)
         weight = 1 - math.exp(-(pause_s + overdue_s) / _MEMORY_S)
-        self._share += weight * (overdue_s / (_SAMPLE_S + overdue_s) - self._share)
+        self._share += weight * (overdue_s / (TICK_S + overdue_s) - self._share)
         self._schedule(loop, sampled_at, stalled_s + overdue_s)
 
 

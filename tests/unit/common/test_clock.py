@@ -47,10 +47,10 @@ async def test_a_reason_extends_a_timeout_up_to_its_maximum() -> None:
 async def test_tasks_and_threads_skip_a_stall_and_it_counts_as_overload() -> None:
     assert not clock.is_overloaded()
     stopwatch = clock.Stopwatch()
-    stall(1.5)
+    stall(2.0)
     with ThreadPoolExecutor() as threads:
         during_s = threads.submit(lambda: stopwatch.elapsed_s).result()
-    assert during_s < 0.5
+    assert during_s < 1.0
     began = time.monotonic()
     await asyncio.sleep(0.01)
     assert during_s <= stopwatch.elapsed_s <= during_s + time.monotonic() - began
@@ -62,8 +62,8 @@ def test_time_runs_on_after_the_event_loop_has_ended() -> None:
         return clock.Stopwatch()
 
     stopwatch = asyncio.run(start())
-    time.sleep(0.6)
-    assert stopwatch.elapsed_s >= 0.6
+    time.sleep(1.0)
+    assert stopwatch.elapsed_s >= 1.0
 
 
 async def test_a_timeout_follows_a_replaced_clock() -> None:
