@@ -223,6 +223,8 @@ class Cluster:
         self.on_change: list[Callable[[RoleHolders], None]] = []
         self.on_member: list[Callable[[Change], None]] = []
         self.on_state: list[Callable[[LeaseStatus], None]] = []
+        self.on_duplicate: list[Callable[[], None]] = []
+        """Called when `duplicates` has grown."""
         self._config = config
         self._node_id = node_id
         self._host = host
@@ -270,6 +272,7 @@ class Cluster:
                 metrics=self._metrics,
                 incarnation=next_incarnation(config.data_dir / "incarnation"),
             )
+            membership.on_duplicate = self.on_duplicate
             self._membership = membership
             await stack.enter_async_context(membership)
             stack.push_async_callback(membership.leave)
@@ -480,6 +483,7 @@ class Cluster:
             path=config.data_dir / "raft.sqlite",
             identity=self._identity,
             has_settings=self.has_settings,
+            on_lost=self._membership.check_process,
         )
 
     # Changes

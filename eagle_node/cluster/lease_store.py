@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from eagle_node.cluster.fitness import Impairment
 from eagle_node.cluster.raft.messages import MAX_TEXT, ClusterState, LeaseRecord
+from eagle_node.common import ticks
 from eagle_node.common.errors import Finding, UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet
@@ -30,6 +31,7 @@ ROLE_COUNTS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
 MAX_LEASES_PER_ROLE = 32
 VIP = "vip"
 VOTER = "voter"
+_PHASE_S = ticks.phase_of(time.clock_gettime(time.CLOCK_BOOTTIME))
 _SLOW = 1 / 3
 """A link below this fraction of the median rate is slow. Measured rates vary by half."""
 _FAST = 12_500_000
@@ -57,7 +59,7 @@ _HANDICAPS: Mapping[tuple[str, str], _Handicap] = {
 
 def uptime() -> float:
     """A monotonic clock that also runs during suspend, so that leases expire then."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(time.CLOCK_BOOTTIME) + _PHASE_S
 
 
 class Candidate(Struct, frozen=True):

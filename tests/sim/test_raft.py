@@ -52,6 +52,21 @@ def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(size: int,
     assert len(sim.leases()) == min(3, size - 1) + 2 + 1
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_lease_survives_a_stall_of_one_second_and_moves_within_three(seed: int) -> None:
+    sim = Simulation(seed, size=4, formed=3, timing=RaftTiming())
+    sim.run(8.0)
+    before = sim.leases()
+    for host in [each for each in sim.hosts if each not in sim.leaders()]:
+        sim.stall(host, 1.0)
+        for _ in range(40):
+            sim.run(sim.rng.uniform(0.0, 0.1))
+            assert sim.leases() == before
+    sim.kill(next(host for host, _ in before if host not in sim.leaders()))
+    sim.run(3.0)
+    assert len(sim.leases()) == len(before)
+
+
 def test_a_leader_that_is_cut_off_renews_no_lease_and_completes_no_write() -> None:
     sim = Simulation(1, size=3, formed=3)
     sim.run(8.0)
@@ -175,7 +190,7 @@ def test_idle_nodes_write_nothing_and_sleep_until_their_next_heartbeat() -> None
     *others, leader = sorted(host.ticks for host in sim.hosts)
     assert others[0] == 0
     assert others[-1] <= 17
-    assert leader <= 42
+    assert leader <= 30
 
 
 def test_leases_are_renewed_and_moved_on_time_in_a_large_cluster() -> None:

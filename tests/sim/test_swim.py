@@ -53,6 +53,18 @@ def test_a_death_is_known_to_all_twenty_in_time(seed: int, refusals: bool, secon
     assert net.run(seconds, until=net.converged)
 
 
+@pytest.mark.parametrize("size", [2, 4, 7, 20])
+def test_in_an_idle_cluster_any_silent_member_is_suspected_within_two_turns(size: int) -> None:
+    """With random targets, one in eight would get no probe in that time."""
+    timing = SwimTiming()
+    for victim in range(size):
+        net = cluster(size, checked=False)
+        net.run(3 + victim / 3)
+        net.pause(net.hosts[victim], 60.0)
+        net.run(2 * timing.idle_probe_interval_s + timing.partner_wait_s + timing.probe_timeout_s)
+        assert any(host.swim.others.suspicions for host in net.hosts)
+
+
 def test_a_member_that_was_declared_dead_rejoins_at_once_after_a_restart() -> None:
     net = cluster(5)
     net.faults.refusals = True

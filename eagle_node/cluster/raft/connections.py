@@ -231,16 +231,20 @@ class RaftConnections:
             connection.transport.abort()
         await asyncio.sleep(0)  # the transports close their sockets in the next iteration
 
-    def send(self, node: NodeId, address: Address | None, message: Message) -> None:
+    def send(self, node: NodeId, address: Address | None, *messages: Message) -> None:
         """Send over a connection with ``node``, or one that is made to ``address``.
 
         A connection from another host than that of ``address`` is used only while there is none
         to the address itself. A message that is too long is dropped.
         """
-        try:
-            data = frame(message)
-        except Malformed as error:
-            self.warn_once(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
+        data = b""
+        for message in messages:
+            try:
+                data += frame(message)
+            except Malformed as error:
+                kind = f"long {type(message).__name__}"
+                self.warn_once(f"not sent to node {node}: {error}", kind)
+        if not data:
             return
         connections = self._connections.get(node, [])
         known = [each for each in connections if each.is_at(address) and not each.is_outdated]

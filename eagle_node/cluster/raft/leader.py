@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from random import Random
 
+from msgspec import Struct
+
 from eagle_node.cluster.raft.events import Outbox
 from eagle_node.cluster.raft.messages import (
     ChangeVoters,
@@ -25,10 +27,21 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.cluster.raft.planner import Planner
 from eagle_node.cluster.raft.raft import Raft
 from eagle_node.cluster.raft.timing import RaftTiming
+from eagle_node.common.ticks import tick_within
 from eagle_node.common.values import NodeId
 
 _MAX_PROBES = 64
 """Per round, because each probe may need a new connection."""
+
+
+class _Unanswered(Struct, frozen=True):
+    """A heartbeat, and the broadcast that must confirm this leader."""
+
+    heartbeat: Heartbeat
+    arrived_at: float
+    round: int
+    round_age_s: float
+    """How long before the arrival that broadcast was sent."""
 
 
 class Leader:
@@ -65,15 +78,19 @@ class Leader:
         )
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
-        self._heartbeats: deque[tuple[int, Heartbeat]] = deque()
-        """Unanswered heartbeats, each with the broadcast that must confirm this leader."""
+        self._heartbeats: deque[_Unanswered] = deque()
 
     def receive(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
         """A request goes through the log. A heartbeat waits until a quorum confirms this leader."""
         if isinstance(message, Heartbeat):
+            max_age_s = 0.0  # a node of another cluster moves only to a quorum of this moment
             if self._is_of_this_cluster(message):
+                if self._planner.is_news(message):
+                    self.plan_soon(now)
                 self._planner.record(message, self._raft.state, now)
-            self._heartbeats.append((self.leadership.read_round(), message))
+                max_age_s = self._timing.fresh_round_s
+            number, age_s = self.leadership.read_round(now, max_age_s)
+            self._heartbeats.append(_Unanswered(message, now, number, age_s))
         elif (index := self._raft.propose(SetSetting(message.key, message.value), now)) is None:
             self._outbox.send(sender, Response(message.number, "refused"))
         else:
@@ -83,18 +100,23 @@ class Leader:
         """Answer the writes that are applied and the heartbeats that are confirmed."""
         if applied:  # first, so that a node has its write when it gets the response
             self.publish(self._planner.followers)
+            self.plan_soon(now)
         for entry, state in applied:
             self._planner.finished(entry.command)
             if entry.index in self._writes:
                 sender, request = self._writes.pop(entry.index)
                 is_set = state.settings.get(request.key, "") == request.value
                 self._outbox.send(sender, Response(request.number, "done" if is_set else "full"))
-        if not self._heartbeats or self._heartbeats[0][0] > self.leadership.round:
+        if not self._heartbeats or self._heartbeats[0].round > self.leadership.round:
             return
         confirmed = self.leadership.confirmed_round()
-        while self._heartbeats and self._heartbeats[0][0] <= confirmed:
-            _, heartbeat = self._heartbeats.popleft()
-            self._outbox.send(heartbeat.me.node, self._renew(heartbeat, now))
+        while self._heartbeats and self._heartbeats[0].round <= confirmed:
+            waiting = self._heartbeats.popleft()
+            self._outbox.send(waiting.heartbeat.me.node, self._renew(waiting))
+
+    def plan_soon(self, now: float) -> None:
+        """Have `reconcile` run at the next tick, also in an idle cluster."""
+        self.plan_at = min(self.plan_at, tick_within(now, self._timing.heartbeat_s))
 
     def reconcile(self, now: float) -> None:
         """Plan leases and voters, and probe the members that do not follow."""
@@ -112,11 +134,13 @@ class Leader:
                 raft.transfer(step, now)
             elif step != raft.log.configuration:
                 raft.propose(ChangeVoters(step), now)
-        if now >= self._probe_at:
+        active = planner.active(members, now)
+        missing = [node for node in self._outbox.others() if node not in active]
+        if missing or not planner.is_settled:
+            self.plan_soon(now)
+        if missing and now >= self._probe_at:
             self._probe_at = now + self._timing.probe_s
             probe = LeaderProbe(raft.cluster_id, self._me)
-            active = planner.active(members, now)
-            missing = [node for node in self._outbox.others() if node not in active]
             for node in self._rng.sample(missing, min(len(missing), _MAX_PROBES)):
                 self._outbox.send(node, probe)
 
@@ -141,15 +165,20 @@ class Leader:
             raft.cluster_id, self._me, raft.term, raft.commit, raft.log.configuration, raft.state
         )
 
-    def _renew(self, heartbeat: Heartbeat, now: float) -> HeartbeatReply:
+    def _renew(self, waiting: _Unanswered) -> HeartbeatReply:
         """The node's leases, and the view if it has an older one."""
+        heartbeat = waiting.heartbeat
         sender = heartbeat.me.node
         follows = self._is_of_this_cluster(heartbeat)
         holds = follows and not heartbeat.leaving
+        state = self._raft.state
+        epochs = self._planner.renew_leases(state, sender, waiting.arrived_at) if holds else {}
+        # This clock may be slow, and the holder deducts the drift from the rest only.
+        age_s = waiting.round_age_s / (1 - self._timing.drift) ** 2
         return HeartbeatReply(
             session=heartbeat.session,
             sequence=heartbeat.sequence,
-            epochs=self._planner.renew_leases(self._raft.state, sender, now) if holds else {},
-            lease_s=self._timing.lease_s,
+            epochs=epochs,
+            lease_s=self._timing.lease_s - age_s,
             view=None if follows and heartbeat.version == self._raft.commit else self._view(),
         )

@@ -17,6 +17,7 @@ from eagle_node.cluster.raft.messages import (
     Voter,
 )
 from eagle_node.cluster.raft.timing import RaftTiming
+from eagle_node.common.ticks import tick_within
 from eagle_node.common.values import NodeId
 
 _SEARCH_INTERVAL_S = 0.2
@@ -118,7 +119,10 @@ class LeaderClient:
             self._reply_due = math.inf
 
     def update_view(self, view: ClusterView, now: float) -> None:
-        """Store a view if it is newer. A new grant for this node makes a heartbeat due."""
+        """Store a view if it is newer. A new grant for this node makes a heartbeat due.
+
+        So does a new term: a leader answers no heartbeat before it has sent its first view.
+        """
         self.following = view.cluster_id
         before = self.view
         if before is not None and (view.term, view.version) <= (before.term, before.version):
@@ -127,7 +131,8 @@ class LeaderClient:
         self.set_leader(view.leader, now)
         known_epoch = before.state.epoch if before else 0
         me = self._outbox.node_id
-        if any(each.holder == me and each.epoch > known_epoch for each in view.state.leases):
+        is_granted = any(e.holder == me and e.epoch > known_epoch for e in view.state.leases)
+        if is_granted or (before is not None and view.term > before.term):
             self._heartbeat_at = now
 
     def disconnected(self, node: NodeId, now: float) -> None:
@@ -138,11 +143,15 @@ class LeaderClient:
 
     # Heartbeats
 
-    def send_heartbeat_if_due(self, me: Voter, now: float) -> None:
-        """It goes to the leader, or else to a random member."""
+    def send_heartbeat_if_due(self, me: Voter, now: float, wakes_at: float | None) -> None:
+        """It goes to the leader, or else to a random member.
+
+        A node with a log sends it early if it would be due before ``wakes_at``, when the next
+        broadcast wakes the node. The others pass None, and send at ticks.
+        """
         if now >= self._reply_due + self._grace_s:
             self.set_leader(None, now)
-        if now < self._heartbeat_at:
+        if (wakes_at or now) < self._heartbeat_at:
             return
         self._reply_due = min(self._reply_due, now + self._timing.reply_timeout_s)
         if self.leader is not None:
@@ -152,7 +161,7 @@ class LeaderClient:
             interval_s = _SEARCH_INTERVAL_S * self._rng.uniform(0.7, 1.3)
             if others := self._outbox.others():
                 self.send_heartbeat(self._rng.choice(others), me, now)
-        self._heartbeat_at = now + interval_s
+        self._heartbeat_at = tick_within(now, interval_s) if wakes_at is None else now + interval_s
 
     def send_heartbeat(self, target: NodeId, me: Voter, now: float) -> None:
         """A heartbeat also tests whether another cluster's leader has a quorum."""
@@ -179,7 +188,7 @@ class LeaderClient:
         """Whether ``reply`` answers a recent heartbeat of this process."""
         return reply.session == self._session and reply.sequence in self._sent_at
 
-    def handle_reply(self, reply: HeartbeatReply) -> None:
+    def handle_reply(self, reply: HeartbeatReply, now: float) -> None:
         """Extend the leases that the leader has confirmed."""
         if not self.awaits(reply):
             return
@@ -190,7 +199,9 @@ class LeaderClient:
             if known is None or (epoch, until) > (known.epoch, known.until):
                 self._held[lease] = HeldLease(epoch, until)
         if reply.epochs:
-            self._heartbeat_at = min(self._heartbeat_at, sent_at + self._timing.renew_s)
+            latest = max(self._sent_at.values(), default=sent_at)
+            delay_s = min(now - sent_at, self._timing.heartbeat_s)
+            self._heartbeat_at = min(self._heartbeat_at, latest + self._timing.renew_s - delay_s)
         self.last_answer_at = max(self.last_answer_at, sent_at)
         self._reply_due = math.inf
 

@@ -25,6 +25,7 @@ from eagle_node.cluster.raft.messages import (
     SetSetting,
     Snapshot,
 )
+from eagle_node.common.ticks import TICK_S, tick_within
 
 N = TypeVar("N", int, float)
 _MAX_ENTRIES = 64
@@ -110,6 +111,7 @@ class FollowerProgress(Struct):
     match: int = 0
     round: int = 0
     """The last broadcast that it answered."""
+    accepts_idle: bool = False
 
 
 class Leadership:
@@ -128,6 +130,10 @@ class Leadership:
         self.heartbeat_at = now
         self.round = 0
         """Number of the last broadcast."""
+        self.round_at = now
+        """When that broadcast was sent."""
+        self.is_idle = False
+        """Whether that broadcast has announced a longer pause."""
         self.progress: dict[MemberId, FollowerProgress] = {}
         """Of each other member of the configuration."""
         self.successor: MemberId | None = None
@@ -137,6 +143,7 @@ class Leadership:
         """Add an entry to the log; returns its index."""
         index = self.log.last_index + 1
         self.log.write((Entry(index, self._term, command),))
+        self._end_idle_pause(now)
         others = self._others()
         for member in self.progress.keys() - others:
             del self.progress[member]
@@ -151,12 +158,15 @@ class Leadership:
         if previous_term is None:
             return InstallSnapshot(self._term, self.log.snapshot, self.round)
         entries = self.log.after(previous)[:_MAX_ENTRIES]
-        return Append(self._term, previous, previous_term, entries, commit, self.round)
+        return Append(
+            self._term, previous, previous_term, entries, commit, self.round, self.is_idle
+        )
 
     def handle_reply(self, sender: MemberId, reply: AppendReply, now: float) -> bool:
         """Record a reply of this term; returns whether to send more entries now."""
         progress = self.progress[sender]
         progress.heard_at = now
+        progress.accepts_idle = reply.accepts_idle
         progress.round = max(progress.round, min(reply.round, self.round))
         if reply.success:
             progress.match = max(progress.match, min(reply.index, self.log.last_index))
@@ -178,13 +188,28 @@ class Leadership:
         index = self._of_majority(self.log.last_index, lambda each: each.match)
         return index if self.log.term_at(index) == self._term else 0
 
-    def read_round(self) -> int:
-        """The broadcast that confirms a read which starts now (thesis, 6.4).
+    def begin_round(self, now: float) -> None:
+        """Call it before a broadcast. That is idle if all have the log and the last broadcast."""
+        self.is_idle = all(
+            each.accepts_idle and each.round == self.round and each.match == self.log.last_index
+            for each in self.progress.values()
+        )
+        self.round += 1
+        self.round_at = now
 
-        When `confirmed_round` reaches it, there was no other leader at this call. All reads share
-        the next heartbeat. A single voter needs none.
+    def read_round(self, now: float, max_age_s: float) -> tuple[int, float]:
+        """The broadcast that confirms a read which starts now (thesis, 6.4), and an age in seconds.
+
+        When `confirmed_round` reaches it, there was no other leader so long before this call. Reads
+        share the last broadcast if it is younger than ``max_age_s``. Else they share the next one,
+        which then comes at the next tick. A single voter needs none.
         """
-        return self.round + bool(self.progress)
+        if not self.progress:
+            return self.round, 0.0
+        if now - self.round_at < max_age_s:
+            return self.round, now - self.round_at
+        self._end_idle_pause(now)
+        return self.round + 1, 0.0
 
     def confirmed_round(self) -> int:
         """The last broadcast that a majority has answered."""
@@ -200,6 +225,9 @@ class Leadership:
         for progress in self.progress.values():
             assert progress.match < progress.next
             assert progress.round <= self.round
+
+    def _end_idle_pause(self, now: float) -> None:
+        self.heartbeat_at = min(self.heartbeat_at, tick_within(now, TICK_S))
 
     def _others(self) -> set[MemberId]:
         configuration = self.log.configuration

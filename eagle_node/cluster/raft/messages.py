@@ -225,6 +225,8 @@ class Append(Tagged, frozen=True):
     commit: Count
     round: Count
     """Number of the leader's last broadcast; its echo proves leadership since then."""
+    is_idle: bool = False
+    """Whether the next broadcast may come after ``idle_broadcast_s``, not ``heartbeat_s``."""
 
 
 class AppendReply(Tagged, frozen=True):
@@ -238,6 +240,8 @@ class AppendReply(Tagged, frozen=True):
     conflicting term, or the index after the log (5.3)."""
     conflict_term: Count = 0
     """0 if the log is too short."""
+    accepts_idle: bool = False
+    """Whether the sender understands `Append.is_idle`. Release 0.2.0 does not."""
 
 
 class InstallSnapshot(Tagged, frozen=True):
@@ -300,7 +304,8 @@ class Heartbeat(Tagged, frozen=True):
 class HeartbeatReply(Tagged, frozen=True):
     """The node's leases. They count from the time when it sent the heartbeat.
 
-    The leader replies after a quorum has confirmed its leadership since the heartbeat arrived.
+    The leader replies after a quorum has confirmed its leadership since the heartbeat arrived, or
+    since shortly before. Then ``lease_s`` is so much shorter.
     """
 
     session: Count

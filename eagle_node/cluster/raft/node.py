@@ -151,6 +151,8 @@ class RaftNode:
                 self._receive(sender, message, now)
             case MembersChanged(members):
                 outbox.members = {each.node_id: each for each in members}
+                if self._leading is not None:
+                    self._leading.plan_soon(now)
             case PeerLost(node):
                 client.disconnected(node, now)
                 if raft is not None and raft.leader is not None and node_of(raft.leader) == node:
@@ -162,7 +164,8 @@ class RaftNode:
                 if raft is not None:
                     raft.transfer(raft.log.configuration.voting, now)
         self._learn_leader_from_raft(now)
-        client.send_heartbeat_if_due(self.me, now)
+        wakes_at = None if self.raft is None else self.raft.next_wake_up(now)
+        client.send_heartbeat_if_due(self.me, now, wakes_at)
         self._advance(now)
         while outbox.local:
             self._receive(outbox.node_id, outbox.local.popleft(), now)
@@ -259,7 +262,7 @@ class RaftNode:
                 client.handle_response(message)
             case HeartbeatReply():
                 if message.view is None or self._accept_view(message.view, now):
-                    client.handle_reply(message)
+                    client.handle_reply(message, now)
                 elif client.awaits(message) and self._would_move(message.view.cluster_id, now):
                     self._move(message.view, now)
             case ClusterView():

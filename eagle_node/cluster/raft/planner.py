@@ -132,11 +132,11 @@ class Planner:
 
     # Leases
 
-    def renew_leases(self, state: ClusterState, node: NodeId, now: float) -> dict[str, int]:
-        """Renew the leases of a node and return their epochs."""
+    def renew_leases(self, state: ClusterState, node: NodeId, since: float) -> dict[str, int]:
+        """Renew the leases of a node whose heartbeat arrived at ``since``; returns their epochs."""
         blocked = self._pending | self._moving
         held = {e.name: e.epoch for e in state.leases if e.holder == node and e.name not in blocked}
-        self._expires_at |= dict.fromkeys(held, now + self._timing.lease_s)
+        self._expires_at |= dict.fromkeys(held, since + self._timing.lease_s)
         return held
 
     def lease_commands(self, state: ClusterState, members: Members, now: float) -> list[Command]:
@@ -170,6 +170,18 @@ class Planner:
                 self._granted_at[lease] = now
                 commands.append(GrantLease(lease, holder, record.epoch))
         return commands
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the last plan has found all leases where they belong."""
+        return self._settled is not None
+
+    def is_news(self, heartbeat: Heartbeat) -> bool:
+        """Whether a heartbeat that is not yet recorded may change the plan."""
+        known = self.followers.get(heartbeat.me.node)
+        if known is None or known.is_silent or heartbeat.leaving:
+            return True
+        return known.heartbeat.session != heartbeat.session
 
     def finished(self, command: Command) -> None:
         """Record that a command was applied or rejected. Its lease may be planned again."""

@@ -35,6 +35,7 @@ from eagle_node.cluster.raft.messages import (
     VoteReply,
 )
 from eagle_node.cluster.raft.timing import RaftTiming
+from eagle_node.common.ticks import tick_within
 
 _STALLED_TICKS = 4
 """A gap of this many ticks means that this process stalled, not that others are silent."""
@@ -85,12 +86,15 @@ class Raft:
         self.leadership: Leadership | None = None
         self.contact_at = now
         """The last contact with a leader. After a restart it is unknown, so it is the start."""
+        self._broadcast_at = (now, now)
+        """When this member last sent or got a broadcast, and the latest time of the next one."""
         self._stored = stored
         self._timing = timing
         self._rng = rng
         self._no_votes_until = now
         """Until then this member grants no vote, because it has heard from a leader."""
         self._ran_at = now
+        """The time of the last event. An idle broadcast adds the extra pause that it announces."""
         self._grace_s = 0.0
         self._reset_election_timer(now)
         if self.log.configuration.voting == {self.me}:
@@ -175,7 +179,23 @@ class Raft:
             self._election_at = max(self._election_at, grace_until)
             if self.leadership is not None:
                 self.leadership.quorum_timer_start = grace_until - self._timing.election_max_s
-        self._ran_at = now
+        self._ran_at = max(self._ran_at, now)
+
+    def next_wake_up(self, now: float) -> float:
+        """The latest time of the next broadcast, if one has caused this event; else ``now``."""
+        last_at, next_at = self._broadcast_at
+        return next_at if last_at == now else now
+
+    def _note_broadcast(self, now: float, *, is_idle: bool) -> None:
+        """After an idle broadcast, all timeouts start so much later as its pause is longer."""
+        timing = self._timing
+        extra_s = timing.idle_broadcast_s - timing.heartbeat_s if is_idle else 0.0
+        self._broadcast_at = now, now + timing.heartbeat_s + extra_s
+        self._ran_at = now + extra_s
+        if self.leadership is None:
+            latest_s = timing.election_max_s + extra_s / 2  # so that no lease expires meanwhile
+            self._election_at = now + self._rng.uniform(timing.election_min_s + extra_s, latest_s)
+            self._no_votes_until = now + extra_s + timing.election_min_s
 
     def tick(self, now: float) -> None:
         """Start an election, resign or send heartbeats, if it is time."""
@@ -224,7 +244,8 @@ class Raft:
                 if message.term == self.term and self.is_voter(self.me):
                     self._campaign(now, pre=False, transfer=True)
             case _:
-                self._messages.append((sender, self._follow(sender, message, now)))
+                reply = self._follow(sender, message, now)
+                self._messages.append((sender, replace(reply, accepts_idle=True)))
 
     def _is_valid(self, message: RaftMessage) -> bool:
         """Whether a correct member can have sent the message.
@@ -327,7 +348,7 @@ class Raft:
             return AppendReply(self.term, message.round, success=False, index=0)
         self._become_follower(message.term, sender, now)
         self.contact_at = now
-        self._no_votes_until = now + self._timing.election_min_s
+        self._note_broadcast(now, is_idle=isinstance(message, Append) and message.is_idle)
         if isinstance(message, Append):
             return self._append_entries(message)
         snapshot = message.snapshot
@@ -413,8 +434,11 @@ class Raft:
             self._messages.append((target, TimeoutNow(self.term)))
 
     def _broadcast(self, leadership: Leadership, now: float) -> None:
-        leadership.round += 1
-        leadership.heartbeat_at = now + self._timing.heartbeat_s
+        timing = self._timing
+        leadership.begin_round(now)
+        pause_s = timing.idle_broadcast_s if leadership.is_idle else timing.heartbeat_s
+        leadership.heartbeat_at = tick_within(now, pause_s)
+        self._note_broadcast(now, is_idle=leadership.is_idle)
         self._replicate(leadership, leadership.progress)
 
     def _replicate(self, leadership: Leadership, members: Iterable[MemberId]) -> None:

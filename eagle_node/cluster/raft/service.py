@@ -20,12 +20,13 @@ from eagle_node.cluster.raft.events import (
     Event,
     LogMessage,
     MembersChanged,
+    PeerLost,
     SendMessage,
     StopRequested,
     Ticked,
 )
 from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES
-from eagle_node.cluster.raft.messages import PersistentState, Request, Response, new_member
+from eagle_node.cluster.raft.messages import Message, PersistentState, Request, Response, new_member
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -58,7 +59,8 @@ _STOP_TIMEOUT_S = 1.0
 class RaftLeases(LeaseStore):
     """Leases and settings in the built-in raft. Others reach ``listener`` at ``address``.
 
-    Without ``has_settings``, settings in the log are neither shown nor followed.
+    Without ``has_settings``, settings in the log are neither shown nor followed. ``on_lost`` is
+    called with a node whose last connection has closed.
     """
 
     def __init__(
@@ -72,15 +74,17 @@ class RaftLeases(LeaseStore):
         path: Path,
         identity: NodeIdentity | None = None,
         has_settings: bool = True,
+        on_lost: Callable[[NodeId], None] = lambda _: None,
     ) -> None:
         super().__init__(node_id, members)
         self._has_settings = has_settings
+        self._on_lost = on_lost
         self._address = address
         self._rng = random.SystemRandom()
         self._grace = Grace()
         self._storage = RaftStorage(path, node_id)
         self._connections = RaftConnections(
-            node_id, cluster, listener, address.host, identity, self._put
+            node_id, cluster, listener, address.host, identity, self._on_connection_event
         )
         self._node: RaftNode | None = None
         """None after a failure, until it is restored from disk."""
@@ -159,6 +163,11 @@ class RaftLeases(LeaseStore):
 
     # Events
 
+    def _on_connection_event(self, event: Event) -> None:
+        if isinstance(event, PeerLost):
+            self._on_lost(event.node)
+        self._put(event)
+
     def _pause(self) -> None:
         self._idle.clear()
         if self._timer is not None:
@@ -186,8 +195,7 @@ class RaftLeases(LeaseStore):
                     self._pause()
                     self._tasks.spawn(self._persist(effects), name="raft write", essential=True)
                     return
-                for effect in effects:
-                    self._perform(effect)
+                self._perform_all(effects)
             except Exception as error:  # noqa: BLE001 - `_recover` logs it
                 self._pause()
                 self._tasks.spawn(self._recover(error), name="raft recovery", essential=True)
@@ -222,6 +230,17 @@ class RaftLeases(LeaseStore):
             await self._recover(error)
         else:
             self._resume()
+
+    def _perform_all(self, effects: Sequence[Effect]) -> None:
+        """Perform effects that write nothing. Messages for the same node share one TCP segment."""
+        batches: dict[tuple[NodeId, Address | None], list[Message]] = {}
+        for effect in effects:
+            if isinstance(effect, SendMessage):
+                batches.setdefault((effect.target, effect.address), []).append(effect.message)
+            else:
+                self._perform(effect)
+        for (target, address), messages in batches.items():
+            self._connections.send(target, address, *messages)
 
     def _perform(self, effect: Effect) -> None:
         match effect:

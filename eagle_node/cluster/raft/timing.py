@@ -3,10 +3,11 @@
 A lease never has two valid holders:
 
 - A holder counts from when it *sent* a heartbeat. The leader replies after a quorum has answered a
-  later broadcast. So every later quorum has a voter that heard from this leader after the heartbeat
-  was sent.
+  broadcast. If that was sent before the heartbeat arrived, the lease is so much shorter. So every
+  later quorum has a voter that heard from this leader at most ``lease_s`` before the lease ends.
 - A new leader learns that last contact from the votes (`Leadership.contact_at`). It moves no lease
-  until ``lease_s`` after it. Within one term the leader counts from its last reply to the holder.
+  until ``lease_s`` after it. Within one term the leader counts from the arrival of the last
+  heartbeat that it has answered.
 - A stopping node ignores further replies, so its leases are free at once. Its last heartbeat may
   arrive late, when the node's next process holds the lease. So it counts only if no other process
   of the node has sent a heartbeat for ``lease_s``.
@@ -20,6 +21,8 @@ their messages state. It never extends the validity of a lease.
 from __future__ import annotations
 
 from msgspec import Struct
+
+from eagle_node.common.ticks import IDLE_TICK_S, TICK_S
 
 _MAX_FULL_RATE_MEMBERS = 50
 """Above this size the heartbeat interval grows. 50 heartbeats/s cost the leader 1 % of a core."""
@@ -36,8 +39,12 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
 
     tick_s: float = 0.2
     """Interval of `Ticked` while a node waits for a leader or for a response."""
-    heartbeat_s: float = 0.4
-    """Interval of the leader's `Append` messages. Lease renewals wait for the next one."""
+    heartbeat_s: float = TICK_S
+    """Interval of the leader's `Append` messages."""
+    idle_broadcast_s: float = IDLE_TICK_S
+    """The same while all voters are up to date. They extend their timeouts by the difference."""
+    fresh_round_s: float = 0.1
+    """A broadcast confirms the heartbeats that arrive within this time. Others wait."""
     election_min_s: float = 1.0
     """Minimum election timeout (Raft, section 5.2)."""
     election_max_s: float = 1.6
@@ -46,16 +53,16 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
     """Validity of a lease from its last renewal, by the leader's clock."""
     drift: float = 0.05
     """The tolerated clock drift, as a fraction of the elapsed time."""
-    renew_s: float = 0.6
-    """Heartbeat interval of nodes that hold a lease."""
+    renew_s: float = 1.0
+    """Longest heartbeat interval of nodes that hold a lease. A late reply shortens it."""
     idle_heartbeat_s: float = 1.0
-    """Heartbeat interval of the other nodes. It is longer in large clusters."""
+    """Longest heartbeat interval of the other nodes. It is longer in large clusters."""
     reply_timeout_s: float = 0.9
     """Timeout of a heartbeat. After it the node asks other members for the leader."""
     bootstrap_delay_s: float = 1.0
     """How long a new node looks for a cluster before it starts one."""
-    probe_s: float = 0.5
-    """Interval of the leader's `LeaderProbe` messages to members that do not follow it."""
+    probe_s: float = 0.4
+    """Least interval of the leader's `LeaderProbe` messages to members that do not follow it."""
     dead_voter_timeout_s: float = 20.0
     """A silent voter is removed after this time; sooner if it is dead and there is a spare node."""
     forget_s: float = 64.0

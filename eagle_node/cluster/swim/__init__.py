@@ -23,10 +23,12 @@ only the buckets that differ.
 A member that another node reports dead is first suspected and checked, so that it can refute. So
 the two sides of a partition merge without losing their own members.
 
+While all probes are answered, members probe in pairs, at half the rate: see `MemberList.partner`.
+
 An indirect probe also opens a TCP connection to the target. A refused connection proves that the
 process has ended, and the member is dead at once. Dead members and join addresses are dialled
 periodically, so that partitions heal. Members that left are not dialled.
 
-After a stall of its own process, a node extends all deadlines of other members. While it is late
-itself, or a suspect gossips that it is short of CPU, a suspicion lasts longer (``fitness``).
+After a stall of its own process, a node extends all deadlines of other members. While it is
+overloaded itself, or a suspect gossips that it is, a suspicion lasts longer (``fitness``).
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+from bisect import bisect, insort
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
@@ -73,6 +74,8 @@ class MemberList:
         """The members that are alive or suspect, in the order of probes."""
         self.suspicions: dict[RawId, Suspicion] = {}
         self._cursor = 0
+        self._ring: list[RawId] = []
+        """The ids of ``live``, sorted."""
         self._checksums = [0] * BUCKETS
         self._departed: dict[RawId, float] = {}
         """When each member died or left, oldest first."""
@@ -135,6 +138,19 @@ class MemberList:
         self._cursor = position + 1
         return self.by_id[order[position]]
 
+    def partner(self, own_id: RawId, turn: int) -> Member:
+        """The live member that is paired with ``own_id``, as in a round-robin tournament.
+
+        Members that use the same ``turn`` choose each other, but for one if their number is odd.
+        Random targets would leave a third of them without a probe (SWIM, section 3.1).
+        """
+        size = len(self._ring) + 1
+        own = bisect(self._ring, own_id)
+        other = (turn - own) % size
+        if other == own:
+            other = (own + size // 2) % size
+        return self.by_id[self._ring[other if other < own else other - 1]]
+
     def sample(self, count: int, *, but: RawId | None = None) -> list[Member]:
         """Up to ``count`` random live members, without ``but``."""
         picked = self._rng.sample(self.live, min(count + 1, len(self.live)))
@@ -165,7 +181,11 @@ class MemberList:
     def check(self) -> None:
         """Assert that the indexes agree with the members."""
         members = self.by_id.values()
-        assert sorted(self.live) == sorted(each.id for each in members if each.state.live)
+        assert (
+            self._ring
+            == sorted(self.live)
+            == sorted(each.id for each in members if each.state.live)
+        )
         assert self.suspicions.keys() == {m.id for m in members if m.state is MemberState.SUSPECT}
         assert self._never_alive <= self._departed.keys() == self.by_id.keys() - self.live
         assert list(self._departed.values()) == sorted(self._departed.values())
@@ -185,12 +205,14 @@ class MemberList:
             if was_live:
                 position = self.live.index(member.id)
                 del self.live[position]
+                self._ring.remove(member.id)
                 if position < self._cursor:
                     self._cursor -= 1
         elif not was_live:
             self._departed.pop(member.id, None)
             self._never_alive.discard(member.id)
             self.live.append(member.id)
+            insort(self._ring, member.id)
 
     def _make_room(self) -> bool:
         """Whether another member fits. A full list drops the member that departed first."""

@@ -38,6 +38,7 @@ from eagle_node.cluster.swim.messages import (
 from eagle_node.cluster.swim.timing import SwimTiming, Timers
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
+from eagle_node.common.ticks import tick_within
 from eagle_node.common.values import BoundedDict
 
 START_SHIFT = 32
@@ -143,6 +144,8 @@ class SwimNode:
         """Lifeguard's local health multiplier: signs that this process or its network is at fault.
         It lengthens the probe interval and the probe timeouts."""
         self._grace_s = 0.0
+        self._awaited: tuple[RawId, float] | None = None
+        """The partner whose ping comes before this node's next probe, and when."""
         self._failed_probes: BoundedDict[Address, tuple[int, float]] = BoundedDict(_MAX_SILENT)
         """Their number since the last ack, and the time of the latest."""
         self.join_addresses: frozenset[Address] = frozenset()
@@ -219,6 +222,7 @@ class SwimNode:
         match packet.message:
             case Ping(nonce, target) if target == self.own.id:
                 self._send(source, Ack(nonce), sender)
+                self._on_ping(sender)
             case Ack(nonce):
                 self._failed_probes.pop(source, None)  # also after a late one
                 self._on_ack(nonce, sender)
@@ -426,14 +430,55 @@ class SwimNode:
     # Probes (SWIM, section 3.1; Lifeguard, section 4.A)
 
     def _probe(self) -> None:
-        """Ping the next member of the round."""
+        """Ping this turn's partner, or the next member of the round if one may have failed."""
         timing = self._timing
         factor = self.health + 1
-        self._timers.set(_Periodic.PROBE, self._now + timing.probe_interval_s * factor)
+        is_idle = self._is_idle
+        self._awaited = None
+        if is_idle:
+            self._begin_turn(after=self._now)
+        else:
+            due = tick_within(self._now, timing.probe_interval_s * factor)
+            self._timers.set(_Periodic.PROBE, due)
         if self.own.state.live and self.others.live:
-            target = self.others.next_target()
+            if is_idle:
+                target = self.others.partner(self.own.id, self._turn(self._now))
+            else:
+                target = self.others.next_target()
             nonce = self._ping(target.address, target.id, timing.ack_timeout_s * factor)
             self._probes[nonce] = _Probe(target.id)
+
+    @property
+    def _is_idle(self) -> bool:
+        return not (self._probes or self._relays or self.others.suspicions or self.health)
+
+    def _turn(self, time: float) -> int:
+        return round(time / self._timing.idle_probe_interval_s)
+
+    def _begin_turn(self, *, after: float) -> None:
+        """Set the timer of the next idle probe.
+
+        Partners swap their order in each round, so replayed pings cannot hide a failure.
+        """
+        timing = self._timing
+        turn_at = tick_within(after, max(timing.probe_interval_s, timing.idle_probe_interval_s))
+        self._timers.set(_Periodic.PROBE, turn_at)
+        if self.others.live:
+            turn = self._turn(turn_at)
+            partner = self.others.partner(self.own.id, turn)
+            is_swapped = turn // (len(self.others.live) + 1) % 2 == 1
+            if (partner.id < self.own.id) != is_swapped:
+                self._awaited = partner.id, turn_at
+                self._timers.set(_Periodic.PROBE, turn_at + timing.partner_wait_s)
+
+    def _on_ping(self, sender: RawId) -> None:
+        """The partner's ping shows that it is alive, and so replaces this node's probe."""
+        if self._awaited is None or not self._is_idle:
+            return
+        partner, turn_at = self._awaited
+        if sender == partner and self._now >= turn_at - self._timing.partner_wait_s:
+            self._awaited = None
+            self._begin_turn(after=turn_at)
 
     def _relay(self, request: PingReq, requester: Address) -> None:
         """Ping a target on behalf of another member."""
@@ -572,7 +617,7 @@ class SwimNode:
         self._set_jittered(_Periodic.RECONNECT, delay_s)
 
     def _set_jittered(self, timer: _Periodic, delay_s: float) -> None:
-        self._timers.set(timer, self._now + delay_s * self._rng.uniform(0.8, 1.2))
+        self._timers.set(timer, tick_within(self._now, delay_s * self._rng.uniform(0.8, 1.2)))
 
     # Output
 

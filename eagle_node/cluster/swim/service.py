@@ -13,7 +13,6 @@ from contextlib import closing
 from functools import cache
 from itertools import islice
 from pathlib import Path
-from time import monotonic
 from typing import Self
 
 from msgspec import Struct
@@ -53,7 +52,7 @@ from eagle_node.cluster.swim.transport import (
     answer,
     dial,
 )
-from eagle_node.common import clock
+from eagle_node.common import clock, ticks
 from eagle_node.common.accepted import unproven
 from eagle_node.common.budget import Claim
 from eagle_node.common.dial import is_peer
@@ -182,8 +181,10 @@ class Membership:
         """The join addresses whose last dial failed."""
         self.duplicates: set[Address] = set()
         """Where other processes with this node's id have answered."""
+        self.on_duplicate: list[Callable[[], None]] = []
+        """Called when ``duplicates`` has grown."""
         self._swim = SwimNode(
-            own, timing=_TIMING, rng=random.Random(), instance=secrets.randbits(64), now=monotonic()
+            own, timing=_TIMING, rng=random.Random(), instance=secrets.randbits(64), now=ticks.now()
         )
         self._grace = Grace()
         self._cipher = PacketCipher(cluster, keys)
@@ -225,11 +226,11 @@ class Membership:
     @property
     def is_unreachable(self) -> bool:
         """Whether other members keep suspecting this node."""
-        return self._swim.is_unreachable(monotonic())
+        return self._swim.is_unreachable(ticks.now())
 
     def silent_addresses(self) -> set[Address]:
         """The members, live or dead, that have answered none of the latest probes."""
-        return self._swim.silent_addresses(monotonic())
+        return self._swim.silent_addresses(ticks.now())
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
@@ -256,13 +257,19 @@ class Membership:
         """
         for address in self.join_failures.keys() - addresses:
             del self.join_failures[address]
-        self._swim.set_join_addresses(frozenset(addresses), monotonic())
+        self._swim.set_join_addresses(frozenset(addresses), ticks.now())
         self._perform()
 
     def update(self, meta: NodeMetadata) -> None:
         """Gossip new metadata of this node."""
-        self._swim.set_metadata(meta, monotonic())
+        self._swim.set_metadata(meta, ticks.now())
         self._perform()
+
+    def check_process(self, node_id: NodeId) -> None:
+        """Find out now whether a member's process has ended, without waiting for a probe."""
+        member = self.member(node_id)
+        if member is not None and member.state.live and not self._is_closed:
+            self._perform([CheckProcess(member)])
 
     def use_keys(self, keys: KeyRing | None) -> None:
         """Encrypt with the first of ``keys`` from now on, and decrypt with any of them."""
@@ -270,7 +277,7 @@ class Membership:
 
     async def leave(self) -> None:
         """Leave the cluster; returns after the update has been gossiped."""
-        self._swim.leave(monotonic())
+        self._swim.leave(ticks.now())
         self._perform()
         if not self.is_alone:
             await asyncio.sleep(_LEAVE_ROUNDS * _TIMING.gossip_interval_s)
@@ -304,6 +311,8 @@ class Membership:
                         self.address,
                         address,
                     )
+                    for notify in self.on_duplicate:
+                        notify()
                 case change:
                     self._log_change(change, level)
                     for callback in tuple(self.on_change):
@@ -325,14 +334,14 @@ class Membership:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
-        self._timer = asyncio.get_running_loop().call_later(due - monotonic(), self._on_timer)
+        self._timer = asyncio.get_running_loop().call_later(due - ticks.now(), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         self._swim.set_grace(self._grace.seconds())
-        if monotonic() - self._timer_due > _LATE_S:
+        if ticks.now() - self._timer_due > _LATE_S:
             self._endpoint.drain()
-        self._perform(self._swim.tick(monotonic()))
+        self._perform(self._swim.tick(ticks.now()))
 
     def _on_datagram(self, data: bytes, source: Address) -> None:
         try:
@@ -343,7 +352,7 @@ class Membership:
             self._reject(RejectedPacket("malformed"), source)
         else:
             self._bytes("udp", "received").inc(len(data))
-            self._perform(self._swim.receive(self._filtered(packet), source, monotonic()))
+            self._perform(self._swim.receive(self._filtered(packet), source, ticks.now()))
 
     def _filtered(self, packet: Packet) -> Packet:
         """``packet`` without the updates and the ping-req whose addresses must not be dialled."""
@@ -385,7 +394,7 @@ class Membership:
             async with clock.timeout(_CHECK_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(member.address.host, member.address.port)
         except ConnectionRefusedError:
-            self._perform(self._swim.connection_refused(member, monotonic()))
+            self._perform(self._swim.connection_refused(member, ticks.now()))
         except OSError as error:
             log.debug("no answer from %s: %s", member.address, error)
         else:
@@ -424,7 +433,7 @@ class Membership:
         for start in range(0, max(1, len(members)), _MERGE_BATCH):
             some = members[start : start + _MERGE_BATCH]
             batch = replace(push_pull, members=tuple(m for m in some if self._may_dial(m.address)))
-            effects = self._swim.merge(batch, dialled, monotonic(), is_joining=is_joining)
+            effects = self._swim.merge(batch, dialled, ticks.now(), is_joining=is_joining)
             self._perform(effects, logging.DEBUG if is_quiet else logging.INFO)
             await asyncio.sleep(0)
         if is_quiet:

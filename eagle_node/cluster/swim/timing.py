@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from eagle_node.cluster.swim.messages import MAX_ACCUSERS, RawId
+from eagle_node.common.ticks import IDLE_TICK_S
 
 K = TypeVar("K", bound=Hashable)
 
@@ -24,6 +25,12 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
 
     probe_interval_s: float = 0.5
     """Interval of probes (SWIM's protocol period T'). Probes may overlap."""
+    idle_probe_interval_s: float = IDLE_TICK_S
+    """The same while all probes are answered. A failure is then found no later, because the
+    members then probe in pairs (`MemberList.partner`). That needs synchronised wall clocks; without
+    them it is found half a second later."""
+    partner_wait_s: float = 0.1
+    """One ping serves both partners. The second one waits so long for that of the first."""
     ack_timeout_s: float = 0.5
     """The indirect probe starts after this time."""
     probe_timeout_s: float = 1.5

@@ -6,6 +6,7 @@ from random import Random
 from typing import TypeVar
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.cluster.raft.messages import (
     Append,
@@ -23,11 +24,12 @@ from eagle_node.cluster.raft.messages import (
     VoteReply,
 )
 from eagle_node.cluster.raft.raft import Raft, RaftRole, Ready
+from eagle_node.common.ticks import TICK_S
 from tests.unit.cluster.raft.builders import TIMING, entry, member, voters
 
 M = TypeVar("M")
 WRITE = SetSetting("k", "v")
-AT = 7.0
+AT = 15 * TICK_S
 """When the votes of an election arrive."""
 HUGE = (1 << 63) - 1
 
@@ -126,7 +128,7 @@ def test_append_4_new_entries_are_stored_before_the_reply() -> None:
     ready = deliver(raft(1), append(1, entry(3, 1), entry(4, 1), prev=(2, 1)))
     assert ready.persist is not None
     assert ready.persist.entries == (entry(2, 1), entry(3, 1), entry(4, 1))
-    assert sent(ready, AppendReply) == [AppendReply(1, 1, success=True, index=4)]
+    assert sent(ready, AppendReply) == [AppendReply(1, 1, True, index=4, accepts_idle=True)]
 
 
 def test_append_5_commit_follows_the_leader_up_to_the_last_new_entry() -> None:
@@ -205,7 +207,7 @@ def test_leaders_1_heartbeats_at_once_and_again() -> None:
     leader = raft(1)
     assert len(sent(elect(leader), Append)) == 2
     assert not sent(tick(leader, AT + 0.1), Append)
-    assert len(sent(tick(leader, AT + 0.4), Append)) == 2
+    assert len(sent(tick(leader, AT + 0.5), Append)) == 2
 
 
 def test_leaders_2_a_command_is_applied_when_a_majority_stores_it(leader: Raft) -> None:
@@ -216,7 +218,7 @@ def test_leaders_2_a_command_is_applied_when_a_majority_stores_it(leader: Raft) 
 
 def test_leaders_3_stored_entries_are_not_sent_again(leader: Raft) -> None:
     acknowledge(leader, 3)
-    assert [each.prev_index for each in sent(tick(leader, AT + 0.4), Append)] == [3, 2]
+    assert [each.prev_index for each in sent(tick(leader, AT + 0.5), Append)] == [3, 2]
 
 
 @pytest.mark.parametrize(("conflict_term", "previous"), [(2, 2), (1, 3)])
@@ -278,12 +280,57 @@ def test_a_leader_without_a_majority_resigns_before_a_lease_can_move(leader: Raf
 def test_a_read_waits_for_a_majority_that_answers_a_later_broadcast(leader: Raft) -> None:
     """Thesis 6.4."""
     assert leader.leadership is not None
-    wanted = leader.leadership.read_round()
+    wanted, age_s = leader.leadership.read_round(AT + 0.2, max_age_s=0.1)
+    assert age_s == 0
     acknowledge(leader, 3)
     assert leader.leadership.confirmed_round() < wanted
-    tick(leader, AT + 0.4)
+    tick(leader, AT + 0.5)
     acknowledge(leader, 3, broadcast=2)
     assert leader.leadership.confirmed_round() >= wanted
+
+
+def test_a_read_shares_a_fresh_round_and_learns_its_age(leader: Raft) -> None:
+    assert leader.leadership is not None
+    number, age_s = leader.leadership.read_round(AT + 0.05, max_age_s=0.1)
+    assert number == 1
+    assert age_s == pytest.approx(0.05)
+
+
+def idle_leader(leader: Raft, replies: dict[int, bool]) -> Raft:
+    """After the next broadcast. ``replies`` tells who has answered, and accepts idle ones."""
+    for sender, accepts_idle in replies.items():
+        reply = AppendReply(2, 1, True, leader.log.last_index, accepts_idle=accepts_idle)
+        deliver(leader, reply, sender)
+    tick(leader, AT + TICK_S)
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("replies", "ticks"), [({2: True, 3: True}, 2), ({2: True, 3: False}, 1), ({2: True}, 1)]
+)
+def test_a_broadcast_is_idle_only_if_all_have_answered_and_accept_that(
+    leader: Raft, replies: dict[int, bool], ticks: int
+) -> None:
+    """A voter of release 0.2.0 would start an election in the longer pause."""
+    assert idle_leader(leader, replies).due == pytest.approx(AT + (1 + ticks) * TICK_S)
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+def test_a_read_or_a_write_ends_an_idle_pause(leader: Raft, is_write: bool) -> None:
+    assert idle_leader(leader, {2: True, 3: True}).leadership is not None
+    if is_write:
+        leader.propose(WRITE, AT + 0.7)
+    elif leader.leadership is not None:
+        leader.leadership.read_round(AT + 0.7, max_age_s=0.1)
+    assert leader.due == pytest.approx(AT + 2 * TICK_S)
+
+
+def test_after_an_idle_broadcast_a_follower_waits_a_tick_longer() -> None:
+    follower = raft()
+    deliver(follower, replace(append(1), is_idle=True))
+    assert follower.due > AT + TIMING.idle_broadcast_s
+    assert not tick(follower, AT + TIMING.election_min_s + TICK_S - 0.01).messages
+    assert sent(tick(follower, AT + TIMING.election_max_s + TICK_S), RequestVote)
 
 
 def test_a_follower_refuses_proposals() -> None:

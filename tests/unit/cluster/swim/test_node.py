@@ -45,6 +45,7 @@ from eagle_node.cluster.swim.node import (
 from eagle_node.cluster.swim.timing import Suspicion, SwimTiming
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
+from eagle_node.common.ticks import IDLE_TICK_S
 
 T = TypeVar("T")
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
@@ -166,9 +167,22 @@ class Driver:
 
 def test_each_period_one_member_is_pinged() -> None:
     driver = Driver(5)
+    driver.receive(message=Ack(driver.run_until_sent(Ping)[1].nonce))
+    driver.effects.clear()
     driver.run(0.99)
     ((receiver, ping),) = driver.sent(Ping)
     assert ping.target == node_id(receiver)
+
+
+def test_the_pings_of_a_partner_replace_every_second_probe_and_no_more() -> None:
+    """Else replayed pings would hide that it is dead."""
+    driver = Driver(1, SwimTiming())
+    for _ in range(round(40 * IDLE_TICK_S / 0.05)):
+        driver.run(0.05)
+        driver.receive(message=Ping(1, node_id(0)))
+        for _, ping in driver.sent(Ping)[-1:]:
+            driver.receive(message=Ack(ping.nonce))
+    assert 19 <= len(driver.pinged()) <= 22
 
 
 @pytest.mark.parametrize(("is_from_target", "state"), [(True, ALIVE), (False, SUSPECT)])
@@ -338,8 +352,11 @@ def test_only_an_alive_update_adds_a_member() -> None:
 
 
 def test_each_round_probes_all_members_in_another_order() -> None:
+    """That is the order while a probe is unanswered."""
     driver = Driver(10, NO_TIMEOUTS)
-    driver.run(30 * 0.5)
+    driver.run_until_sent(Ping)
+    driver.effects.clear()
+    driver.run(32 * 0.5)
     rounds = {tuple(driver.pinged()[start : start + 10]) for start in (0, 10, 20)}
     assert [sorted(each) for each in rounds] == [list(range(1, 11))] * 3
 
@@ -388,11 +405,14 @@ def test_refutations_worsen_the_health_and_an_ack_improves_it(
 
 
 def test_probes_slow_down_with_the_health() -> None:
-    """The interval of 1 s and the timeout of 1.5 s are multiplied with the health + 1."""
+    """The interval of 1 s and the timeout of 1.5 s are multiplied with the health + 1.
+
+    A probe is sent at the last tick of its interval.
+    """
     driver = Driver(1)
     driver.receive(suspect(0, 1), suspect(0, 2), suspect(0, 3))
     driver.run_until_sent(Ping)
-    for seconds, pings, state in ((3.95, 1, ALIVE), (2.0, 2, ALIVE), (0.1, 2, SUSPECT)):
+    for seconds, pings, state in ((3.0, 1, ALIVE), (2.95, 2, ALIVE), (0.1, 2, SUSPECT)):
         driver.run(seconds)
         assert (len(driver.pinged()), driver[1].state) == (pings, state)
 
