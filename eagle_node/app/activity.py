@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import chain
 from operator import sub
@@ -18,6 +18,7 @@ from eagle_node.api.rollouts import MAX_TEXT
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
 from eagle_node.app.images import KnownImages, traffic_status
 from eagle_node.app.parts import Parts
+from eagle_node.common import ticks
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
@@ -101,10 +102,14 @@ class _Progress(Struct):
 
 
 class TransferRates:
-    """Samples transfer rates every second, and publishes the events of downloads."""
+    """Samples transfer rates every second, and publishes the events of downloads.
 
-    def __init__(self, parts: Parts) -> None:
+    It calls ``on_upload`` in each second with an upload.
+    """
+
+    def __init__(self, parts: Parts, on_upload: Callable[[], None]) -> None:
         self._parts = parts
+        self._on_upload = on_upload
         self._moved = PeerBytes(Counter(), Counter())
         """In the latest second."""
         self._progress: dict[Download, _Progress] = {}
@@ -118,12 +123,18 @@ class TransferRates:
     async def run(self) -> None:
         """Sample until cancelled."""
         totals = self._totals()
+        is_idle = False
         while True:
-            await asyncio.sleep(_TICK_S)
+            if is_idle:
+                await self._wait_for_activity()
+            else:
+                await asyncio.sleep(_TICK_S)
             before = totals
             totals = self._totals()
             self._history.append(tuple(map(sub, totals, before)))
             self._moved = self._sample()
+            if self._parts.traffic.uploads or self._moved.sent:
+                self._on_upload()
             self._sources.forget_old(monotonic())
             self._receivers.forget_old(monotonic())
             for download in self._parts.downloads.running():
@@ -134,6 +145,22 @@ class TransferRates:
                     progress.received = received
                     if self._parts.events.watched:
                         self._publish("download-progress", download, "", keep=False)
+            is_listed = self._progress or self._sources.digests() or self._receivers.digests()
+            # libtorrent's traffic shows only in a sample.
+            is_idle = totals == before and not is_listed and self._parts.bittorrent is None
+
+    async def _wait_for_activity(self) -> None:
+        """Add zeros to the history until something may move."""
+        parts = self._parts
+        served_at = parts.metrics.served_at
+        recorded_until = monotonic()
+        while True:
+            await ticks.sleep(_TICK_S)
+            if self._progress or parts.traffic.is_active or parts.metrics.served_at != served_at:
+                return
+            while monotonic() - recorded_until >= _TICK_S:
+                self._history.append((0, 0, 0, 0))
+                recorded_until += _TICK_S
 
     def history(self) -> History:
         """The rates of the last minutes."""

@@ -42,8 +42,13 @@ class CloneWatch:
     async def until_replaced(self) -> None:
         """Return when a new id is stored. The caller then has to build the node again."""
         parts = self._parts
-        while (original := self._find_original()) is None:  # noqa: ASYNC110 - two sources
-            await asyncio.sleep(_POLL_S)
+        has_news = asyncio.Event()
+        parts.announcer.on_replies.append(has_news.set)
+        if parts.own.cluster is not None:
+            parts.own.cluster.on_duplicate.append(has_news.set)
+        while (original := self._find_original()) is None:
+            await has_news.wait()
+            has_news.clear()
         self._original = original
         if not self._may_replace:
             self._remedy = "restart this node, which then takes a new id"

@@ -107,7 +107,7 @@ class NodeControl:
             keeper=keeper,
             mirror_check_file=config.mirror_check_file,
         )
-        self._rates = TransferRates(parts)
+        self._rates = TransferRates(parts, rollouts.note_upload)
         parts.work["activity"] = self._rates.run
         self._summaries = Summaries(
             node_id=own.node_id,

@@ -6,7 +6,6 @@ download or the gossip has trouble with. `watch_fitness` tells the cluster what 
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import logging
 import random
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from eagle_node.cluster.fitness import FitnessHistory, Impairment
-from eagle_node.common import clock
+from eagle_node.common import clock, ticks
 from eagle_node.common.errors import Finding, warning
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet, monotonic
@@ -30,8 +29,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 _TICK_S = 1.0
-_INTERVAL_S = 20.0
-"""Between two checks of a path that works."""
+_FIT_TICK_S = 3.0
+"""Between two looks for impairments while there is none. A role moves only after 10 s of one."""
+_INTERVAL_S = 30.0
+"""Between two checks of a path that works. So a fault is confirmed within a minute, also while no
+transfer or probe fails."""
+_TARGETS_S = 5.0
+"""A new seeder or neighbour is checked within this time."""
 _RECHECK_S = 3.0
 """Between two checks of a path that has failed, or is suspected."""
 _CONFIRMED_S = 10.0
@@ -114,15 +118,14 @@ class NetworkMonitor:
         regular_at = monotonic() + random.uniform(0, _RECHECK_S)
         async with TaskSet() as tasks:
             while True:
-                await asyncio.sleep(_TICK_S)
+                await ticks.sleep(_TICK_S)
                 now = monotonic()
                 if now >= regular_at:
-                    regular_at = now + _INTERVAL_S / 4
+                    regular_at = now + _TARGETS_S
                     self._need(self._regular_targets(), now, within_s=_INTERVAL_S)
-                self._need(
-                    [*self._health.take_suspects(), *self._silent()], now, within_s=_RECHECK_S
-                )
-                self._forget(now)
+                    self._forget(now)
+                if suspects := [*self._health.take_suspects(), *self._silent()]:
+                    self._need(suspects, now, within_s=_RECHECK_S)
                 for node, path in self._known.items():
                     if now >= path.due and not path.is_checking:
                         path.is_checking = True
@@ -251,4 +254,4 @@ async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor)
         severe = {each for each, is_present in observed.items() if is_present}
         mild = {Impairment.CPU} if clock.is_overloaded() else set()
         cluster.note_fitness(history.observe(severe, mild, monotonic()))
-        await asyncio.sleep(_TICK_S)
+        await ticks.sleep(_FIT_TICK_S if history.is_empty else _TICK_S)

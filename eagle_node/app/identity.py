@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from eagle_node.common import net
+from eagle_node.common import net, ticks
 from eagle_node.common.errors import StartError
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.net import Address, is_loopback, parse_ip
@@ -214,8 +214,10 @@ async def follow_address(
                 log.warning(text, current, found)
                 current = found
                 await move(found)
-            changed = await interfaces.wait(_POLL_S) or others() != known
+            changed = await interfaces.wait(ticks.until_tick(_POLL_S))
+            before = known
             known = others()
+            changed = changed or known != before
 
 
 async def _new_host(config: Config, current: str, others: Callable[[], Set[str]]) -> str:

@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 from eagle_node.api import schema
 from eagle_node.api.server import ApiError
 from eagle_node.cache.cache import BlobCache
+from eagle_node.common import ticks
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics, by_label, total
 from eagle_node.common.sqlite import OptionalStore, TableStore
@@ -216,7 +217,7 @@ class SavedState(TableStore):
     async def run(self) -> None:
         """Save changes until cancelled."""
         while True:
-            await asyncio.sleep(_SAVE_S)
+            await ticks.sleep(_SAVE_S)
             await self._optional.attempt(self._save())
 
     def totals(self) -> schema.Totals:

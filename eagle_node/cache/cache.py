@@ -26,6 +26,7 @@ from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.window import MIN_WINDOW
+from eagle_node.common import ticks
 from eagle_node.common.budget import Claim, Pace, current_budget
 from eagle_node.common.errors import (
     DigestMismatch,
@@ -976,7 +977,7 @@ class BlobCache:
 
     async def _watch_disk(self) -> None:
         while True:
-            await asyncio.sleep(_WATCH_S)
+            await ticks.sleep(_WATCH_S)
             with suppress(DiskFailure, Overloaded):
                 await self._refresh_usage()
                 self._trim()
@@ -987,7 +988,7 @@ class BlobCache:
 
     async def _drop_idle_pages(self) -> None:
         while True:
-            await asyncio.sleep(_WATCH_S)
+            await ticks.sleep(_WATCH_S)
             before = monotonic() - self._page_cache_ttl_s
             for digest in [digest for digest, at in self._closed_at.items() if at < before]:
                 del self._closed_at[digest]

@@ -59,6 +59,11 @@ class FitnessHistory:
         self._severe_since: dict[Impairment, float] = {}
         self._recent_until: dict[Impairment, float] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the last observation has left nothing to remember."""
+        return not (self._present_since or self._recent_until)
+
     def observe(self, severe: Set[Impairment], mild: Set[Impairment], now: float) -> Fitness:
         """Record the impairments of this moment. A mild one never becomes lasting."""
         self._present_since = {e: self._present_since.get(e, now) for e in severe | mild}
@@ -66,8 +71,9 @@ class FitnessHistory:
         for each, since in self._present_since.items():
             if now - since >= _ONSET_S:
                 self._recent_until[each] = now + _KEPT_S
+        self._recent_until = {e: until for e, until in self._recent_until.items() if now < until}
         return Fitness(
-            recent=frozenset(e for e, until in self._recent_until.items() if now < until),
+            recent=frozenset(self._recent_until),
             lasting=frozenset(e for e, at in self._severe_since.items() if now - at >= e.lasting_s),
         )
 

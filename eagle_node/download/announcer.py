@@ -16,6 +16,7 @@ from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.ticks import until_tick
 from eagle_node.common.values import Digest
 from eagle_node.download.downloads import Downloads
 from eagle_node.tracker.client import TrackerClient
@@ -32,6 +33,8 @@ from eagle_node.tracker.messages import (
 log = logging.getLogger(__name__)
 
 _BATCH_S = 1.0
+_MIN_PAUSE_S = 0.01
+"""A pause of 0 would last until the next change."""
 _PROGRESS_S = 4.0
 """Seconds between announcements that only add segments. In a wave, all nodes send them."""
 _RESYNC_INTERVALS = 200
@@ -79,6 +82,8 @@ class Announcer:
         self._progress_due = 0.0
         self._lock = asyncio.Lock()
         self._announced: tuple[MeasuredRate, ...] = ()
+        self.on_replies: list[Callable[[], None]] = []
+        """Called after a tracker has taken an announcement."""
         self.on_probe_targets: list[Callable[[Sequence[PeerAddress]], None]] = []
         """Called with the peers that this node should probe."""
         self.on_preheat_tasks: list[Callable[[Sequence[str]], None]] = []
@@ -89,8 +94,9 @@ class Announcer:
         try:
             while True:
                 seen = self._downloads.fell_back.version
-                await self._report(summary)
-                await self._downloads.fell_back.wait(seen, _BATCH_S)
+                if self._may_have_news():
+                    await self._report(summary)
+                await self._downloads.fell_back.wait(seen, self._pause_s())
         finally:
             await self._announce_nothing()
 
@@ -115,6 +121,21 @@ class Announcer:
         report.add_done_callback(_log_failure)
         await asyncio.wait([report], timeout=_SOON_S)
 
+    def _pause_s(self) -> float:
+        """An idle node looks for news at ticks. It sends between them, or all would at once."""
+        if self._may_have_news():
+            return _BATCH_S * random.uniform(0.8, 1.2)
+        return min(until_tick(_BATCH_S), max(_MIN_PAUSE_S, self._keepalive_due - self._clock()))
+
+    def _may_have_news(self) -> bool:
+        """False if `_report` would send nothing. This is much cheaper than an announcement."""
+        if self._wants_full or self._clock() >= self._keepalive_due:
+            return True
+        is_announced = self._version == self._cache.version and self._sent is self._whole
+        if not is_announced or self._downloads.running():
+            return True
+        return self._tracker.has_unreachable or self._measured() not in ((), self._announced)
+
     async def _report(self, summary: Callable[[], str], *, soon: bool = False) -> None:
         async with self._lock:
             now = self._clock()
@@ -136,6 +157,8 @@ class Announcer:
                     self._note_sent(announcement, now)
                     if progress:
                         self._progress_due = now + _PROGRESS_S
+            else:
+                self._sent = held
 
     def _held(self, *, with_progress: bool) -> dict[Digest, HeldBlob]:
         """All blobs of this node. The rows of whole ones are made again only after a change."""
@@ -154,7 +177,7 @@ class Announcer:
         self._checksum = announcement.checksum
         self._has_announced_seeder = announcement.node.seeder
         interval_s = self._tracker.interval_s() or self._interval_s
-        self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
+        self._keepalive_due = now + interval_s * random.uniform(0.8, 1.0)
         if announcement.resync or self._resync_due is None:
             self._resync_due = now + _RESYNC_INTERVALS * interval_s * random.uniform(0.5, 1.5)
 
@@ -199,6 +222,8 @@ class Announcer:
             self._reachable = False
             self._keepalive_due = 0.0
             return False
+        for callback in self.on_replies:
+            callback()
         if waiting := self._tracker.trackers_with_tasks():
             for listener in self.on_preheat_tasks:
                 listener(waiting)

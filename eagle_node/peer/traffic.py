@@ -88,6 +88,11 @@ class PeerTraffic:
         with self._lock:
             self._recent.sent[digest, peer] += count
 
+    @property
+    def is_active(self) -> bool:
+        """Whether an upload runs, or bytes have moved since the last `take_recent`."""
+        return bool(self.uploads or self._recent.received or self._recent.sent)
+
     def take_recent(self) -> PeerBytes:
         """What has moved since the previous call."""
         with self._lock:

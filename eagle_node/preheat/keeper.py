@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from eagle_node.api.schema import KeptImage
+from eagle_node.common import ticks
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.net import error_text
@@ -126,7 +127,7 @@ class Keeper:
                 await self._select()
                 for item in filter(self._is_due, self._items):
                     item.work = tasks.spawn(self._refresh(item), name=f"keep-{item.name}")
-                await asyncio.sleep(_TICK_S)
+                await ticks.sleep(_TICK_S)
 
     def _state(self, item: _Item) -> KeptImage:
         name = item.name

@@ -48,6 +48,9 @@ class _Rate:
         self._samples = deque([(now, value)])
 
     def add(self, now: float, value: int) -> None:
+        sampled_at, before = self._samples[-1]
+        if now - sampled_at > WINDOW_S:  # an idle node takes no samples
+            self._samples.append((now - WINDOW_S, before))
         self._samples.append((now, value))
         while now - self._samples[1][0] >= WINDOW_S:
             self._samples.popleft()

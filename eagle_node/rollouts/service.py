@@ -45,7 +45,7 @@ _GROWTH = 1.1
 _COST_FACTOR = 200
 """A pause is so many times the CPU time of a sample, so hundreds of downloads get fewer."""
 _IDLE_S = 1.0
-"""How often an idle node looks for uploads."""
+"""The time between samples while nothing moves, but something is still to be reported."""
 _FIRST_REPORT_S = 1.0
 _RESTART_S = 30.0
 _MAX_NAMES = 256
@@ -93,7 +93,7 @@ def _json(message: object) -> web.Response:
 
 
 class RolloutService:
-    """This node's part. Call `follow_pull` for each pull, and run it as a task.
+    """This node's part. Call `follow_pull` for each pull and `note_upload`, and run it as a task.
 
     ``subject_of`` knows the image of a blob or manifest. Its name leaves this node only if the node
     ``has_key``.
@@ -125,6 +125,10 @@ class RolloutService:
     def follow_pull(self, pull: Pull) -> None:
         """A client's pull has begun."""
         self._pulls.follow(pull)
+        self._has_begun.set()
+
+    def note_upload(self) -> None:
+        """An upload runs, or has just ended."""
         self._has_begun.set()
 
     async def run(self) -> None:
@@ -163,7 +167,7 @@ class RolloutService:
         while True:
             await self._sample_while_moving()
             self._has_begun.clear()
-            await wait_for_event(self._has_begun, _IDLE_S)
+            await wait_for_event(self._has_begun, _IDLE_S if self._progress.has_news else None)
 
     async def _sample_while_moving(self) -> None:
         """Also sample once if nothing moves: something may have begun and ended since."""

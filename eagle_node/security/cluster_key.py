@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from eagle_node.common import ticks
 from eagle_node.common.errors import UsageError
 from eagle_node.common.files import write_atomically
 
@@ -154,7 +155,7 @@ class ClusterKeyFile:
     If the file is malformed or missing, the last valid keys stay in use and an error is logged.
     """
 
-    def __init__(self, path: Path, *, reload_s: float = 2.0) -> None:
+    def __init__(self, path: Path, *, reload_s: float = 3.0) -> None:
         self._path = path
         self._reload_s = reload_s
         self._lock = asyncio.Lock()
@@ -167,7 +168,7 @@ class ClusterKeyFile:
     async def watch(self) -> None:
         """Reload the file periodically, until cancelled."""
         while True:
-            await asyncio.sleep(self._reload_s)
+            await ticks.sleep(self._reload_s)
             await self.reload()
 
     async def reload(self) -> None:

@@ -200,6 +200,11 @@ class TrackerClient:
         """Have the next announcement tell all trackers that a peer does not answer."""
         self._unreachable[node_id] = self._clock()
 
+    @property
+    def has_unreachable(self) -> bool:
+        """Whether `take_unreachable` would return a peer."""
+        return bool(self._unreachable)
+
     def take_unreachable(self) -> tuple[UnreachablePeer, ...]:
         """The peers that were reported since the last call."""
         now = self._clock()

@@ -25,6 +25,7 @@ from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import error_text, is_loopback
 from eagle_node.common.tasks import Clock, TaskSet, monotonic, wait_for_event
+from eagle_node.common.ticks import until_tick
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
 from eagle_node.common.wire import SPOKEN_HEADERS, common_version, versions_in
 from eagle_node.config.config import Config
@@ -410,7 +411,7 @@ class TrackerServer:
 
     async def _sweep(self) -> None:
         while True:
-            await asyncio.sleep(self._state.interval_s / _SWEEPS)
+            await asyncio.sleep(until_tick(self._state.interval_s / _SWEEPS))
             await self.expire()
 
 
