@@ -2,7 +2,7 @@
 
 ``cache``      which blobs are here; opens them, evicts them, scrubs them
 ``inventory``  counts stored blobs and space; the order of eviction
-``handle``     one use of an open blob; who has which blob open
+``handle``     one use of an open blob; the open files of each blob
 ``blob_file``  reads, writes and verifies one open blob
 ``pieces``     which of its pieces are here, claimed and final
 ``window``     which of its bytes are wanted, and which have space

@@ -4,11 +4,11 @@ Sources `claim` missing pieces, and fill them through a `Writer`. Readers `read`
 Bytes move in threads; tasks follow the state by `BlobFile.changed`.
 
 **A wrong piece is noticed** in `Writer.write` if a peer has sent it, and in `BlobFile.read` if the
-disk has changed it. Only fresh pieces go to a client without that second look (`send_fresh`).
+disk has changed it. Only fresh pieces go to a client without that check (`send_fresh`).
 
 A blob is **verified** once its piece hashes are proved: by the digest, which is computed while the
-pieces arrive, or by the **verdict** of a node on which it is verified. With only a verdict it is
-**vouched** for, until a scrub computes the digest.
+pieces arrive, or by the **verdict** of a node on which it is verified. A blob with only a verdict
+is **vouched**, until a scrub computes its digest.
 """
 
 from __future__ import annotations
@@ -35,11 +35,12 @@ from eagle_node.common.values import Digest, Origin
 
 T = TypeVar("T")
 PEER_WAIT_S = 3.0
-"""How long a full window waits for an upload that lags, and for the first one to begin."""
-MAX_RELAPSES = 16
-"""Repaired pieces may be found damaged again so often. Then the disk is given up."""
+"""How long a full window waits for an upload that lags, and for the first one to begin. A child
+needs about a second for its plan. A longer wait would let one slow peer hold up local clients."""
+MAX_FAILED_REPAIRS = 16
+"""After repaired pieces were found damaged again so often, the disk is taken out of use."""
 _CATCH_UP = 4
-"""If the digest lags, each write hashes so many times its own length."""
+"""While the digest is behind, each write hashes so many times its own length."""
 _MIN_PARALLEL = 512 << 10
 """From so many bytes on, a write is digested by a second thread."""
 
@@ -77,9 +78,10 @@ class BlobFile:
         self.source: Source = "cache"
         """Where they come from at this moment."""
         self.has_used_peers = False
-        """Whether any of its pieces may rest on the roots of another node."""
+        """Whether any of its pieces may have been checked only against another node's hashes."""
         self.changed = Signal()
-        """Follows cursors, damage and the outcome; segments if `Window.has_segment_waiters`."""
+        """Notified of cursors, damage, completion and failure. Of each segment too, while
+        `Window.has_segment_waiters`."""
         self.pieces = Pieces(layout, hashes, is_verified=is_verified)
         self.window = Window(
             self.pieces, allotted=allotted, max_bytes=max_bytes, on_change=self.changed.notify
@@ -92,7 +94,7 @@ class BlobFile:
 
         self._on_damage = on_damage
         self._dropped = IntervalSet()
-        self._relapses = 0
+        self._failed_repairs = 0
 
         self._sha256 = hashlib.sha256()
         self._digesting = threading.Lock()
@@ -124,7 +126,7 @@ class BlobFile:
     def can_be_streamed(self) -> bool:
         """Whether other nodes may take its hashes without a root, and its verdict.
 
-        They may not if these rest on a removed key, or on an earlier download that nothing proves.
+        They may not if the hashes came under a removed key, or from an unproved earlier download.
         """
         if self.is_verified:
             return self._may_take_verdict or not self._is_vouched
@@ -132,8 +134,8 @@ class BlobFile:
 
     @property
     def losses(self) -> int:
-        """It grows whenever damaged pieces are dropped."""
-        return self._dropped.total + self._relapses
+        """A counter that grows whenever damaged pieces are dropped."""
+        return self._dropped.total + self._failed_repairs
 
     @property
     def error(self) -> EagleError | None:
@@ -147,7 +149,7 @@ class BlobFile:
 
     @property
     def progress(self) -> int:
-        """It grows while bytes are written or digested."""
+        """A counter that grows while bytes are written or digested."""
         return self._received + self.pieces.digested
 
     def buffer_size(self, run: ByteRange) -> int:
@@ -232,7 +234,7 @@ class BlobFile:
         return buffer[:0]
 
     def read_unverified(self, cursor: Cursor, buffer: memoryview, timeout_s: float) -> memoryview:
-        """As `read`, for a peer that verifies the pieces itself. It reads whole pieces."""
+        """As `read`, also in its errors, for a peer that verifies the whole pieces itself."""
         ready = self.wait_readable(cursor, timeout_s)
         data = buffer[: ready.length]
         is_read = data and self._files.read(data, ready.start) == len(data)
@@ -243,8 +245,9 @@ class BlobFile:
     def send_fresh(self, cursor: Cursor, send_file: Callable[[int, ByteRange], int]) -> int:
         """Pass the bytes at ``cursor`` that were written just now to ``send_file``; blocks.
 
-        That gets a file descriptor and a range. Returns what it returns: the number of bytes that
-        it has sent, which may be 0. The caller moves the cursor.
+        ``send_file`` gets a file descriptor and a range, and returns the number of bytes sent. That
+        is the result; it may be 0. The caller moves the cursor. Raises `Unavailable` or the file's
+        error if the file is closed.
         """
         run = self.window.take_fresh(cursor, monotonic())
         files = self._files  # this reference keeps the descriptor open
@@ -271,10 +274,10 @@ class BlobFile:
         """Make damaged pieces missing. They are reported if the damage ``is_new``."""
         with self.pieces.lock:
             dropped = self.pieces.drop(runs)
-            self._relapses += any(map(self._dropped.within, dropped))
+            self._failed_repairs += any(map(self._dropped.within, dropped))
             for run in dropped:
                 self._dropped.add(run)
-        if self._relapses >= MAX_RELAPSES:
+        if self._failed_repairs >= MAX_FAILED_REPAIRS:
             self.fail(self._disk.take_out_of_use("it returns other bytes than were written"))
         self.changed.notify()
         if dropped and is_new:
@@ -298,7 +301,7 @@ class BlobFile:
     # Writing
 
     def expect(self, span: ByteRange, hashes: bytes) -> None:
-        """Record piece hashes that match a root. `DigestMismatch` if final ones differ."""
+        """Record piece hashes that match a root. Raises `DigestMismatch` if final ones differ."""
         if not self.pieces.expect(span, hashes):
             raise DigestMismatch(f"two sources of {self.digest} differ after {span.start}")
         if self.window.has_segment_waiters:
@@ -308,7 +311,8 @@ class BlobFile:
         """A writer for the missing pieces at the start of ``wanted``.
 
         None if the first piece is here or claimed, or if the window has no room yet: try again
-        after a change. Space is taken from other blobs now. Raises `DiskFailure`.
+        after a change. It may evict other blobs. Raises `NoSpace`, `DiskFailure` or the file's
+        error.
         """
         async with self._making_room:  # or several would take space for the same bytes
             while (writer := self.claim_now(wanted)) is None:
@@ -323,7 +327,7 @@ class BlobFile:
         return writer
 
     def claim_now(self, wanted: ByteRange) -> Writer | None:
-        """As `claim`, for any thread; also None if the space has to be made first."""
+        """As `claim`, for any thread; also None if it needs more space. Raises the file's error."""
         with self.pieces.lock:
             if (run := self.window.claimable(wanted)) is None:
                 return None
@@ -337,9 +341,10 @@ class BlobFile:
     def write(
         self, writer: Writer, data: memoryview, expected: bytes | None, *, is_from_origin: bool
     ) -> None:
-        """`Writer.write`. It feeds the digest, unless another thread does or a verdict will come.
+        """Implements `Writer.write`, and raises the same errors.
 
-        A window that slides keeps no bytes for later, so it does without a verdict.
+        It feeds the digest, unless another thread does or a verdict will come. A sliding window
+        always feeds it, because it could not read the bytes again if the verdict failed to come.
         """
         is_deferred = self._expects_verdict and not is_from_origin and not self.window.is_sliding
         if is_deferred or self.is_verified or not self._digesting.acquire(blocking=False):
@@ -353,7 +358,7 @@ class BlobFile:
             self._digesting.release()
 
     def release(self, writer: Writer) -> None:
-        """`Writer.close`."""
+        """Implements `Writer.close`."""
         with self.pieces.lock:
             if writer.is_open:
                 writer.is_open = False
@@ -479,15 +484,15 @@ class BlobFile:
         self._expects_verdict = is_expected and self._may_take_verdict
 
     def refuse_verdict(self) -> None:
-        """Only the digest counts from now on, whatever was expected or will be."""
+        """Accept no verdict from now on, not even an expected one. Only the digest counts."""
         self._may_take_verdict = False
         self._expects_verdict = False
 
     def accept_verdict(self, root: bytes) -> None:
         """The blob is verified if ``root`` is that of all its pieces; blocks.
 
-        Otherwise only the digest can tell who is wrong: see `verify`. A verdict that was not
-        expected does not count.
+        Otherwise the digest decides: see `verify`. A verdict that was not expected is ignored.
+        Raises the file's error.
         """
         with self._digesting:
             is_awaited = self._expects_verdict and not self.is_verified
@@ -495,7 +500,7 @@ class BlobFile:
                 self._mark_verified(is_vouched=True)
 
     def verify(self) -> None:
-        """Hash what the digest has not taken in yet, as far as it is here; blocks.
+        """Feed the digest with the remaining bytes, as far as they are here; blocks.
 
         It does nothing for a verified blob. Raises `DigestMismatch` or `DiskFailure`.
         """
@@ -505,7 +510,7 @@ class BlobFile:
 
     @contextmanager
     def _digest_beside(self, data: memoryview, offset: int) -> Iterator[None]:
-        """The block stores ``data``. The digest takes it in meanwhile, if it is the next."""
+        """While the block stores ``data``, feed it to the digest if it is next in order."""
         if offset != self.pieces.digested:
             yield
             return

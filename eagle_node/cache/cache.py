@@ -50,18 +50,22 @@ from eagle_node.config.config import Config
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 _WATCH_S = 3.0
-"""At this interval the disk is checked, and the order of use is saved."""
+"""Interval at which the disk is checked and the order of use is saved. It is well below the 10 s
+at which the kubelet looks for a full disk."""
 _USAGE_S = 0.25
-"""Free space is asked for again after this time."""
+"""Seconds for which the free space is cached. The claims of a fast download share one query."""
 _MAX_WINDOW = 512 << 20
-"""Bytes of the cache that a blob takes which is larger than the cache."""
+"""Bytes of the window of a blob that is larger than the cache."""
 _MEMORY_WINDOW = 16 << 20
 """Bytes of a window in memory. Further ones get less, down to `MIN_WINDOW`."""
 _MIN_SCRUB_BYTES = 1 << 30
-"""Before each pass the scrub pauses for as long as so many bytes would take."""
+"""Before each pass the scrub pauses for the time that so many bytes take at its rate. Else it
+would read a small cache over and over."""
 _CLOSE_S = 2.0
+"""A stopping node waits so long for its file work. A disk that hangs must not hold up the exit."""
 _UPLOAD_END_S = 1.0
-"""A download waits so long for uploads to end whose blobs it could evict."""
+"""A download that needs space waits so long for uploads to end. Most layers take less, and to end
+an upload costs its receiver a change of source."""
 
 
 async def _in_thread_soon(work: Callable[[], None]) -> None:
@@ -73,7 +77,7 @@ async def _in_thread_soon(work: Callable[[], None]) -> None:
 
 
 class _FileWork:
-    """Orders the work on each blob's files: the next waits for the last."""
+    """Runs the operations on each blob's files one after the other."""
 
     def __init__(self, disk: Disk, tasks: TaskSet) -> None:
         self._disk = disk
@@ -132,7 +136,8 @@ class BlobCache:
     Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
     the limit is lowered, blobs in use are evicted when they are released.
 
-    Who gets a `BlobHandle` closes it. Who calls `create` calls `release`.
+    The caller closes each `BlobHandle` that it gets, and calls `release` after `create`. Entering
+    raises `StartError` if the directory cannot be used.
     """
 
     def __init__(
@@ -154,7 +159,7 @@ class BlobCache:
 
         self._open = OpenFiles()
         self._created: dict[BlobFile, BlobHandle] = {}
-        """The handles of those who have called `create`."""
+        """The handle of each file between `create` and `release`."""
         self._windows: dict[BlobFile, Claim] = {}
         self._has_closed_file = asyncio.Event()
         self._inventory = Inventory(
@@ -165,7 +170,7 @@ class BlobCache:
         self._withdrawn = WeakSet[BlobFile]()
         """Open files that get no new client until their digest is right."""
         self._damaged: dict[Digest, list[ByteRange]] = {}
-        """What verified blobs are known to lack."""
+        """The damaged ranges of verified blobs."""
         self._vouched: set[Digest] = set()
         """The verified blobs whose digest this node has not computed."""
         self._external: dict[Digest, ExternalBlob] = {}
@@ -214,7 +219,7 @@ class BlobCache:
             log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
         self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
         if self._scrub_rate:
-            self._tasks.spawn(self._scrub_for_ever(), name="cache scrub")
+            self._tasks.spawn(self._scrub_periodically(), name="cache scrub")
         if self._page_cache_ttl_s:
             self._tasks.spawn(self._drop_idle_pages(), name="page cache")
         return self
@@ -274,7 +279,7 @@ class BlobCache:
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
         """Whether one of ``origins`` has sent the whole blob with the right digest.
 
-        Only then is this origin's permission valid for the cached copy.
+        A permission of that origin applies to the cached copy only then.
         """
         stated = self._stated_origins(digest)
         return any((digest, each) in self._origins or each in stated for each in origins)
@@ -285,7 +290,7 @@ class BlobCache:
         return list(dict.fromkeys([*recorded, *self._stated_origins(digest)]))
 
     def _stated_origins(self, digest: Digest) -> frozenset[Origin]:
-        """Those of an external store. They are never recorded, so they displace no others."""
+        """The origins that an external store names. They are not recorded, so they evict none."""
         return self._external[digest].origins if digest in self._external else frozenset()
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
@@ -299,8 +304,8 @@ class BlobCache:
         """Serve the blobs that ``store`` adds."""
         self._store = store
 
-    async def look_outside(self, digest: Digest) -> None:
-        """Give the external store a moment to add a blob that is not here."""
+    async def wait_for_external(self, digest: Digest) -> None:
+        """Wait briefly for the external store to add a blob that is not here."""
         if self._store is not None and not self.has_any(digest):
             await self._store.ready(digest)
 
@@ -325,7 +330,8 @@ class BlobCache:
     ) -> BlobHandle | None:
         """The whole or partial blob that came from one of ``origins``; None is a miss.
 
-        Without ``origins`` it is the verified blob, wherever it came from.
+        Without ``origins`` it is the verified blob, wherever it came from. A disk that fails causes
+        a miss. Raises `Overloaded` if no thread can start.
         """
         is_allowed = origins is None or self.came_from(digest, origins)
 
@@ -350,7 +356,7 @@ class BlobCache:
         return self._new_handle(file)
 
     async def open_for_upload(self, digest: Digest, size: int) -> list[BlobHandle]:
-        """Handles of all files that may have pieces of a blob."""
+        """Handles of all files that may have pieces of a blob. Raises `Overloaded`."""
         verified = await self.open(digest) if digest in self else None
         suspended = self._inventory.suspended.get(digest)
         opened = verified or (suspended and await self.open(digest, [suspended.origin]))
@@ -363,8 +369,8 @@ class BlobCache:
     async def create(self, digest: Digest, size: int, origin: Origin) -> BlobFile:
         """An empty file for a download. It takes space as bytes arrive.
 
-        It outlasts its use unless the blob is too large, is here from another origin, or the disk
-        cannot take it. Raises `Unavailable` for an impossible size, and `Overloaded`.
+        The blob stays in the cache afterwards, unless it is too large, is here from another origin,
+        or does not fit on the disk. Raises `Unavailable` for an impossible size, and `Overloaded`.
         """
         if size > MAX_SIZE:
             raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
@@ -387,7 +393,7 @@ class BlobCache:
         return await self._create_in_memory(digest, size, origin)
 
     async def _create_in_memory(self, digest: Digest, size: int, origin: Origin) -> BlobHandle:
-        """The budget may end it, if others wait and its source or its readers do not move."""
+        """A window in memory. The budget ends it if it makes no progress while others wait."""
         windows = current_budget().windows
         spare = (windows.limit // 2 - windows.used) // 2
         window = min(size, _MEMORY_WINDOW, max(MIN_WINDOW, spare - spare % MIN_WINDOW))
@@ -407,7 +413,7 @@ class BlobCache:
         return None if self._open.location_of(file) is None else self._new_handle(file)
 
     def keep_open(self, file: BlobFile, seconds: float) -> None:
-        """Keep an open file for a while, if it would not outlast its use."""
+        """Delay by ``seconds`` the close of a file that does not stay in the cache."""
         if self._open.location_of(file) not in (None, Location.EXTERNAL) and not self.is_kept(file):
             handle = self._new_handle(file)
             waiting = self._tasks.spawn(
@@ -447,7 +453,7 @@ class BlobCache:
             await self.add_origin(digest, file.origin)
 
     def _is_usable(self, file: BlobFile) -> bool:
-        """A damaged blob needs a disk that takes its repair."""
+        """Whether a new client may read ``file``. A damaged one needs a writable disk."""
         if file in self._withdrawn and not file.is_verified:
             return False
         needs_repair = (
@@ -476,7 +482,7 @@ class BlobCache:
                 load, self._disk, self.directory(digest), digest, stored.size
             )
         except OSError as error:
-            self._lose(stored, error)
+            self._forget_unreadable(stored, error)
             return None
         if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
@@ -513,7 +519,7 @@ class BlobCache:
             raise
         except (DiskFailure, Unavailable) as error:
             log.info("blob %s: no longer served from its external file: %s", digest, error)
-            self._lose_external(digest)
+            self._forget_external(digest)
             return None
         location = Location.EXTERNAL
         return self._add(
@@ -577,7 +583,7 @@ class BlobCache:
             allotted=allotted,
             max_bytes=size if max_bytes is None else max_bytes,
             reserve=self._make_room,
-            on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._found_damage),
+            on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._on_damage_found),
             peer_wait_s=self._peer_wait_s,
         )
         self._open.add(file, location)
@@ -645,7 +651,8 @@ class BlobCache:
 
         Damaged pieces are fetched again when somebody wants them. This does not count as a use,
         and it ends with False if the blob is evicted meanwhile. A vouched blob is removed if it
-        does not have its digest.
+        does not have its digest. Raises `KeyError` if the blob is not cached, `DiskFailure` if the
+        disk stalls, and `Overloaded`.
         """
         with ExitStack() as handles:
             opened = await self.open_for_upload(digest, self.size(digest))
@@ -657,7 +664,10 @@ class BlobCache:
         return False
 
     async def prove(self, digest: Digest) -> None:
-        """Compute the digest of a blob that is only vouched for, and remove it if that is wrong."""
+        """Compute the digest of a vouched blob, and remove the blob if it is wrong.
+
+        Raises `Overloaded`.
+        """
         if digest in self._vouched:
             with suppress(DiskFailure):
                 await self.verify(digest)
@@ -695,7 +705,7 @@ class BlobCache:
             self._vouched.discard(file.digest)
         return file.error is None and not file.missing(file.range)
 
-    async def _scrub_for_ever(self) -> None:
+    async def _scrub_periodically(self) -> None:
         while True:
             await asyncio.sleep(_MIN_SCRUB_BYTES / self._scrub_rate)
             for digest in list(self._blobs):
@@ -703,11 +713,11 @@ class BlobCache:
                     if digest in self._blobs:
                         await self.verify(digest, self._scrub_rate)
 
-    def _found_damage(self, file: BlobFile, pieces: int) -> None:
+    def _on_damage_found(self, file: BlobFile, pieces: int) -> None:
         location = self._open.location_of(file)
         what = f"{pieces} {'piece is' if pieces == 1 else 'pieces are'} damaged"
         if location is Location.EXTERNAL:
-            self._lose_external(file.digest)
+            self._forget_external(file.digest)
             self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
             self._report_damage(
                 file.digest, pieces, f"{what} in its external file, which is not used"
@@ -724,7 +734,7 @@ class BlobCache:
             del self._damaged[file.digest]
         self.version += 1
 
-    def _lose(self, stored: StoredBlob, error: OSError) -> None:
+    def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         digest = stored.digest
         if digest in self._blobs:
             self._remove(digest)
@@ -737,7 +747,7 @@ class BlobCache:
             digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed"
         )
 
-    def _lose_external(self, digest: Digest) -> None:
+    def _forget_external(self, digest: Digest) -> None:
         self.remove_external(digest)
         if self._store is not None:
             self._store.file_changed(digest)
@@ -757,7 +767,8 @@ class BlobCache:
     async def pin(self, digest: Digest, *, pinned: bool) -> bool:
         """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
 
-        Pinned blobs count against the limit, so they can leave no space for new ones.
+        Pinned blobs count against the limit, so they can leave no space for new ones. Raises
+        `Unavailable` if the index cannot be written.
         """
         if digest not in self._blobs and (pinned or digest not in self._inventory.pins):
             return False
@@ -769,7 +780,7 @@ class BlobCache:
     def protect(self, digests: Iterable[Digest]) -> None:
         """Replace the set of protected blobs, cached or not. No other blob displaces them.
 
-        Unlike pins they give way to ``--cache-reserve``, and they are forgotten at a restart.
+        Unlike pinned blobs they are evicted for ``--cache-reserve``. A restart forgets the set.
         """
         self._inventory.protected = frozenset(digests)
         self._trim()
@@ -787,9 +798,9 @@ class BlobCache:
         return True
 
     def drop_partial_blobs(self) -> None:
-        """Delete the pieces of other nodes that no digest has proved.
+        """Delete the partial blobs that may have pieces from other nodes.
 
-        An open file serves the clients that it has, and goes when they have closed it.
+        An open file still serves its present clients, and is deleted when they have closed it.
         """
         for location in Location:
             self._withdrawn.update(each for each in self._open.at(location) if each.has_used_peers)
@@ -890,7 +901,7 @@ class BlobCache:
 
     @asynccontextmanager
     async def temporary_file(self, size: int) -> AsyncIterator[BlobFiles]:
-        """A file for content whose digest is unknown. Raises `DiskFailure`."""
+        """A file for content whose digest is unknown. Raises `NoSpace` or `DiskFailure`."""
         if self._disk.problem or not await self._make_room(size):
             raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
         with self._inventory.temporary(size):
@@ -899,8 +910,8 @@ class BlobCache:
     async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
         """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
 
-        They are taken from running downloads too if that ``is_urgent``, and at last from blobs that
-        are being uploaded: each download needs a window.
+        ``is_urgent`` means that a download needs them for its smallest window. Then running
+        downloads give up space too, and finally blobs that are being uploaded.
         """
         if await self._evict_after_uploads(needed):
             return True
@@ -965,7 +976,7 @@ class BlobCache:
             self._end_uploads(needed)
 
     async def _refresh_usage(self) -> None:
-        """Ask the disk once evicted blobs are deleted: else their space would be freed twice."""
+        """Query the free space, unless blobs are being deleted: their space would count twice."""
         if self._file_work.has_background_work:
             return
         deletions = self._deletions

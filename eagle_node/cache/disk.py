@@ -23,7 +23,8 @@ from eagle_node.common.threads import start_thread
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 STALL_S = 5.0
-"""One system call may take so long."""
+"""A disk has stalled if one system call takes so long. A busy disk throttles writes for a second or
+two; a runtime waits 30 s or more for its next byte."""
 _POLLS = 10
 """A waiting task looks for a stall so many times in `STALL_S`."""
 _PROBE_BYTES = 1 << 20
@@ -34,7 +35,7 @@ _FILE_SYSTEM_LIMITS = (errno.EOPNOTSUPP, errno.EFBIG)
 
 
 class _Operation:
-    """Has its start in ``running`` during the block. A generator would cost each batch more."""
+    """Records its start in ``running`` during the block. It is cheaper than a generator."""
 
     __slots__ = ("_running", "_translate")
 
@@ -116,7 +117,7 @@ class Disk:
             await self.wait(running)
             return running.result()
         finally:
-            running.cancel()  # a late result may be an open file, which a traceback would keep
+            running.cancel()  # its result may be an open file, which a traceback would keep
 
     async def wait(self, running: asyncio.Future[Any]) -> None:
         """Wait until ``running`` is done. Raises `DiskFailure` at a stall."""

@@ -101,7 +101,7 @@ class BlobFiles(Struct, frozen=True):
     disk: Disk
     data: Descriptor
     hashes: Descriptor | None = None
-    """None for a blob that does not outlast its use."""
+    """None for a blob that does not stay in the cache."""
 
     def read(self, buffer: memoryview, offset: int) -> int:
         """Fill ``buffer``. Returns fewer bytes if the file is cut, and 0 after an error."""
@@ -283,7 +283,8 @@ class FileHasher:
 def remove(disk: Disk, directory: Path) -> None:
     """Delete a blob's files, as far as that is possible.
 
-    Freeing the blocks of a large file takes seconds. It happens at the close, which is no stall.
+    Freeing the blocks of a large file takes seconds. That happens at the close, outside
+    `Disk.reading`, so that it does not count as a stall.
     """
     data = None
     with disk.reading():
@@ -305,7 +306,7 @@ def _open(path: Path, flags: int) -> Descriptor:
 
 
 def _open_existing(path: Path) -> Descriptor:
-    """On a read-only disk the blob can still be served."""
+    """Open for writing, or else for reading: a read-only disk can still serve the blob."""
     try:
         return _open(path, os.O_RDWR)
     except OSError:
@@ -408,7 +409,7 @@ class CacheIndex(TableStore):
         return {digest for (digest,) in await self._rows("SELECT digest FROM pinned")}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
-        """Record a pin, or remove it."""
+        """Record a pin, or remove it. Raises `Unavailable`."""
 
         def record(connection: sqlite3.Connection) -> None:
             pins = tables(connection).table("pinned")

@@ -1,4 +1,4 @@
-"""Who has which blob open. No I/O.
+"""The open files of each blob, and their uses. No I/O.
 
 A **handle** is one use of an open file. The file stays open, and its space counts, until its last
 handle is closed. A file that is evicted meanwhile is **retired**: it gets no new handles, and the
@@ -91,7 +91,7 @@ class OpenFiles:
         return bool(self._handles.get(file))
 
     def has_users(self, digest: Digest) -> bool:
-        """Whether more than uploads use the blob."""
+        """Whether the blob has a handle that is not an upload's."""
         return any(not each.is_upload for file in self.of(digest) for each in self._handles[file])
 
     def add(self, file: BlobFile, location: Location) -> None:

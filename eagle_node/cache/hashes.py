@@ -1,7 +1,7 @@
 """How a piece is checked: by its BLAKE3 hash. No other file knows the function.
 
 The **root** of a span (`Layout.is_span`) is the hash of its piece hashes. A seeder sends roots, and
-a peer the piece hashes. Without a cluster key, only who knows a span's root gets its bytes.
+a peer the piece hashes. Without a cluster key, a node must name a span's root to get its bytes.
 """
 
 from __future__ import annotations

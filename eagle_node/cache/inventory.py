@@ -46,7 +46,7 @@ class Inventory:
         self._pins: set[Digest] = set()
         self._temporary_bytes = 0
         self._free_bytes = reserve
-        """The disk's last answer, and what has been taken and freed since."""
+        """The free space at the last query, corrected by what was taken and freed since."""
         self._free_inodes = math.inf
 
     # Blobs
@@ -138,7 +138,7 @@ class Inventory:
         return sum(file.size for file in self._open_files.retired)
 
     def set_usage(self, usage: os.statvfs_result) -> None:
-        """Take the disk's answer. It does not know of what downloads have yet to write."""
+        """Record the disk's free space, less what downloads have reserved but not written."""
         unwritten = sum(
             max(0, each.window.allotted - each.pieces.here().total) for each in self.downloads()
         )
@@ -146,7 +146,7 @@ class Inventory:
         self._free_inodes = usage.f_favail if usage.f_files else math.inf
 
     def take(self, size: int = 0, *, blobs: int = 0) -> None:
-        """The disk has less space from now on, and the inodes of so many ``blobs`` less."""
+        """Deduct ``size`` and the inodes of so many ``blobs`` from the disk's free space."""
         self._free_bytes -= size
         self._free_inodes -= blobs * _INODES
 
@@ -164,7 +164,7 @@ class Inventory:
             self._temporary_bytes -= size
 
     def room(self, taken: int) -> int:
-        """Bytes for a blob that has ``taken`` some, if all that are not pinned were evicted."""
+        """The most that a blob can get, with the bytes it has ``taken``, by evicting all others."""
         pinned = self.pinned_bytes
         evictable = self.used + self._suspended_bytes - pinned
         on_disk = self._free_bytes + taken - self.reserve + evictable

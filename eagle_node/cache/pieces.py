@@ -97,7 +97,7 @@ class Pieces:
             self._claimed.discard(run)
 
     def add(self, run: ByteRange, hashes: bytes, now: float) -> bool:
-        """The claimed ``run`` was written. It is not added, and False, if a final hash differs."""
+        """Record that the claimed ``run`` was written. Returns False if a final hash differs."""
         with self.lock:
             if self._differs(run, hashes):
                 return False
@@ -156,7 +156,7 @@ class Pieces:
     def compare(self, run: ByteRange, found: bytes) -> list[ByteRange]:
         """The pieces of ``run`` that were read with wrong hashes. The others become final.
 
-        ``found`` is too short if the read was.
+        ``found`` has the hashes of the bytes that were read. It is shorter after a short read.
         """
         with self.lock:
             expected = self._hashes.get(run)
@@ -195,11 +195,11 @@ class Pieces:
 
     @property
     def digested(self) -> int:
-        """Bytes from the blob's start on that the digest has taken in."""
+        """How many bytes from the blob's start were fed to the digest."""
         return self._digested
 
     def note_digested(self, count: int) -> None:
-        """The digest has taken in ``count`` more bytes."""
+        """Record that ``count`` more bytes were fed to the digest."""
         self._digested += count
 
     def distrust(self) -> None:

@@ -53,9 +53,9 @@ class Cursor:
         """Whether it wants the whole blob. A client then gets the last byte once it is verified."""
         self.is_open = True
         self.sendfile_stop = wanted.start
-        """Up to where ``sendfile`` may be reading for it."""
+        """The end of the bytes that ``sendfile`` may be reading for it."""
         self.wants_roots = False
-        """Whether a task follows it segment by segment."""
+        """Whether a task waits for the root of each of its segments."""
 
     def __enter__(self) -> Self:
         return self
@@ -160,7 +160,7 @@ class Window:
 
     @property
     def has_segment_waiters(self) -> bool:
-        """Whether a task waits for single segments. Otherwise tasks hear only of the outcome."""
+        """Whether a task waits for single segments. Otherwise only the blob's end is notified."""
         with self._lock:
             return self.is_sliding or any(
                 each.kind is not Reading.UPLOAD and (each.wants_roots or not each.is_whole)
@@ -208,7 +208,7 @@ class Window:
     def needed(self, run: ByteRange) -> list[ByteRange]:
         """The pieces of ``run`` that a source should claim now."""
         with self._lock:
-            wanted = self._zones() if self.is_sliding else self._wanted_bytes()
+            wanted = self._read_ahead() if self.is_sliding else self._wanted_bytes()
             return [part for each in wanted.within(run) for part in self._pieces.unclaimed(each)]
 
     def is_needed(self, offset: int) -> bool:
@@ -226,7 +226,7 @@ class Window:
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether its sources are behind. They are not if a full window waits for its readers."""
+        """Whether readers wait for its sources. False while a full window waits for its readers."""
         with self._lock:
             if not self.is_sliding:
                 return self.wants_all or bool(self.wanted())
@@ -254,7 +254,7 @@ class Window:
         return self._downloads > 0
 
     def _fetching(self) -> list[Cursor]:
-        """The cursors whose bytes are fetched. The digest has one if clients have passed it."""
+        """The cursors whose bytes are fetched, and one for the digest if it is behind clients."""
         cursors = [each for each in self._cursors if each.kind is not Reading.UPLOAD]
         if self.is_sliding and not self._pieces.is_verified:
             gap = self._pieces.end_of(self._pieces.digested)
@@ -304,7 +304,7 @@ class Window:
 
     @property
     def growth_ahead(self) -> int:
-        """Bytes to take at once for a blob that is wanted whole: a stated size may be a lie."""
+        """Bytes to reserve ahead for a whole blob. They double, as a stated size may be wrong."""
         if self.is_sliding or not self._is_all_wanted:
             return 0
         return min(self.max_growth, max(self._allotted, MIN_SENDFILE_WINDOW), _MAX_GROWTH)
@@ -335,7 +335,9 @@ class Window:
         with self._lock:
             stop = wanted.stop
             if self.is_sliding:
-                stop = min(self._layout.at(wanted.start).stop, self._zones().end_of(wanted.start))
+                stop = min(
+                    self._layout.at(wanted.start).stop, self._read_ahead().end_of(wanted.start)
+                )
             elif (room := -self.shortfall()) < wanted.length:
                 room -= room % self._layout.piece_size
                 stop = max(self._layout.at(wanted.start).stop, wanted.start + room)
@@ -347,7 +349,7 @@ class Window:
         return self._pieces.stored_bytes + count - min(self._allotted, self._max_bytes)
 
     def grow(self, count: int) -> None:
-        """The cache has given it ``count`` more bytes."""
+        """Record that the cache has reserved ``count`` more bytes for it."""
         self._allotted += count
 
     def shrink(self, count: int) -> bool:
@@ -365,7 +367,7 @@ class Window:
             return True
 
     def limit(self, max_bytes: int) -> None:
-        """It slides from now on, with at most ``max_bytes``."""
+        """Make it slide from now on, with at most ``max_bytes``."""
         with self._lock:
             self._max_bytes = min(self._max_bytes, max_bytes)
             self._follow_uploads()
@@ -397,7 +399,7 @@ class Window:
                 assert each.is_open
                 assert 0 <= each.offset <= each.stop <= self._size
 
-    def _zones(self) -> IntervalSet:
+    def _read_ahead(self) -> IntervalSet:
         """The bytes just ahead of the cursors. They are fetched, and not punched.
 
         They leave a quarter of the window free, so readers that stall hold up no other.
@@ -405,12 +407,12 @@ class Window:
         cursors = [each for each in self._fetching() if each.unread.length]
         ahead = self._max_bytes // 2
         while True:
-            zones = IntervalSet(self._zone(each, ahead) for each in cursors)
-            if 4 * zones.total <= 3 * self._max_bytes or ahead <= self._layout.piece_size:
-                return zones
+            ranges = IntervalSet(self._read_ahead_of(each, ahead) for each in cursors)
+            if 4 * ranges.total <= 3 * self._max_bytes or ahead <= self._layout.piece_size:
+                return ranges
             ahead //= 2
 
-    def _zone(self, cursor: Cursor, ahead: int) -> ByteRange:
+    def _read_ahead_of(self, cursor: Cursor, ahead: int) -> ByteRange:
         stop = cursor.offset + ahead
         if cursor.kind is Reading.FETCH:  # its root needs the whole segment
             stop = max(stop, self._layout.at(cursor.offset).stop)
@@ -419,7 +421,7 @@ class Window:
     def _kept(self, *, waits_for_uploads: bool) -> IntervalSet:
         """The bytes that are not punched. An upload that has lost a piece is not waited for."""
         pieces = self._pieces
-        kept = self._zones()
+        kept = self._read_ahead()
         if not pieces.is_verified:
             kept.add(ByteRange(pieces.digested, pieces.end_of(pieces.digested)))
         if waits_for_uploads:
@@ -448,11 +450,14 @@ class Window:
             cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
         uploads = [c.offset for c in self._cursors if c.kind is Reading.UPLOAD and c.unread.length]
         for offset in uploads:
-            if self._pieces.end_of(offset) == offset and self._zones().end_of(offset) == offset:
+            if (
+                self._pieces.end_of(offset) == offset
+                and self._read_ahead().end_of(offset) == offset
+            ):
                 self._skip_to(offset, fetches, uploads)
 
     def _skip_to(self, offset: int, fetches: list[Cursor], uploads: list[int]) -> None:
-        """An upload waits at ``offset``, beyond all zones: its peer has the bytes before it.
+        """An upload waits at ``offset``, beyond all read-ahead: its peer has the bytes before it.
 
         The nearest cursor moves there, unless those bytes are being uploaded or lack their roots.
         """

@@ -88,7 +88,7 @@ class DownloadManager:
     async def open(self, request: BlobRequest) -> OpenBlob:
         """The blob's file, as soon as the permission and the size are known."""
         digest = request.blob.digest
-        await self.cache.look_outside(digest)
+        await self.cache.wait_for_external(digest)
         if request.blob.url_path:  # the clients of hubs and web servers check no digest
             await self.cache.prove(digest)
         is_new = not (self.cache.has_any(digest) or digest in self.downloads)

@@ -107,7 +107,7 @@ class Prefetcher:
         await asyncio.sleep(_DELAY_S)
         async with self._slots:
             await self._scheduler.idle()
-            await self._manager.cache.look_outside(blob.digest)
+            await self._manager.cache.wait_for_external(blob.digest)
             request = await self._manager.request(blob, credentials, may_use_peers=False)
             if (
                 not self._is_open(blob)

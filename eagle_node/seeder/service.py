@@ -185,7 +185,7 @@ class RootService:
             blob, caller.credentials, is_whole=is_whole, may_use_peers=False
         )
         log.debug("node %s requests %s", call.node_id, blob)
-        await self._cache.look_outside(blob.digest)
+        await self._cache.wait_for_external(blob.digest)
         if not self._manager.has_copy_for(request):
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")

@@ -101,7 +101,7 @@ async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -
     async with running_store(tmp_path, containerd_verify_rate=1, metrics=metrics) as (store, cache):
         await until(lambda: store.statuses()[0].unverified == 2)
         for digest in (right, wrong):
-            await cache.look_outside(digest)
+            await cache.wait_for_external(digest)
         assert (right in cache, wrong in cache) == (True, False)
         assert store.statuses()[0].corrupt == total(metrics.digest_mismatches) == 1
 

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     rule,
 )
 
-from eagle_node.cache.blob_file import MAX_RELAPSES, BlobFile, Writer, WrongPiece
+from eagle_node.cache.blob_file import MAX_FAILED_REPAIRS, BlobFile, Writer, WrongPiece
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.errors import DigestMismatch, DiskFailure, Unavailable
@@ -335,7 +335,7 @@ async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> No
             overwrite(path, 0, b"spoiled")
             return read_now(file, first)
 
-        for _ in range(MAX_RELAPSES):
+        for _ in range(MAX_FAILED_REPAIRS):
             assert await repair_and_read() == b""
         with pytest.raises(DiskFailure, match="other bytes than were written"):
             await repair_and_read()
