@@ -1,4 +1,4 @@
-# make demo | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.14.
+# make demo | quick | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.14.
 # Every target does its own set-up, once.
 
 SHELL := /bin/bash
@@ -32,6 +32,10 @@ help: ## this list
 .PHONY: demo
 demo: $(RUN_TIME) ## a registry and three nodes on this machine, one image pulled through all of them
 	@$(BIN)/eagle-node demo
+
+.PHONY: quick
+quick: check ## make check, and all tests that start no process
+	$(PYTEST) -p tests.support.no_processes -m "not slow" $(SIDE_BY_SIDE) --quiet
 
 .PHONY: test
 test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH or ONLY=WORD (root)

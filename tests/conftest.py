@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
+from collections.abc import Generator
 from functools import cache
 from pathlib import Path
 
@@ -32,6 +34,17 @@ ORDER = ("unit", "sim", "tui", "integration", "hostile")
 """Directories of tests, from instant to slow."""
 WAITING = ("integration", "hostile")
 """Those whose tests wait for other processes most of the time."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep modules and tests from the garbage collector. Each full collection took 0.3 s."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:

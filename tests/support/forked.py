@@ -33,6 +33,8 @@ PRELOADED = (
     *("google.protobuf.message_factory", "grpc._utilities", "importlib.metadata", "encodings.idna"),
     *("eagle_node.app.cluster_view", "grpc.aio", "sqlite_utils", __name__),
 )
+FORK_EVENT = "tests.fork"
+"""The audit event of `fork`. Python raises none for a fork server."""
 PR_SET_PDEATHSIG = 1
 """prctl(2)."""
 CLONE_NEWNS = 0x20000
@@ -89,6 +91,7 @@ def fork(
     ``namespace`` is a named network namespace; ``env`` is the whole environment, ``etc`` what the
     command sees as ``/etc``.
     """
+    sys.audit(FORK_EVENT)
     for path in outputs:
         path.touch()
     arguments = (argv[2:], outputs, namespace, dict(env), etc)
