@@ -53,7 +53,7 @@ def test_a_death_is_known_to_all_twenty_in_time(seed: int, refusals: bool, secon
     assert net.run(seconds, until=net.converged)
 
 
-@pytest.mark.parametrize("size", [2, 4, 7, 20])
+@pytest.mark.parametrize("size", [2, 4, 7, slow(20)])
 def test_in_an_idle_cluster_any_silent_member_is_suspected_within_two_turns(size: int) -> None:
     """With random targets, one in eight would get no probe in that time."""
     timing = SwimTiming()
