@@ -38,7 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.14"]
-        targets: ${{ fromJSON(github.event_name == 'schedule' && '["test-slow", "fuzz", "chart"]' || '["demo test"]') }}
+        targets: ${{ fromJSON(github.event_name == 'schedule' && '["test-slow", "fuzz", "chart"]' || github.event_name == 'push' && '["demo test", "test-slow"]' || '["demo test"]') }}
         exclude: # They need libtorrent, or pack Python.
           - {python: "3.14", targets: test-slow}
           - {python: "3.14", targets: fuzz}

@@ -160,9 +160,8 @@ async def stalled(disk: Path) -> AsyncIterator[None]:
         await run(["fsfreeze", "--unfreeze", str(disk)])
 
 
-@pytest.mark.parametrize("place", ["host", "seeder"])
-@pytest.mark.parametrize("fault", [full, read_only, stalled])
-@pytest.mark.slow
+@pytest.mark.parametrize("place", ["host", pytest.param("seeder", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", [full, read_only, pytest.param(stalled, marks=pytest.mark.slow)])
 async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
     ext4: Path, fault: Callable[[Path], contextlib.AbstractAsyncContextManager[None]], place: str
 ) -> None:

@@ -57,8 +57,10 @@ async def _compressed(image: Image, kind: str) -> Image:
     return replace(made, manifest=manifest, config=config, layers=(layer,))
 
 
-@pytest.mark.parametrize("name", LINUX_CLIENTS)
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(n, marks=() if n == "containerd" else pytest.mark.slow) for n in LINUX_CLIENTS],
+)
 async def test_a_client_tells_registries_apart_and_outlives_the_node(
     name: str, tmp_path: Path
 ) -> None:

@@ -159,7 +159,6 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
 
 
 @pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
-@pytest.mark.slow
 async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
     nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))
     origin = hosts.site.registry

@@ -11,8 +11,14 @@ from tests.support.fleet import BLOB, fleet
 from tests.support.pulls import traffic
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("size", "join"), [(5, "mdns"), (5, "10.77.1.1"), (20, "mdns")])
+@pytest.mark.parametrize(
+    ("size", "join"),
+    [
+        (5, "mdns"),
+        pytest.param(5, "10.77.1.1", marks=pytest.mark.slow),
+        pytest.param(20, "mdns", marks=pytest.mark.slow),
+    ],
+)
 async def test_nodes_that_start_at_once_make_a_cluster(
     size: int, join: str, tmp_path: Path
 ) -> None:

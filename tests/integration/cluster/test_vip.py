@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.fleet import fleet
 from tests.support.node import eagle_node
 from tests.support.waiting import until_value
@@ -16,7 +14,6 @@ PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}")
 DIFFERENT = "nodes have different --vip"
 
 
-@pytest.mark.slow
 async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None:
     """A node that knows only the virtual IP pulls through its holder, before and after."""
     async with fleet(tmp_path, 3, *FLAGS, blobs=3, more=("client",)) as nodes:

@@ -32,8 +32,7 @@ async def _begin_pull(child: Node, digest: str, size: int = 3 * MIB) -> asyncio.
     return pull
 
 
-@pytest.mark.parametrize("transport", ["http", "bittorrent"])
-@pytest.mark.slow
+@pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
 async def test_a_child_replaces_its_frozen_parent(tmp_path: Path, transport: str) -> None:
     """It has the blob seconds later, without asking the registry."""
     image = random_image(tmp_path / "image", [SIZE])

@@ -142,7 +142,6 @@ async def test_without_a_key_the_seeder_fetches_public_blobs_anonymously(
         assert not _leaked(_secrets(USER), wire)
 
 
-@pytest.mark.slow
 async def test_with_a_key_credentials_reach_the_seeder_encrypted(
     tmp_path: Path, image: Image
 ) -> None:

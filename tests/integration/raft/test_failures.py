@@ -83,7 +83,6 @@ async def members(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[lis
         yield made
 
 
-@pytest.mark.slow
 async def test_a_paused_leader_is_replaced_and_follows_when_it_resumes(
     members: list[Member],
 ) -> None:
