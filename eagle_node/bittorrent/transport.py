@@ -42,14 +42,18 @@ from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
 _METAINFO_S = 10.0
+"""Time for a seeder to send a torrent, beside the time in which it hashes the blob."""
 _HASH_RATE = 50e6
 """Bytes/s at which a busy seeder hashes a blob for its metainfo."""
 _ANNOUNCE_S = 10.0
+"""Time for the seeder's first announce. Other clients find no peer before that."""
 _ANNOUNCE_RETRY_S = 0.2
 _READ_AHEAD = 4 << 20
 """Bytes of finished pieces that are in memory at a time."""
 _TICK_S = 0.05
+"""The parents of a torrent follow its plan within this time: half the pause between two plans."""
 _PROBE_AFTER_S = 1.0
+"""A parent without a new piece is called after so long, as a silent sender is pinged."""
 _STALLS = 2
 """Timeouts allowed to a parent. Under a limit, libtorrent reads in bursts up to 3 s apart."""
 _STALLS_WITHOUT_OFFER = 5

@@ -33,6 +33,7 @@ from eagle_node.tracker.messages import (
 log = logging.getLogger(__name__)
 
 _BATCH_S = 1.0
+"""Changes are collected for so long, so the layers of an image share few announcements."""
 _MIN_PAUSE_S = 0.01
 """A pause of 0 would last until the next change."""
 _PROGRESS_S = 4.0
@@ -40,11 +41,12 @@ _PROGRESS_S = 4.0
 _RESYNC_INTERVALS = 200
 """Announce intervals between full announcements, which repair what a checksum does not show."""
 _SOON_S = 0.3
-"""How long a caller waits for an urgent announcement."""
+"""How long a caller waits for an urgent announcement. It allows for one retransmission, and a dead
+tracker adds little to a pull."""
 _JITTER_S = 2.0
-"""The jitter of the first call to a new tracker."""
+"""The first call to a new tracker is spread over this time. All nodes learn of it at once."""
 _LAST_ANNOUNCEMENT_S = 0.5
-"""How long a stopping node waits for the trackers."""
+"""How long a stopping node waits for the trackers. A dead one must not delay a restart."""
 
 
 class Announcer:

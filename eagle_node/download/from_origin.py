@@ -38,10 +38,14 @@ _CLAIM_S = 0.25
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
 _PARALLEL_TICK_S = 0.1
+"""A large download adjusts its connections so often: three times in each measurement of their
+rate."""
 _MAX_BLOCKED_S = 10.0
-"""A connection waits so long for a window while a reader lacks other bytes."""
+"""A connection waits so long for a window while a reader lacks other bytes. The window has then
+stopped waiting for uploads, and clients still wait."""
 _STRAGGLER_S = 4.0
-"""Bytes that a slow connection will not reach in this time go to another one."""
+"""Bytes that a slow connection will not reach in this time go to another one. A range is meant to
+take half as long."""
 _RANGES_AHEAD = 3
 """For each connection, so many ranges may lie beyond the first missing byte."""
 
@@ -108,7 +112,10 @@ class OriginFetch:
         return not is_reached and bool(file.window.needed(ByteRange(offset, offset + 1)))
 
     def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
-        """One stream for adjoining ranges of all readers, up to where another is or will start."""
+        """One stream for adjoining ranges of all readers, up to where another is or will start.
+
+        If parallel ranges are to come, it is short too: they would cut a long one off.
+        """
         rest = ByteRange(offset, file.size)
         run = (
             file.window.next_wanted(rest)
@@ -118,7 +125,8 @@ class OriginFetch:
         stops = [each.offset for each in self._connections.values() if each.offset > offset]
         stops += [each.start for each in file.window.wanted() if each.start >= offset + _SOON]
         stop = min([run.stop if run else file.size, *stops])
-        if file.size < MIN_SIZE or self._parallelism.limit == 1 or self._whole is not None:
+        is_alone = self._parallelism.limit == 1 and not self._parallelism.is_trial_pending
+        if file.size < MIN_SIZE or is_alone or self._whole is not None:
             return self._stream(RequestedRange(offset, stop))
         size = self._parallelism.range_size(file.size - offset)
         return self._short_stream(file.layout.aligned(ByteRange(offset, min(stop, offset + size))))
@@ -276,7 +284,7 @@ class OriginFetch:
 
 _MAX_ORIGINS = 256
 _KEEPALIVE_S = 10.0
-"""A queued blob gets a segment this often, so that its clients do not time out."""
+"""A queued blob gets a segment this often. Clients give up after 30 s or more without a byte."""
 _FIRST_SEGMENT_S = 3.0
 """A file gets the first one sooner: the clients of a hub wait only 10 s for their first byte."""
 

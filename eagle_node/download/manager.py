@@ -35,14 +35,15 @@ from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
 _OWN_DOWNLOAD_S = 15.0
-"""How long a client's own download is waited for, before the origin is asked beside it."""
+"""How long a client's own download is waited for, before the origin is asked beside it. That leaves
+half of containerd's 30 s for the origin's answer."""
 _MAX_REOPENED = 3
 _NO_HEAD = frozenset({400, 405, 501})
 """Statuses of a server that does not answer a HEAD."""
 
 
 class DownloadManager:
-    """Checks permissions, and opens blobs. It raises `Denied` or `Unavailable`."""
+    """Checks permissions, and opens blobs. It raises `Denied`, `Unavailable` or `DiskFailure`."""
 
     def __init__(
         self,
@@ -86,7 +87,10 @@ class DownloadManager:
         )
 
     async def open(self, request: BlobRequest) -> OpenBlob:
-        """The blob's file, as soon as the permission and the size are known."""
+        """The blob's file, as soon as the permission and the size are known.
+
+        Raises `Denied`, `Unavailable` or `DiskFailure`.
+        """
         digest = request.blob.digest
         await self.cache.wait_for_external(digest)
         if request.blob.url_path:  # the clients of hubs and web servers check no digest
@@ -143,6 +147,7 @@ class DownloadManager:
         """The file for a request that is authorized. The caller closes the handle.
 
         Without a ``size`` a new download learns it from its source, and fetches the whole blob.
+        Raises as `open` does.
         """
         while (handle := await self.cache.open(request.blob.digest, request.origins)) is None:
             download = self.downloads.opening(request)
@@ -306,9 +311,8 @@ class OpenBlob:
 
     def _blames_peers(self, error: EagleError, *, has_served: bool) -> bool:
         """Whether a download from the origin alone may succeed after ``error``."""
-        if (
-            not self.file.pieces.is_trusted
-        ):  # no client has its bytes, whoever has started the download
+        if not self.file.pieces.is_trusted:
+            # No client has its bytes, whoever has started the download.
             return isinstance(error, DigestMismatch | NoProgress | DiskFailure)
         if not self.request.may_use_peers:
             return False

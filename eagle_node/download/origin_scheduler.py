@@ -3,9 +3,9 @@
 **Prefetches** pause, with their connection open, while a requested blob downloads.
 
 **Large blobs queue** if the link is slow and full, and other nodes wait for segments. Parallel
-layers finish their segments late, and the uplink is idle meanwhile: 4 s of 54 with three layers at
-10 Mbit/s. A queued blob has a size, so its clients get their headers, but it has no connection. It
-gets a segment now and then, because some clients time out after a minute.
+layers take longer for each segment, and the uplink is idle meanwhile: 4 s of 54 with three layers
+at 10 Mbit/s. A queued blob has a size, so its clients get their headers, but it has no connection.
+It gets a segment now and then, because some clients time out after a minute.
 """
 
 from __future__ import annotations
@@ -22,15 +22,17 @@ from eagle_node.download.download import Download
 
 _FULL = 0.75
 """The link counts as full at this share of its rate."""
-_WINDOW_S = 2.0
+_RATE_PERIOD_S = 2.0
 """Seconds that a rate is measured over: longer than the pauses that congestion control makes."""
 _START_S = 1.0
 """Seconds for a connection to reach its rate, and for other nodes to ask for the blob."""
 _SMALL_S = 1.0
-"""Blobs that the link carries in so many seconds never wait."""
+"""Blobs that the link carries in so many seconds never wait: they end within `_START_S`."""
 _OVERLAP_S = 0.3
-"""The next blob is requested so long before the end of this one: registries answer late."""
+"""The next blob is requested so long before the end of this one: a registry needs that for
+its redirect and its first byte."""
 _CHECK_S = 0.1
+"""A queued blob looks so often whether it may start: three times in `_OVERLAP_S`."""
 
 
 class OriginScheduler:
@@ -136,12 +138,12 @@ class OriginScheduler:
         """So many bytes have arrived from an origin."""
         now = self._clock()
         self._received.append((now, size))
-        while now - self._received[0][0] > _WINDOW_S:
+        while now - self._received[0][0] > _RATE_PERIOD_S:
             self._received.popleft()
 
     def _speed(self, since: float) -> float:
         now = self._clock()
-        oldest = max(since, now - _WINDOW_S)
+        oldest = max(since, now - _RATE_PERIOD_S)
         return sum(size for at, size in self._received if at >= oldest) / max(
             now - oldest, _CHECK_S
         )

@@ -14,15 +14,18 @@ MAX_CONNECTIONS = 16
 MIN_SIZE = 32 << 20
 """Fewer missing bytes are not worth a trial."""
 _MIN_LEFT_S = 2.0
-"""Nor are those that arrive within this time."""
+"""Nor are those that arrive within this time: a trial and its connections take about as long."""
 _GAIN = 1.25
 _MEASURE_S = 0.3
+"""The total rate is measured over this time, which outlasts one retransmission."""
 _START_S = 2.0
-"""A measurement waits at most so long for its connections to get their first bytes."""
+"""A measurement waits at most so long for its connections to get their first bytes. That allows for
+a redirect and two TLS handshakes with a distant origin."""
 _PAUSES_S = (2.0, 300.0)
 """Bounds of the time without a trial. It grows fourfold with each trial in vain."""
 _FORGET_S = 60.0
-"""After so long without a large download, the next one starts with one connection."""
+"""After so long without a large download, the next one starts with one connection. The layers of
+one image follow each other sooner."""
 _RANGE_S = 2.0
 """A range takes about so long, so the wait for each response costs little."""
 _RANGE_SIZES = (1 << 20, 64 << 20)
@@ -51,6 +54,8 @@ class Parallelism:
         self.delivering = 0
         """Those that have got bytes."""
         self.received = 0
+        self.is_trial_pending = False
+        """Whether a trial was interrupted, and will be made again after the next measurement."""
         self._rate = 0.0
         """Bytes/s of one connection."""
         self._measurement: _Measurement | None = None
@@ -75,11 +80,14 @@ class Parallelism:
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
             self._pause_s = _PAUSES_S[0]
+            self.is_trial_pending = False
         elif now - self._updated_at > _MEASURE_S * 2:
+            self.is_trial_pending |= self._trial is not None
             self._set_limit(now, self._trial.limit if self._trial else self.limit)
         self._updated_at = now
         if (rate := self._measure(now)) is None:
             return
+        self.is_trial_pending = False
         trial = self._trial
         if trial is not None and rate < _GAIN * trial.rate:
             self._set_limit(now, trial.limit)

@@ -34,10 +34,12 @@ from eagle_node.registry.responses import RequestedRange, chunks_of
 
 log = logging.getLogger(__name__)
 KEEPALIVE_S = 20.0
+"""A waiting client gets a byte so often. Runtimes give up after a minute or more without one."""
 _KEEPALIVE_BYTES = 4096
 """Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
 _COLLECT_S = 0.1
-"""A client that has got all pieces waits up to so long for the next, so that one write has many."""
+"""A client that has got all pieces waits up to so long for more, so that one write has many. The
+end of a blob does not wait."""
 _MAX_FRUITLESS = 8
 """Downloads that may end in a row without a byte for the client."""
 Write = Callable[[memoryview, Source], None]

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
 from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.common import clock
 from eagle_node.common.budget import THREAD_BYTES, Pace, current_budget
 from eagle_node.common.errors import Denied, EagleError, NoResponse, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
@@ -22,10 +23,14 @@ MAX_LIMITED_S = 10.0
 _RETRIES_AT_START = 1
 """Retries before the size is known. They are few, because another source may work."""
 _FIRST_PAUSE_S = 0.2
+"""The pause before the first retry. It is short, because most responses break off only once."""
 _MAX_PAUSE_S = 5.0
+"""Pauses double up to this one, so several retries fit into the 30 s that clients wait."""
 _TURN_S = 0.5
-"""The thread returns to its task after this time."""
-_RATE_KNOWN_S = 1.0
+"""The thread returns to its task after this time, so that a prefetch pauses soon."""
+_RATE_KNOWN_S = 2.0
+"""An origin's rate is known after it was waited for so long. A parallel range is meant to take that
+time, so a short pause of the origin makes no straggler."""
 InThread = Callable[..., Awaitable[None]]
 
 
@@ -57,6 +62,9 @@ class ResumingStream:
         """Of the next byte that `copy` passes on. It moves before each ``write``."""
         self._received = 0
         self._made_at = monotonic()
+        self._waited_s = 0.0
+        self._waits_since: float | None = clock.now()
+        """None while this node handles bytes. That time does not count against the origin."""
         self.has_ranges = True
         self._failures = 0
         self._buffer = memoryview(b"")
@@ -89,11 +97,14 @@ class ResumingStream:
         return self._stop or self.size
 
     def offset_after(self, seconds: float) -> int:
-        """Where it will be at its rate so far; at its end, while that rate is not known."""
-        age_s = monotonic() - self._made_at
-        if age_s < _RATE_KNOWN_S:
+        """Where it will be at the origin's rate so far; at its end, while that rate is not known.
+
+        A stream that only this node holds up has a full socket, which would be lost with its range.
+        """
+        waited_s = self._waited_s + self._current_wait_s()
+        if waited_s < _RATE_KNOWN_S:
             return self.stop
-        return min(self.stop, self.offset + int(self._received / age_s * seconds))
+        return min(self.stop, self.offset + int(self._received / waited_s * seconds))
 
     def bytes_in(self, seconds: float) -> int:
         """What it gets in that time at its rate so far; at most twice what it has got."""
@@ -147,15 +158,23 @@ class ResumingStream:
                 count -= ready
 
     def _receive(self, response: ByteStream, free: memoryview) -> None:
+        if self._waits_since is None:
+            self._waits_since = clock.now()
         count = response.read_into(free[: self._skip or None])
         if not count:
             raise Unavailable(f"the source of {self._subject} ended early")
+        self._waited_s += self._current_wait_s()
+        self._waits_since = None
         self._received += count
         if self._skip:
             self._skip -= count
         else:
             self._filled += count
             self._failures = 0
+
+    def _current_wait_s(self) -> float:
+        since = self._waits_since
+        return 0.0 if since is None else clock.now() - since
 
     async def _resumed(self) -> AsyncGenerator[ByteStream, None]:
         """A response for the rest, and another one for each error that is thrown in."""

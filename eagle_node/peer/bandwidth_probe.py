@@ -34,12 +34,14 @@ _MAX_PROBES = 16
 _STEP = 64 << 10
 """Bytes of a probe that are written at a time. They stay in memory until the client reads."""
 _TIMEOUT_S = 6.0
+"""The deadline of a probe. It leaves a slow link time for the burst and the longest measurement."""
 _BURST = 128 << 10
 """Bytes that do not count."""
 _ENOUGH = 256 << 10
 """After so many counted bytes, a burst hardly changes the result."""
 _MEASURE_S = (0.4, 1.2)
-"""The shortest and the longest duration of a probe on a slow link."""
+"""The shortest and the longest duration of a probe on a slow link. The first outlasts a
+retransmission; the second bounds the time for which the link is full."""
 _MIN_S = 0.03
 """A shorter probe would measure the CPU, not the link."""
 MAX_RATE = int((PROBE_SIZE - _BURST) / _MIN_S)

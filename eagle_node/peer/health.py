@@ -35,8 +35,8 @@ MAX_SILENCE_S = _MAX_SILENCES * SILENCE_S
 BACK_OFF_S = 5.0
 """An unreachable node is asked last for so long. By then the gossip has it as dead or alive."""
 OVERLOAD_S = 10.0
-"""A node counts as overloaded for so long after it has said so. Callers then spare it, which ends
-its overload. If they stopped at once, the overload would return."""
+"""A node counts as overloaded for so long after it has said so. Callers then send it less, which
+ends its overload. If they stopped at once, the overload would return."""
 PING_AFTER_S = 2 * WAITING_S
 """A sender is pinged after so long without a byte: it has left out two ``WAITING`` frames."""
 MIN_PROGRESS = 48 << 10
@@ -129,7 +129,7 @@ class PeerHealth:
         return sorted(nodes, key=lambda each: self._nodes.get(each, _UNKNOWN).failed_at > oldest)
 
     def require_reachable(self, node: Address, *, since: float = math.inf) -> None:
-        """Spare the caller a timeout whose outcome is known.
+        """Fail at once if a timeout's outcome is known.
 
         Raises `Unavailable` if the path is broken, and `Unreachable` if a connection has failed
         after ``since``.

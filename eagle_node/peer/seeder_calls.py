@@ -65,7 +65,7 @@ class Question(Struct, frozen=True):
 
 
 class Inquiry(Struct):
-    """One question on its way from seeder to seeder."""
+    """The state of one question while its seeders are asked in turn."""
 
     question: Question
     name: Repository | FileRef

@@ -37,9 +37,9 @@ from eagle_node.tracker.messages import MAX_BATCH
 
 log = logging.getLogger(__name__)
 _NEXT_REQUEST_S = 0.3
-"""A thread waits so long for the next request."""
+"""A thread waits so long for the next request. That allows for one retransmission."""
 _WHOLE_REQUEST_S = 10.0
-"""The rest of a request may take so long."""
+"""The rest of a request may take so long. That allows for five retransmissions."""
 _MAX_TEXT = 200
 _BATCH_SIZE = 256 << 10
 """Bytes of a batch if no plan has told the receiver a size, as for a range."""

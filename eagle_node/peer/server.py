@@ -73,7 +73,7 @@ class Caller(Struct, frozen=True):
     """Those of this node."""
 
     def registry(self, name: str) -> str:
-        """A registry that this node may ask for the caller."""
+        """A registry that this node may ask for the caller. Raises as the class says."""
         if is_host_local(name) and not is_of_this_host(self.host):
             raise Unavailable(f"{name} is another registry on each host: ask it directly")
         registry = parse_registry(name)
@@ -87,7 +87,7 @@ class Caller(Struct, frozen=True):
         return Repository(self.registry(registry), parse_repository_name(name))
 
     def file(self, registry: str, url_path: str) -> FileRef:
-        """A file of such a server."""
+        """A file of such a server. Raises `BadName` for a malformed path."""
         if not url_path.startswith("/") or not url_path.isprintable():
             raise BadName(f"{url_path[:200]!r} is not a path")
         return FileRef(self.registry(registry), url_path)

@@ -178,6 +178,7 @@ class RootService:
         """The header, then each root when its span is here. It ends when all bytes are here.
 
         A streamed call gets a verdict instead of the roots. A small blob comes with the header.
+        Raises the errors of `DownloadManager.open` and of the download, and `BadName`.
         """
         blob = caller.blob(call.blob)
         is_whole = call.start == 0 and call.stop is None
@@ -267,7 +268,10 @@ class _RootStream:
         self._stop = wanted.stop
 
     async def replies(self, header: Header) -> Replies:
-        """``header``, then roots and heartbeats. A file that fails is replaced, if that helps."""
+        """``header``, then roots and heartbeats. Raises the errors of file and download.
+
+        A file that fails is replaced first, if that helps.
+        """
         first: list[Reply] = [header]
         while True:
             file = self._opened.file
@@ -388,6 +392,8 @@ class RangeReaders:
     _MAX_READERS = 128
     """Requests that are remembered for one segment."""
     _TTL_S = 600.0
+    """Readers are named for so long. The hosts of one roll-out start within minutes of each
+    other."""
 
     def __init__(self) -> None:
         self._readers: BoundedDict[tuple[str, Digest, int], deque[_Reader]] = BoundedDict(

@@ -64,16 +64,13 @@ async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_hosts_share_a_blob_of_three_times_their_caches(tmp_path: Path) -> None:
-    """The seeder's cache is as small. Each client has verified the digest.
-
-    A host that falls behind the window costs the rest of the blob again, but not three copies.
-    """
+    """The seeder's cache is as small. Each client has verified the digest."""
     size = 24 * MIB
     async with scripted_site(tmp_path, "--cache-size=8MiB", UNMEASURED, PATIENT) as here:
         seeder, *hosts = await here.nodes("a", "b", "c", "d")
         digest = here.registry.add_random(size)
         await asyncio.gather(*(pull_blob(each, digest) for each in hosts))
-        assert here.registry.sent(digest) < 2 * size
+        assert here.registry.sent(digest) <= 1.2 * size
         for each in (seeder, *hosts):
             status = await each.status()
             assert status["cache"]["used_bytes"] <= 8 * MIB

@@ -114,7 +114,7 @@ async def test_only_the_first_requests_wait_for_a_silent_registry(here: Mirrors)
             urls = manifest_url(node, f"other-{number}"), blob_url(node, f"sha256:{number:064}")
             misses += [group.create_task(refusal(url, status=502)) for url in urls]
     assert all("no data for" in miss.result() for miss in misses)
-    assert here.link.connections - before <= 60, "for 300 requests"
+    assert here.link.connections - before <= 20, "for 300 requests"
     [failure] = await _failures(here.seeder)
     assert "no data for" in failure["reason"]
     await here.heal()

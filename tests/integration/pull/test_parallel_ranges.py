@@ -20,7 +20,6 @@ SLOW = Behaviour(rate=256 * KIB)
 
 
 async def test_more_connections_fetch_each_byte_once_from_the_storage(tmp_path: Path) -> None:
-    """But for the socket buffers of a connection whose range another one takes over."""
     async with pair(tmp_path) as nodes, scripted_origin() as storage:
         digest = storage.add_random(SIZE)
         storage.script(digest, SLOW)
@@ -28,7 +27,7 @@ async def test_more_connections_fetch_each_byte_once_from_the_storage(tmp_path: 
         async with asyncio.timeout(60):
             await pull_blob(nodes.child, digest)
         assert len(storage.gets(digest)) > 1
-        assert storage.sent(digest) < 1.5 * SIZE
+        assert storage.sent(digest) < 1.1 * SIZE
         assert len(nodes.origin.gets(digest)) < len(storage.gets(digest)), "ranges skip it"
 
 
