@@ -25,6 +25,7 @@ from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
 from eagle_node.cache.hashes import HASH_SIZE, PieceHashes, count_equal, hash_pieces, slots_of
 from eagle_node.cache.pieces import Pieces
 from eagle_node.cache.window import MIN_WINDOW, Cursor, Window
+from eagle_node.common import clock
 from eagle_node.common.errors import DigestMismatch, DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.layout import Layout
 from eagle_node.common.metrics import Source
@@ -35,8 +36,8 @@ from eagle_node.common.values import Digest, Origin
 
 T = TypeVar("T")
 PEER_WAIT_S = 3.0
-"""How long a full window waits for an upload that lags, and for the first one to begin. A child
-needs about a second for its plan. A longer wait would let one slow peer hold up local clients."""
+"""How long a new window keeps its first bytes for peers. A child needs about a second for its plan.
+A longer wait would hold up local clients."""
 MAX_FAILED_REPAIRS = 16
 """After repaired pieces were found damaged again so often, the disk is taken out of use."""
 _CATCH_UP = 4
@@ -50,7 +51,8 @@ class BlobFile:
 
     ``hashes`` has those of the pieces that are here. ``reserve`` asks the cache for so many bytes
     beyond ``allotted``, up to ``max_bytes`` in all, and says whether they are for the smallest
-    window. ``on_damage`` gets a number of dropped pieces, in any thread.
+    window. ``on_damage`` gets a number of dropped pieces, in any thread. A full window waits
+    ``peer_wait_s`` for a peer that lags.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class BlobFile:
         self._making_room = asyncio.Lock()
         self._grows_ahead = True
         self._peer_wait_s = peer_wait_s
-        self._opened_at = monotonic()
+        self._opened_at = clock.now()
         self._blocked_at: float | None = None
 
     # State
@@ -460,10 +462,10 @@ class BlobFile:
 
     async def _punch(self, count: int) -> bool:
         """Free up to ``count`` bytes that no cursor needs soon. Returns whether any were freed."""
-        now = monotonic()
-        self._blocked_at = self._blocked_at or now
-        if now - self._opened_at < self._peer_wait_s:
+        now = clock.now()
+        if now - self._opened_at < min(PEER_WAIT_S, self._peer_wait_s):
             return False
+        self._blocked_at = self._blocked_at or now
         await self.run(self.verify)
         waits_for_uploads = now - self._blocked_at < self._peer_wait_s
         run = self.window.claim_to_punch(count, waits_for_uploads=waits_for_uploads)

@@ -18,7 +18,7 @@ from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
 from eagle_node.cache import files
-from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
@@ -147,11 +147,11 @@ class BlobCache:
         metrics: Metrics,
         *,
         stall_s: float = STALL_S,
-        peer_wait_s: float = PEER_WAIT_S,
+        peer_wait_s: float | None = None,
     ) -> None:
         self._root = root
         self._disk = Disk(root, stall_s=stall_s)
-        self._peer_wait_s = peer_wait_s
+        self._peer_wait_s = config.source_timeout if peer_wait_s is None else peer_wait_s
         self._metrics = metrics
         self._tasks = TaskSet()
         self._index = CacheIndex(root / "index.sqlite")

@@ -8,12 +8,13 @@ the pieces behind them are punched out of the file.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
 from eagle_node.cache.pieces import Pieces
 from eagle_node.common.ranges import ByteRange, IntervalSet
+from eagle_node.common.values import BoundedDict
 
 MIN_WINDOW = 2 << 20
 """Bytes of the smallest window."""
@@ -26,6 +27,7 @@ _FOLIO = 2 << 20
 given it, and a hole in a part of such a unit is filled with zeros, also for that socket."""
 _MAX_UNDIGESTED = 256 << 20
 """A window gives no space to other blobs if it would have to hash more bytes first."""
+_MAX_CHILDREN = 64
 _MAX_GROWTH = 256 << 20
 """Bytes that a window takes at most before they arrive."""
 
@@ -90,6 +92,8 @@ class Window:
         self._allotted = allotted
         self._max_bytes = max_bytes
         self._uploaded = IntervalSet()
+        self._children = BoundedDict[Hashable, int](_MAX_CHILDREN)
+        """Where each child's next request will begin."""
         self._sendfile_stop = 0
         """Sockets may refer to the pages before this offset."""
 
@@ -125,6 +129,18 @@ class Window:
                 self._follow_uploads()
         if self.is_sliding:
             self._on_change()
+
+    def note_child(self, child: Hashable, offset: int | None) -> None:
+        """``child`` will request the bytes from ``offset`` on; None: it has left.
+
+        It is waited for like an upload. It has no cursor while its own window is full, or while all
+        that it has requested lies in socket buffers.
+        """
+        with self._lock:
+            if offset is None:
+                self._children.pop(child, None)
+            else:
+                self._children[child] = offset
 
     def readable_end(self, cursor: Cursor) -> int:
         """Up to where ``cursor`` may read now."""
@@ -425,9 +441,10 @@ class Window:
         if not pieces.is_verified:
             kept.add(ByteRange(pieces.digested, pieces.end_of(pieces.digested)))
         if waits_for_uploads:
-            for each in self._cursors:
-                if each.kind is Reading.UPLOAD and pieces.end_of(each.offset) > each.offset:
-                    kept.add(self._layout.aligned(ByteRange(each.offset, self._size)))
+            uploads = (each.offset for each in self._cursors if each.kind is Reading.UPLOAD)
+            for offset in (*uploads, *self._children.values()):
+                if pieces.end_of(offset) > offset:
+                    kept.add(self._layout.aligned(ByteRange(offset, self._size)))
         for each in self._cursors:
             kept.add(ByteRange(each.offset, each.sendfile_stop))
         return IntervalSet(map(self._with_whole_folios, kept)) if self._sendfile_stop else kept

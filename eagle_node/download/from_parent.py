@@ -57,14 +57,18 @@ def _stream_runs(swarm: Swarm, file: BlobFile, stripe: Stripe) -> Sequence[ByteR
 async def _request_spans(
     swarm: Swarm, file: BlobFile, transfer: Transfer, spans: Iterator[ByteRange]
 ) -> None:
-    """Request the next ``spans`` that have roots, up to ``--parallel-segments`` at a time."""
+    """Request the next ``spans`` that have roots, up to ``--parallel-segments`` at a time.
+
+    A full window leaves no span out: the parent's window would drop what lies before a request.
+    """
     while transfer.pending() < swarm.peers.parallel_segments:
         if (span := next(spans, None)) is None or (root := swarm.root_at(file, span)) is None:
             return
-        if (
-            writer := await file.claim(ByteRange(span.start, min(span.stop, root.stop)))
-        ) is not None:
+        writer = await file.claim(ByteRange(span.start, min(span.stop, root.stop)))
+        if writer is not None:
             transfer.request(writer, root)
+        if file.window.is_sliding and (writer is None or writer.run.stop < span.stop):
+            return
 
 
 def _needed(swarm: Swarm, file: BlobFile, run: ByteRange | None) -> list[ByteRange]:

@@ -3,6 +3,9 @@
 The parent judges. It knows both rates at once, and it still works while the child is overloaded. A
 slow origin or ancestor slows both alike, so nobody below it lags. The tracker decides which end of
 the link is at fault (``docs/tracker.md``).
+
+A blob that passes through a window is not watched. The window waits for its children, and a child
+that moves back in its chain would find no parent that still has its next piece.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ class UploadWatch:
 
     def follow(self, request: Request, files: Sequence[BlobFile]) -> None:
         """An upload begins or continues. It is watched if the blob is still arriving here."""
-        file = next((each for each in files if each.window.is_downloading), None)
+        file = next(filter(_is_watched, files), None)
         if self._watched == (file, request.child):
             return
         self.close()
@@ -128,7 +131,7 @@ class UploadWatch:
             parent=reporter.node_id, child=child.node_id, digest=file.digest, size=file.size
         )
         detector = None
-        while file.window.is_downloading:
+        while _is_watched(file):
             position = self._position
             arrived = position.sent + _backlog(file, child, position.offset)
             if detector is None:
@@ -140,6 +143,10 @@ class UploadWatch:
             relaxed_s = _RELAXED_S - monotonic() % _RELAXED_S
             await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
         self._watched = None
+
+
+def _is_watched(file: BlobFile) -> bool:
+    return file.window.is_downloading and not file.window.is_sliding
 
 
 def _backlog(file: BlobFile, child: Child, offset: int) -> int:

@@ -163,6 +163,14 @@ class _Upload:
 
     def send_spans(self, first: TransferRequest, files: Sequence[BlobFile]) -> Request | None:
         """Answer requests while they follow each other. Returns one for another blob or stripe."""
+        try:
+            return self._send_spans(first, files)
+        except OSError:
+            for file in files:
+                file.window.note_child(first.child, None)
+            raise
+
+    def _send_spans(self, first: TransferRequest, files: Sequence[BlobFile]) -> Request | None:
         request: Request | None = first
         with self._connection.in_use(), ExitStack() as position:
             while isinstance(request, TransferRequest) and _is_same_transfer(request, first):
@@ -175,6 +183,8 @@ class _Upload:
                 except EagleError as error:
                     self._refuse(request, error)
                     return None
+                if request.child is not None:
+                    file.window.note_child(request.child, cursor.offset)
                 request = self._next_request()
         return request
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from pathlib import Path
 from time import monotonic
 
@@ -13,7 +14,7 @@ from tests.support import MIB, http
 from tests.support.images import random_image
 from tests.support.node import PATIENT, UNMEASURED
 from tests.support.origin import Behaviour
-from tests.support.pulls import blob_url, manifest_url, pull_blob, traffic
+from tests.support.pulls import blob_url, manifest_url, pull_blob, traffic, until_traffic
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until
 
@@ -64,12 +65,24 @@ async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_hosts_share_a_blob_of_three_times_their_caches(tmp_path: Path) -> None:
-    """The seeder's cache is as small. Each client has verified the digest."""
+    """The seeder's cache is as small. Each client has verified the digest.
+
+    Each host pauses once, for less than ``--source-timeout``, and the windows wait for it.
+    """
+
+    async def pause_in_turn() -> None:
+        for number, host in enumerate(hosts, 1):
+            await until_traffic(host, "peer_download_bytes", 5 * number * MIB)
+            host.process.signal(signal.SIGSTOP)
+            await asyncio.sleep(1.0)
+            host.process.signal(signal.SIGCONT)
+
     size = 24 * MIB
     async with scripted_site(tmp_path, "--cache-size=8MiB", UNMEASURED, PATIENT) as here:
         seeder, *hosts = await here.nodes("a", "b", "c", "d")
         digest = here.registry.add_random(size)
-        await asyncio.gather(*(pull_blob(each, digest) for each in hosts))
+        here.registry.always(digest, Behaviour(rate=8 * MIB))
+        await asyncio.gather(pause_in_turn(), *(pull_blob(each, digest) for each in hosts))
         assert here.registry.sent(digest) <= 1.2 * size
         for each in (seeder, *hosts):
             status = await each.status()

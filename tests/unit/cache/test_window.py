@@ -121,6 +121,17 @@ async def test_a_window_waits_once_for_an_upload_that_stalls(root: Path) -> None
     assert wait_s <= monotonic() - began < 12 * wait_s
 
 
+async def test_a_window_waits_for_a_child_that_has_no_request_open(root: Path) -> None:
+    """The time for which a new window keeps its first bytes is not taken from that wait."""
+    wait_s = 0.5
+    cache = make_cache(root, limit=LIMIT, peer_wait_s=wait_s)
+    began = monotonic()
+    async with cache, creating(cache, DATA) as file, feeding(file, DATA):
+        file.window.note_child("child", MIB)
+        assert await read(file) == DATA
+    assert monotonic() - began >= 2 * wait_s
+
+
 async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: BlobFile) -> None:
     with (
         file.window.cursor(Reading.FETCH, file.range, is_whole=True),
