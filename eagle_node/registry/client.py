@@ -157,7 +157,7 @@ class RegistryClient(RegistryApi):
         self._logins = DockerCredentials(config.docker_config, clock=clock)
         self._authenticator = Authenticator(self._transport, self._logins, clock)
         self._ping_after_s = ping_after_s
-        self._waiter = Waiter(self._transport, self.health, ping_after_s=ping_after_s, clock=clock)
+        self._waiter = Waiter(self._transport, self.health, ping_after_s=ping_after_s)
         self.fresh_or_stale = self._waiter.fresh_or_stale
         self._reads: set[_Read] = set()
         self._pings = SingleFlight[str, int]("registry ping")

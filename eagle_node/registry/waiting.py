@@ -7,7 +7,7 @@ registry has answered nothing at all, and on whether there is a stale answer. By
     pings answered    15 s                            10 min, if the client waits so long
     nothing answered  8 s: it is silent               30 s, as in containerd: it is down
     silent already    0.5 s                           30 s
-    down already      0.5 s                           2 s, unless a ping is answered
+    down already      0.5 s                           2 to 3 s, unless a ping is answered
 
 Only time in which this process runs counts.
 """
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Denied, EagleError, NoResponse
-from eagle_node.common.tasks import Clock, TaskSet, monotonic
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.health import RegistryHealth
 from eagle_node.registry.names import Repository
@@ -54,11 +54,9 @@ class Waiter:
         health: RegistryHealth,
         *,
         ping_after_s: float = PING_AFTER_S,
-        clock: Clock = monotonic,
     ) -> None:
         self._transport = transport
         self._health = health
-        self._clock = clock
         self._ping_after_s = ping_after_s
         self._silent_s = min(_SILENT_PINGS * ping_after_s, transport.timeout_s)
         self._down_s = _DOWN_TIMEOUTS * transport.timeout_s
@@ -140,15 +138,20 @@ class Waiter:
         return found
 
     async def _require_up(self, request: RegistryRequest) -> None:
-        """Raise `NoResponse` if the registry is down, and does not answer a ping now."""
+        """Raise `NoResponse` if the registry is down, and does not answer a ping now.
+
+        All requests share one ping in each interval. So a request waits for the next one, and gives
+        it half an interval or more.
+        """
         registry = request.endpoint.name
-        waited_s = 0.0
+        arrived_at = clock.now()
+        deadline = math.inf
         while (reason := self._health.why_down(registry)) is not None:
-            if waited_s >= self._ping_after_s:
+            if clock.now() >= deadline:
                 raise NoResponse(reason)
-            self._ping(request, self._ping_after_s / 2)
+            if deadline == math.inf and (pinged_at := self._ping(request)) >= arrived_at:
+                deadline = max(arrived_at + self._ping_after_s, pinged_at + self._ping_after_s / 2)
             await asyncio.sleep(_TICK_S)
-            waited_s += _TICK_S
 
     async def _tick(
         self, wait: _Wait, request: RegistryRequest, tasks: Collection[asyncio.Task[Any]]
@@ -159,17 +162,18 @@ class Waiter:
             return True
         wait.add(_TICK_S)
         if wait.quiet_s >= self._ping_after_s:
-            self._ping(request, self._ping_after_s)
+            self._ping(request)
         if wait.quiet_s >= self._silent_s:
             self._health.fell_silent(request.endpoint.name, str(_no_data(request, wait.quiet_s)))
         return False
 
-    def _ping(self, request: RegistryRequest, interval_s: float) -> None:
-        """Start a ping, unless the last one is younger than ``interval_s``. It may be lost."""
+    def _ping(self, request: RegistryRequest) -> float:
+        """Start a ping if one is due; it may be lost. Returns when the latest one has started."""
         registry = request.endpoint.name
-        if self._clock() - self._pinged_at.get(registry, -math.inf) >= interval_s:
-            self._pinged_at[registry] = self._clock()
+        if clock.now() - self._pinged_at.get(registry, -math.inf) >= self._ping_after_s:
+            self._pinged_at[registry] = clock.now()
             self._pings.spawn(self._send_ping(request), name="registry ping")
+        return self._pinged_at[registry]
 
     async def _send_ping(self, request: RegistryRequest) -> None:
         with suppress(EagleError, TimeoutError):
