@@ -18,6 +18,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.common import ticks
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import segment_runs
 from eagle_node.common.tasks import monotonic
@@ -29,7 +30,7 @@ from eagle_node.tracker.messages import LagReport
 log = logging.getLogger(__name__)
 _MIN_INTERVAL_S = 0.08
 """A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
-_RELAXED_S = 3 * _MIN_INTERVAL_S
+_RELAXED_S = ticks.TICK_S / 2
 """An upload that keeps up is looked at only so often. All uploads share these moments."""
 _MIN_SHARE = 0.4
 """A child lags below this share of its parent's rate. Each of two children may get only half."""
@@ -140,7 +141,7 @@ class UploadWatch:
                 log.debug("%s: node %s falls behind", file.digest, child.node_id)
                 with suppress(Unavailable):  # the client logs it, and a later report follows
                     await reporter.tracker.report_lag(report)
-            relaxed_s = _RELAXED_S - monotonic() % _RELAXED_S
+            relaxed_s = _RELAXED_S - ticks.now() % _RELAXED_S
             await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
         self._watched = None
 

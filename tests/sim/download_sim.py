@@ -3,7 +3,7 @@
 Real are `Sources`, `Choice`, `PeerHealth`, `StallDetector` and the tracker's `TrackerState`. This
 file stands for `download.fetch`, the seeder's service, the gossip and the network. The cluster has
 a key, so whole blobs come by streams. A blob is a set of equal segments, and time advances in steps
-of `CHECK_S`. A frozen node's clock stands still, as `common.clock` does.
+of `STEP_S`. A frozen node's clock stands still, as `common.clock` does.
 
     python -m tests.sim.download_sim SEED     replays a schedule with faults, and prints its log
 """
@@ -22,7 +22,7 @@ from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unreachable
 from eagle_node.common.layout import segment_count
 from eagle_node.common.net import Address
-from eagle_node.download.downloads import CHECK_S, DEADLINE_S
+from eagle_node.download.downloads import DEADLINE_S
 from eagle_node.download.sources import (
     MAX_HOLDERS,
     Call,
@@ -44,6 +44,8 @@ from tests.unit.tracker import builders
 from tests.unit.tracker.builders import BLOB, holds, number_of
 
 TIMEOUTS = Timeouts(source_s=3.0)
+STEP_S = 0.5
+"""About a tick, at which a download without bytes looks at its timeouts."""
 SEGMENTS = segment_count(SIZE)
 _SEGMENT = SIZE / SEGMENTS
 _ALL = (1 << SEGMENTS) - 1
@@ -92,7 +94,7 @@ class Wave:
             uploads = Counter(t.parent for each in running for t in each.transfers.values())
             for node in self.nodes:
                 node.step(uploads)
-            self.now += CHECK_S
+            self.now += STEP_S
         self.tracker.check()
         return self
 
@@ -258,7 +260,7 @@ class Node:
             if stop.fault is not Fault.PAUSES or self.wave.now < stop.at + stop.lasts_s:
                 return
             self.stop = None
-        self.now += CHECK_S
+        self.now += STEP_S
         if not self.has_begun and self.wave.now >= (self.host.pulls_at or 0.0):
             self._begin_pull()
         if self._from_origin:
@@ -345,7 +347,7 @@ class Node:
         if not self.has_file:
             self.has_file = True
             self.announce()
-        self._origin_partial += min(self.host.rate, wave.schedule.origin_rate) * CHECK_S
+        self._origin_partial += min(self.host.rate, wave.schedule.origin_rate) * STEP_S
         while self._from_origin and self._origin_partial >= _SEGMENT:
             self._origin_partial -= _SEGMENT
             self._add(_first(self._from_origin))
@@ -387,7 +389,7 @@ class Node:
             self._use_origin(_ALL)
 
     def _settle(self, choice: Choice) -> None:
-        has_callers = self.called_at >= self.wave.now - CHECK_S
+        has_callers = self.called_at >= self.wave.now - STEP_S
         for _ in range(_ROUNDS):
             is_at_seeder = choice.latest_node_id != "" and _first(~self.have) < self._available
             need = Need(received=self.received, is_at_seeder=is_at_seeder, has_callers=has_callers)
@@ -573,7 +575,7 @@ class Node:
             self._wait_in_silence(choice, transfer, parent.stop)
             return
         transfer.ping_s = None
-        stalls.note_wait(CHECK_S)
+        stalls.note_wait(STEP_S)
         segment = _first(transfer.segments & ~self.have)
         if parent.have >> segment & 1 and Fault.PRETENDS_TO_WAIT not in parent.faults:
             self._read_pieces(transfer, uploads)
@@ -592,8 +594,8 @@ class Node:
             raise kind(f"node {parent} has sent a wrong piece")
         uplink = _TRICKLE if Fault.TRICKLES in parent.faults else parent.host.rate
         rate = min(uplink / max(1, uploads), self.host.rate / len(self.transfers))
-        transfer.partial += rate * CHECK_S
-        transfer.stalls.note_bytes(int(rate * CHECK_S), transfers=len(self.transfers))
+        transfer.partial += rate * STEP_S
+        transfer.stalls.note_bytes(int(rate * STEP_S), transfers=len(self.transfers))
         while transfer.partial >= _SEGMENT and (missing := transfer.segments & ~self.have):
             if not parent.have >> _first(missing) & 1:
                 transfer.partial = 0.0
@@ -606,10 +608,10 @@ class Node:
         if stop.fault is Fault.DIES:
             raise Unreachable(f"node {parent} does not answer")
         if transfer.ping_s is None:
-            if transfer.stalls.note_wait(CHECK_S):
+            if transfer.stalls.note_wait(STEP_S):
                 transfer.ping_s = 0.0
             return
-        transfer.ping_s += CHECK_S
+        transfer.ping_s += STEP_S
         if transfer.ping_s >= PING_S:
             is_alive = choice.is_living_seeder(parent.peer, self.health)
             if not (is_alive and transfer.stalls.excuse_slow_ping(transfer.ping_s)):
