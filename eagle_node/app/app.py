@@ -228,7 +228,9 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         server.add(SeedCall, parts.bittorrent.answer_seed)
     if prefetcher is not None:
         remember_size = parts.registry.remember_size if parts.trust.believes_nodes else None
-        SeederService(parts.gateway, parts.file_resolver, prefetcher, remember_size).add_to(server)
+        SeederService(
+            parts.gateway, parts.file_resolver, prefetcher, parts.traffic, remember_size
+        ).add_to(server)
 
 
 async def start_seeder(parts: Parts) -> Prefetcher:

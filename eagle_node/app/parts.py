@@ -243,7 +243,7 @@ class Parts:
             retries=config.registry_retries,
         )
         self.files_via_seeder = FilesViaSeeder(
-            self.file_resolver, self.seeder_client, self.seeders_for, self._calls
+            self.file_resolver, self.seeder_client, self.seeders_for, self._calls, self.traffic
         )
         self.models = await self.open(
             Models(

@@ -1,6 +1,7 @@
 """The bytes of blobs on this host. No client gets an unverified piece, and damage is a miss.
 
 ``cache``      which blobs are here; opens them, evicts them, scrubs them
+``put``        adds a small blob from memory
 ``inventory``  counts stored blobs and space; the order of eviction
 ``handle``     one use of an open blob; the open files of each blob
 ``blob_file``  reads, writes and verifies one open blob

@@ -19,6 +19,7 @@ from aiohttp import hdrs, web
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from eagle_node.cache.put import put_blob
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Overloaded, Unverifiable
 from eagle_node.common.http_server import BodyWriter, client_of, sending
 from eagle_node.common.metrics import Source
@@ -34,7 +35,7 @@ from eagle_node.hub.names import HubReference, repository_of_file
 from eagle_node.hub.ranges import RangeResponse, SentRanges, VerifiedFile, Write
 from eagle_node.proxy.blobs import break_off, origin_to_ask
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
-from eagle_node.registry.files import FileStore
+from eagle_node.registry.files import FileStore, SmallFile
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef
 
@@ -111,10 +112,16 @@ class FileSender(Struct, frozen=True):
 
     async def blob(self, found: ModelFile) -> BlobRef:
         """The blob of a file that a client asks for. Raises `EagleError`."""
-        blob = await self.models.blob(found)
+        return (await self._resolve(found))[0]
+
+    async def _resolve(self, found: ModelFile) -> tuple[BlobRef, SmallFile | None]:
+        blob, small = await self.models.resolve(found)
+        if small is not None and small.source == "peers":
+            origin = self.manager.upstreams.origins(blob)[0]
+            await put_blob(self.manager.cache, blob.digest, small.body, origin)
         described = BlobDescriptor(digest=blob.digest, size=found.file.size)
         self.on_file(self.models.name_of(found.commit), found.commit.revision, described)
-        return blob
+        return blob, small
 
     async def get(
         self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]
@@ -126,9 +133,12 @@ class FileSender(Struct, frozen=True):
                 headers[hdrs.CONTENT_RANGE] = "bytes */0"
             return web.Response(headers=headers)
         with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
-            blob = await self.blob(found)
+            blob, small = await self._resolve(found)
             progress.note_blob(blob.digest)
             header = request.headers.get(hdrs.RANGE)
+            if small is not None and header is None:
+                progress.served(small.source, size)
+                return web.Response(headers=headers, body=small.body)
             is_resumed = _RESUMED.fullmatch(header or "") is not None
             if is_resumed and await self.mismatches.has_any(blob.digest):
                 header = None

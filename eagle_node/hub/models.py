@@ -49,7 +49,7 @@ from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
-from eagle_node.registry.files import FileDigest, FileRef, FileStore
+from eagle_node.registry.files import FileDigest, FileRef, FileStore, SmallFile
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
@@ -249,16 +249,20 @@ class Models:
 
     async def blob(self, found: ModelFile) -> BlobRef:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
+        return (await self.resolve(found))[0]
+
+    async def resolve(self, found: ModelFile) -> tuple[BlobRef, SmallFile | None]:
+        """As `blob`, with the bytes of a small file that was downloaded for its digest."""
         file = found.file
         credentials = found.client.credentials
         try:
-            digest = file.digest or await self._digest_of(found.url, credentials)
+            known = await self._digest_of(found)
         except Denied as error:
             self._authorizations.revoke(found.url.blob(ANY_DIGEST), credentials, error)
             raise
-        blob = hub_blob(found.url, digest)
+        blob = hub_blob(found.url, known.digest)
         self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
-        return blob
+        return blob, known if isinstance(known, SmallFile) else None
 
     async def select(
         self, reference: HubReference, patterns: Sequence[str], client: HubClient
@@ -376,14 +380,18 @@ class Models:
             await self._documents.discard(self._stored_as(commit.repository, client))
             raise
 
-    async def _digest_of(self, file: FileRef, credentials: Credentials) -> Digest:
+    async def _digest_of(self, found: ModelFile) -> FileDigest:
+        if (digest := found.file.digest) is not None:
+            return FileDigest(digest=digest, size=found.file.size)
+        file = found.url
         if (known := await self._store.git_blob(file)) is not None:
-            return known.digest
-        async with aclosing(self._resolver.resolve(file, credentials)) as replies:
+            return known
+        async with aclosing(self._resolver.resolve(file, found.client.credentials)) as replies:
             async for reply in replies:
                 if isinstance(reply, FileDigest):
-                    await self._store.record_git_blob(file, reply)
-                    return reply.digest
+                    if not isinstance(reply, SmallFile) or reply.source == "peers":
+                        await self._store.record_git_blob(file, reply)
+                    return reply
         raise Unavailable(f"file {file} has no digest")
 
     def _query(

@@ -337,6 +337,8 @@ class Resolved(Reply, frozen=True, kw_only=True):
 
     digest: CheckedDigest
     size: Size
+    body: Annotated[bytes, Meta(max_length=MAX_BODY)] = b""
+    """A small git blob that the origin has just sent for this call. It saves a `FetchCall`."""
 
 
 _ERRORS: dict[str, type[EagleError]] = {

@@ -29,6 +29,7 @@ from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat, ResolveCall, Resolved
 from eagle_node.peer.seeder_calls import Inquiry, Question, SeederCalls
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
@@ -36,7 +37,7 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.documents import DocumentQuery
-from eagle_node.registry.files import FileDigest, FileRef
+from eagle_node.registry.files import FileDigest, FileRef, SmallFile
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
@@ -281,6 +282,7 @@ class FilesViaSeeder(Struct, frozen=True):
     seeder_client: SeederClient
     order: Callable[[str], Sequence[Address]]
     calls: SeederCalls
+    traffic: PeerTraffic
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
@@ -310,11 +312,21 @@ class FilesViaSeeder(Struct, frozen=True):
         call = ResolveCall(registry=file.registry, url_path=file.url_path, git_blob=file.git_blob)
         async with aclosing(self.seeder_client.stream(seeder, call, sent)) as replies:
             async for reply in replies:
+                if isinstance(reply, Resolved) and reply.body:
+                    return await self._small_file(file, seeder, reply.body)
                 if isinstance(reply, Resolved):
                     return FileDigest(digest=reply.digest, size=reply.size)
                 if isinstance(reply, Heartbeat):
                     heartbeats.append(reply)
         raise Unavailable(f"file {file}: the stream ended without a digest")
+
+    async def _small_file(self, file: FileRef, seeder: Address, body: bytes) -> SmallFile:
+        if file.git_blob is None or not file.git_blob.matches(body):
+            raise DigestMismatch(f"seeder {seeder} sent other bytes than those of file {file}")
+        found = SmallFile(digest=digest_of(body), size=len(body), body=body, source="peers")
+        self.traffic.count_received(found.digest, seeder, found.size)
+        await self.traffic.download.take(found.size)
+        return found
 
     def _seeders(self, file: FileRef) -> Iterator[Address]:
         """Those that rank before this node."""

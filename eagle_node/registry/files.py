@@ -13,6 +13,7 @@ from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.layout import MAX_SIZE
+from eagle_node.common.metrics import Source
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
@@ -41,6 +42,13 @@ class GitBlob(Struct, frozen=True):
     def new_hashes(self) -> tuple[hashlib._Hash, ...]:
         """`new_hash`, and the plain SHA-1, by which a hub without git may name its files."""
         return self.new_hash(), hashlib.sha1(usedforsecurity=False)
+
+    def matches(self, data: bytes) -> bool:
+        """Whether ``data`` is this file, by one of `new_hashes`."""
+        hashes = self.new_hashes()
+        for each in hashes:
+            each.update(data)
+        return len(data) == self.size and any(each.hexdigest() == self.oid for each in hashes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +113,14 @@ class FileDigest(Struct, frozen=True, kw_only=True):
 
     digest: Digest
     size: int
+
+
+class SmallFile(FileDigest, frozen=True, kw_only=True):
+    """A small git blob that the origin has just sent to this client, with its bytes."""
+
+    body: bytes
+    source: Source
+    """Where this node has got them."""
 
 
 class TrustedDigest(FileDigest, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from typing import Self
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobFiles
+from eagle_node.cache.put import put_blob
 from eagle_node.cache.window import Reading
 from eagle_node.common.errors import (
     Denied,
@@ -31,12 +32,12 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
 from eagle_node.common.values import Digest, Origin
 from eagle_node.download.resuming_stream import ResumingStream
-from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
+from eagle_node.peer.protocol import HEARTBEAT_S, MAX_BODY, Heartbeat
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import Endpoints
-from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
+from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore, SmallFile
 from eagle_node.registry.images import ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
@@ -44,6 +45,7 @@ from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRan
 from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
+_TakeIn = Callable[[memoryview], None]
 _FIRST_PART = 2 << 20
 """Bytes of a file's first temporary file: whole pieces, whatever their size."""
 
@@ -130,8 +132,7 @@ class FileResolver:
         """
         if (git_blob := file.git_blob) is not None:
             state = FileState(size=git_blob.size, validator=git_blob.oid)
-            known = await self._store.git_blob(file)
-            return known or await self._fetch_shared(file, credentials, state)
+            return await self._fetch_shared(file, credentials, state)
         try:
             state = await self._upstreams.of(file).resolve(file, credentials)
         except Unavailable:
@@ -167,7 +168,9 @@ class FileResolver:
                 return self._fetch(file, credentials, state)
 
             try:
-                return await self._flights.run(key, fetch)
+                found = await self._flights.run(key, fetch)
+                # The origin has allowed only the first client to have the bytes.
+                return found if own else FileDigest(digest=found.digest, size=found.size)
             except Denied as error:
                 if own:
                     raise
@@ -179,12 +182,14 @@ class FileResolver:
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
         if file.git_blob and (known := await self._store.git_blob(file)):
-            return known  # an equal download has ended since the caller looked
+            return known
+        if file.git_blob and 0 < state.size <= MAX_BODY:
+            return await self._fetch_small(file, credentials, state.size)
         async with _Spool(self._cache, file, state.size) as spool:
             try:
-                digest = await self._read(file, credentials, state.size, spool)
+                digest = await self._read(file, credentials, state.size, spool.copy_from)
             except DiskFailure:
-                digest = await self._read(file, credentials, state.size, spool)
+                digest = await self._read(file, credentials, state.size, spool.copy_from)
             if file.git_blob is not None:
                 self._authorizations.put_allowed(file.blob(digest), credentials, size=state.size)
             elif await self._upstreams.of(file).resolve(file, credentials) != state:
@@ -194,10 +199,33 @@ class FileResolver:
         log.log(logging.DEBUG if file.git_blob else logging.INFO, "file %s is %s", file, digest)
         return found
 
+    async def _fetch_small(self, file: FileRef, credentials: Credentials, size: int) -> SmallFile:
+        """A git blob that needs no temporary file."""
+        body = bytearray()
+
+        async def copy_from(stream: ResumingStream, digest: _TakeIn) -> None:
+            def write(data: memoryview) -> None:
+                digest(data)
+                body.extend(data)
+
+            await stream.copy(size - stream.offset, write)
+
+        digest = await self._read(file, credentials, size, copy_from)
+        found = SmallFile(digest=digest, size=size, body=bytes(body), source="registry")
+        blob = file.blob(digest)
+        self._authorizations.put_allowed(blob, credentials, size=size)
+        await put_blob(self._cache, digest, found.body, self._upstreams.origins(blob)[0])
+        await self._store.record_git_blob(file, found)
+        return found
+
     async def _read(
-        self, file: FileRef, credentials: Credentials, size: int, spool: _Spool
+        self,
+        file: FileRef,
+        credentials: Credentials,
+        size: int,
+        copy_from: Callable[[ResumingStream, _TakeIn], Awaitable[None]],
     ) -> Digest:
-        """Download and hash the file."""
+        """Download and hash the file. ``copy_from`` reads the next bytes, and keeps them."""
         hashed = hashlib.sha256()
         sha1s = file.git_blob.new_hashes() if file.git_blob else ()
 
@@ -218,7 +246,7 @@ class FileResolver:
         try:
             async with stream:
                 while stream.offset < size:
-                    await spool.copy_from(stream, take_in)
+                    await copy_from(stream, take_in)
                     self._received[file.name] = stream.offset
         finally:
             self._received.pop(file.name, None)
@@ -265,7 +293,7 @@ class _Spool:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def copy_from(self, stream: ResumingStream, digest: Callable[[memoryview], None]) -> None:
+    async def copy_from(self, stream: ResumingStream, digest: _TakeIn) -> None:
         """Read the next bytes of ``stream``, pass them to ``digest``, and keep them.
 
         Raises `DiskFailure` once, if a write fails. The stream is of no use then.

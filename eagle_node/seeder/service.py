@@ -60,6 +60,7 @@ from eagle_node.peer.server import Caller, CallServer, Replies
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.documents import DocumentQuery
+from eagle_node.registry.files import SmallFile
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.client import TrackerClient
@@ -80,6 +81,7 @@ class SeederService(Struct, frozen=True):
     registries: RegistryApi
     files: FileResolverApi
     prefetcher: Prefetcher
+    traffic: PeerTraffic
     remember_size: Callable[[Digest, int], None] | None
     """None if the sizes that other nodes state do not count."""
 
@@ -133,6 +135,10 @@ class SeederService(Struct, frozen=True):
             async for reply in replies:
                 if isinstance(reply, Heartbeat):
                     yield reply
+                elif isinstance(reply, SmallFile):
+                    await self.traffic.upload.take(reply.size)
+                    self.traffic.metrics.peer_upload_bytes.inc(reply.size)
+                    yield Resolved(digest=reply.digest, size=reply.size, body=reply.body)
                 else:
                     yield Resolved(digest=reply.digest, size=reply.size)
 

@@ -22,6 +22,7 @@ from eagle_node.peer.client import SeederClient
 from eagle_node.peer.protocol import Heartbeat, ResolveCall, Resolved
 from eagle_node.peer.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.seeder_calls import Refusals, SeederCalls
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
@@ -169,7 +170,9 @@ class Node:
         self, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
     ) -> object:
         client = cast(SeederClient, self.gateways)
-        files = FilesViaSeeder(self.direct, client, self._order, self.calls)
+        files = FilesViaSeeder(
+            self.direct, client, self._order, self.calls, PeerTraffic(self.metrics)
+        )
         try:
             return [reply async for reply in files.resolve(file, credentials)][-1]
         except EagleError as error:
