@@ -40,9 +40,9 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef
 
 _PAUSE_S = 2.0
-"""A client gets a byte after one or two of these intervals without any."""
+"""A client gets a byte after one or two of these intervals without any. It waits for 10 s."""
 _HELD_BYTES = 8 << 10
-"""They last for more than four hours."""
+"""Bytes that are held back to fill pauses. At one for each `_PAUSE_S` they last for four hours."""
 _RESUMED = re.compile(r"\s*bytes=[0-9]+-\s*", re.IGNORECASE)
 _REFUSE_S = 30.0
 """A file that was wrong again is refused for so long. huggingface_hub 2.8 would retry for ever."""

@@ -61,7 +61,8 @@ MAX_FILES = 4096
 _HEAD_START_S = 1.0
 """Requests wait so long for a new listing, which takes three round trips, before they ask too."""
 _LISTING_S = 60.0
-"""A listing may take so long. One that has failed is not tried again for the same time."""
+"""A listing may take this time, and one that has failed is not tried again for the same. So a
+refusing hub gets one such request a minute from each host."""
 _STALE_LISTING_S = 4 * STALE_AFTER_S
 """In an outage a listing is made of three stale answers. Clients wait 10 s."""
 _MAX_LISTINGS = 64

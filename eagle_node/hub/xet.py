@@ -52,8 +52,9 @@ _CHUNK = 128 << 10
 _CHUNK_HEAD = struct.Struct("<II")
 """Version 0 and 24 bits of the stored length; compression 0 and 24 bits of the plain length."""
 _TOKEN_S = 24 * 3600
+"""A token and a session last for this time without a use. A file of 500 GB may take a day."""
 _IDLE_S = 60.0
-"""A session closes its file after this time without a term."""
+"""A session closes its file after this time without a term. hf_xet retries sooner."""
 _ROUTE = re.compile(
     r"/v(?P<version>[12])/reconstructions/(?P<hash>[0-9a-f]{64})"
     r"|/terms/(?P<session>[0-9a-f]+)/(?P<index>[0-9]{1,9})"

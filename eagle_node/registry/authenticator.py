@@ -47,9 +47,10 @@ _MAX_CHALLENGES = 16
 _DEFAULT_LIFETIME_S = 60.0
 """Lifetime of a token without ``expires_in`` (the specification's default)."""
 _MAX_LIFETIME_S = 10 * 86400.0
-"""A longer lifetime is treated as invalid."""
+"""A longer lifetime is treated as invalid. Real tokens last for minutes or hours."""
 _MARGIN_S = 10.0
-"""A token is renewed this long before it expires, but not before 80 % of its lifetime."""
+"""A token is renewed this long before it expires, so that it outlasts a slow request. A short
+token is used for 80 % of its lifetime."""
 _MAX_TOKEN_LENGTH = MAX_FIELD - len("Authorization: Bearer ")
 _MAX_TOKEN_RESPONSE = 1 << 20
 _MAX_CACHED = 1024

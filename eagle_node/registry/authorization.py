@@ -55,7 +55,7 @@ _HIDDEN_REPOSITORY = "RepoNotFound"
 _MAX_PERMISSIONS = 65536
 _MAX_TOKENS = 1024
 _RENEW_S = 60.0
-"""A permission is written to disk at most once in this time."""
+"""A permission is written to disk at most once in this time, which is little of a stale one's."""
 AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
 _GROUP = slice(16)
@@ -195,7 +195,8 @@ class AuthorizationCache:
         self._denied = BoundedDict[bytes, tuple[float, int]](limit)
         """Time and number of the last denial of a repository, by `_GROUP`."""
         self._evicted_denial = (-math.inf, 0)
-        """It stands for the groups that have no entry, so that no revoked permission returns."""
+        """The last denial that `_denied` has evicted. It counts for every group without an entry,
+        so that no revoked permission returns."""
         self._denials = 0
         self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
         """The login for which each token was issued, by a hash of registry and token."""
@@ -364,8 +365,9 @@ class AuthorizationCache:
 
 
 CLOCK_SLACK_S = 300.0
-"""A stored permission is invalid if its time is further in the future than this."""
+"""A stored permission from further in the future is invalid. Kerberos allows the same skew."""
 _BATCH_S = 1.0
+"""Permissions collect for this time, so that those of one pull share a transaction."""
 _KEY_SIZE = 32
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
 """RFC 7914: 16 MiB and some 50 ms for each guess."""

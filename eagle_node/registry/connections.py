@@ -38,6 +38,7 @@ _STEP = 64 << 10
 _COLLECT_S = 0.1
 """On a slow link bytes collect for so long, or each packet would wake the thread."""
 _POLL_S = 0.25
+"""A thread that waits for bytes notices a closed response within this time."""
 CLOSED_EARLY = "connection closed without a response"
 CLOSED_IN_BODY = "connection closed in the middle of the body"
 
@@ -98,6 +99,7 @@ class Connections:
         """The response, whatever its status. The caller limits the wait for it.
 
         An idle connection may be closed or lost at any time. The request is then sent once more.
+        Raises `OSError`.
         """
         route = Route(url.origin(), named_by, tls, proxy.address if proxy else None)
         target = str(url) if proxy and tls is None else url.raw_path_qs

@@ -75,7 +75,7 @@ HELPER_TTL_S = 60.0
 """A helper's result is cached this long, because a process per blob is too expensive."""
 _MAX_HELPER_RESULTS = 1024
 _MIN_HELPER_AGE_S = 1.0
-"""Denials run a helper at most once in this time."""
+"""Denials run a helper at most once in this time, because all layers of a pull fail together."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
@@ -160,7 +160,7 @@ def parse_docker_config(text: str) -> DockerConfig:
 
 
 def parse_helper_reply(text: str) -> RegistryLogin | None:
-    """The login in a helper's answer to ``get`` (docker-credential-helpers); else ValueError."""
+    """The login in the answer to ``get`` (docker-credential-helpers). Raises `ValueError`."""
     try:
         reply = msgspec.json.decode(text, type=_HelperReply)
     except (msgspec.DecodeError, RecursionError):

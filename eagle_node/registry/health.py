@@ -29,7 +29,7 @@ MAX_WAIT_S = 3600.0
 FORGET_S = 600.0
 """A failure is reported for this long, so that a mistyped name disappears from the status."""
 RECENT_S = 60.0
-"""A timeout, or another node's report, says something about a registry for this long."""
+"""A timeout, or another node's report, counts for this time. It spans a runtime's first retries."""
 _MAX_REGISTRIES = 256
 _MAX_LIMITS = 4096
 
@@ -259,8 +259,9 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
 
 _VALUE = re.compile(r"\s*([0-9]{1,9})(?:\D.*?\bw=([0-9]{1,9}))?")
 _WINDOW_S = 3600.0
-"""The window of limits that specify none."""
+"""The period of a quota whose header names none. Most registries count by the hour."""
 _MAX_WINDOW_S = 30 * 86400.0
+"""No quota has a longer period than a month, so a wrong header does not stay in the status."""
 _MAX_QUOTAS = 64
 """Number of registries whose limits are tracked."""
 

@@ -367,7 +367,8 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
 
 
 _RETRY_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-"""Pauses between the attempts for a manifest that was just pushed."""
+"""Pauses between the attempts for a manifest that was just pushed. A registry may send its
+webhook some seconds before all its replicas have the manifest."""
 
 
 class ResolvedImage(Struct, frozen=True, kw_only=True):

@@ -190,7 +190,7 @@ _DOCUMENTS = ""
 _MAX_RECENT = 1024
 """Responses that are cached for ``tag_ttl_s``. Each has a few KiB."""
 _TOO_LARGE_S = 600.0
-"""A bare document that is too large is asked for only as a page for so long. It will not shrink."""
+"""A bare document that is too large is not fetched again for this time. It rarely shrinks."""
 _CHANGED_S = 600.0
 """A manifest bypasses the cache for this long after a push or delete through this node.
 

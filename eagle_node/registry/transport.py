@@ -291,7 +291,7 @@ class Reply:
         return count
 
     async def read(self, limit: int, *, too_long: type[EagleError] = Unavailable) -> bytes:
-        """The whole body; ``too_long`` if it is longer than ``limit`` bytes."""
+        """The whole body. Raises `Unavailable`, or ``too_long`` after ``limit`` bytes."""
         chunks: list[bytes] = []
         length = 0
         try:

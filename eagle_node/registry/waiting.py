@@ -32,15 +32,19 @@ from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 T = TypeVar("T")
 PING_AFTER_S = 2.0
-"""A registry that owes a response is pinged whenever it has answered nothing for so long."""
+"""A registry with an open request is pinged after this time without any response. One that works
+answers within a second."""
 _SILENT_PINGS = 4
-"""It is silent after so many of these intervals. A second name server is asked after 5 s."""
+"""A registry is silent after this many `PING_AFTER_S`. A second name server is asked after 5 s."""
 _DOWN_TIMEOUTS = 2
-"""It is down after so many of ``--registry-timeout``: containerd's ``ResponseHeaderTimeout``."""
+"""A registry is down after this many ``--registry-timeout``, as containerd waits 30 s."""
 _MAX_TIMEOUTS = 40
+"""A registry that answers pings gets this many ``--registry-timeout``. A cache in front of it may
+fetch a large blob before it answers."""
 _MIN_WAIT_S = 0.5
 """Even a silent registry gets this time. It may be back, or answer a seeder."""
 _TICK_S = 0.25
+"""Waits are counted in steps of this length, so a stall of this process costs at most one."""
 _MAX_BACKGROUND = 256
 _MAX_REGISTRIES = 256
 

@@ -73,7 +73,10 @@ class OciUpstream(Struct, frozen=True):
         )
 
     async def document(self, query: DocumentQuery) -> Manifest:
-        """A 404 for referrers is an answer: it tells clients to look for a tag instead."""
+        """A 404 for referrers is an answer: it tells clients to look for a tag instead.
+
+        Raises `Denied`, `Unavailable` or `Unverifiable`.
+        """
         path = query.path.partition("?")[0]
         is_referrers = path.rsplit("/", 2)[1] == "referrers"
         # oras takes NAME_UNKNOWN for a missing repository, and would not look for the tag.
