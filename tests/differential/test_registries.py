@@ -95,6 +95,7 @@ def _fill(registry: OddRegistry, layout: Path) -> Outcomes:
         "pull": subject["digest"],
         "model": digest_hex(weights["digest"]),
         "referrers": sorted(signatures),
+        "no_referrers": [],
         "tags": registry.tags,
         "build": sorted(each.digest for each in image.layers),
     }
