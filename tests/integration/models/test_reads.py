@@ -18,6 +18,7 @@ from tests.support.layers import random_bytes
 from tests.support.model_clients import HuggingFace, files_in
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.process import run
+from tests.support.pulls import traffic
 
 API = f"/hf/api/models/{MODEL}"
 BRIEF = ("--tag-ttl=0.2", "--authorization-ttl=0.2")
@@ -81,6 +82,19 @@ async def test_any_name_that_git_allows_is_shared(tmp_path: Path) -> None:
                 url = URL(f"{node.proxy_url}/hf/{MODEL}/resolve/refs/pr/7") / name
                 assert (await http.get(url)).body == content
         assert here.hub.sent == 100 * len(names)
+
+
+async def test_a_small_file_comes_with_its_digest_and_is_kept(tmp_path: Path) -> None:
+    """Both nodes keep it as a blob, and count it as traffic between them."""
+    content = FILES["config.json"]
+    async with mirrors(tmp_path, 2) as here:
+        seeder, node = here.nodes
+        for _ in range(2):
+            assert (await ask(node, "main/config.json")).body == content
+        await asyncio.gather(seeder.until_cached(1), node.until_cached(1))
+        assert (await traffic(seeder))["peer_upload_bytes"] == len(content)
+        assert (await traffic(node))["peer_download_bytes"] == len(content)
+        assert here.hub.sent == len(content)
 
 
 async def test_a_read_by_post_is_shared_and_only_a_successful_write_is_one(tmp_path: Path) -> None:
