@@ -116,6 +116,7 @@ def _main(
         assert libc.mount(None, b"/", None, MS_REC | MS_PRIVATE, None) == 0
         assert libc.mount(bytes(etc), b"/etc", None, MS_BIND, None) == 0
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     for stream, path in enumerate(outputs, start=1):

@@ -96,14 +96,14 @@ class Process:
 def command_in(namespace: str | None, argv: Sequence[str], *, etc: Path | None = None) -> list[str]:
     """Wrap ``argv`` so that it dies with its parent and runs in ``namespace``, if given.
 
-    The command sees ``etc`` as ``/etc``. SIGINT is reset to its default, because shells ignore it
-    in background jobs. All wrappers exec, so the pid is the command's own.
+    The command sees ``etc`` as ``/etc``. SIGINT and SIGHUP are reset, because background jobs and
+    ``nohup`` ignore them. All wrappers exec, so the pid is the command's own.
     """
     enter = ["nsenter", f"--net=/run/netns/{namespace}", "--"] if namespace else []
     if etc is not None:
         bind = 'mount --bind "$0" /etc && exec "$@"'
         enter += ["unshare", "--mount", "--propagation", "private", "sh", "-c", bind, str(etc)]
-    default = ["env", "--default-signal=INT", "--"]
+    default = ["env", "--default-signal=INT,HUP", "--"]
     return [*enter, "setpriv", "--pdeathsig", "KILL", "--", *default, *argv]
 
 
