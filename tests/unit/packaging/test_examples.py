@@ -25,7 +25,16 @@ from tests.support import ROOT
 EXAMPLES = ROOT / "examples"
 DEBIAN = ROOT / "packaging" / "debian"
 REFERENCE = EXAMPLES / "config" / "reference.toml"
-REGISTRY_KEYS = ("name", "url", "ca-file", "client-cert-file", "client-key-file")
+REGISTRY_KEYS = (
+    "name",
+    "url",
+    "ca-file",
+    "client-cert-file",
+    "client-key-file",
+    "include",
+    "exclude",
+    "resolves-tags",
+)
 COMPOSE_KEYS = {
     *("image", "command", "network_mode", "restart", "stop_grace_period", "read_only", "cap_drop"),
     *("security_opt", "ulimits", "environment", "volumes", "tmpfs"),
