@@ -32,6 +32,8 @@ PRELOADED = (
     *("eagle_node.app.app", "eagle_node.bittorrent.transport"),
     *("google.protobuf.message_factory", "grpc._utilities", "importlib.metadata", "encodings.idna"),
     *("eagle_node.app.cluster_view", "grpc.aio", "sqlite_utils", __name__),
+    *("eagle_node.cli.main", "cryptography.x509", "zeroconf.asyncio"),
+    *(f"cryptography.hazmat.primitives.{name}" for name in ("ciphers.aead", "kdf.hkdf")),
 )
 FORK_EVENT = "tests.fork"
 """The audit event of `fork`. Python raises none for a fork server."""
