@@ -120,12 +120,17 @@ class Source(Protocol):
         """See `clock.stall_share`."""
 
 
+def source() -> Source:
+    """The present source, for a replacement that changes only a part of it."""
+    return _source
+
+
 @contextmanager
-def replaced_by(source: Source) -> Iterator[None]:
-    """The whole process reads ``source`` during the block. It is for tests and simulations."""
+def replaced_by(other: Source) -> Iterator[None]:
+    """The whole process reads ``other`` during the block. It is for tests and simulations."""
     global _source
     original = _source
-    _source = source
+    _source = other
     try:
         yield
     finally:

@@ -1,6 +1,8 @@
-"""A source for `clock.replaced_by`."""
+"""Sources for `clock.replaced_by`."""
 
 from __future__ import annotations
+
+from eagle_node.common.clock import Source
 
 
 class ManualClock:
@@ -15,3 +17,16 @@ class ManualClock:
 
     def stall_share(self) -> float:
         return self.share
+
+
+class UnloadedClock:
+    """Has the time of ``real``, but never says that the process is overloaded."""
+
+    def __init__(self, real: Source) -> None:
+        self._real = real
+
+    def now(self) -> float:
+        return self._real.now()
+
+    def stall_share(self) -> float:
+        return 0.0

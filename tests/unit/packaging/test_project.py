@@ -106,7 +106,9 @@ def test_nothing_is_raised_in_except_star() -> None:
     """Python before 3.11.4, as in Debian 12, hands callers an exception group instead of it."""
     for directory in PACKAGES.values():
         for path in directory.rglob("*.py"):
-            tries = (n for n in ast.walk(ast.parse(path.read_text())) if isinstance(n, ast.TryStar))
+            if "except*" not in (text := path.read_text()):
+                continue
+            tries = (n for n in ast.walk(ast.parse(text)) if isinstance(n, ast.TryStar))
             handlers = (node for each in tries for node in each.handlers)
             inner = (node for handler in handlers for node in ast.walk(handler))
             assert not any(isinstance(node, ast.Raise) for node in inner), path

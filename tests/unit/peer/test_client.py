@@ -6,13 +6,14 @@ import asyncio
 import itertools
 import logging
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager, suppress
 
 import pytest
 from aiohttp import web
 from msgspec.structs import asdict, replace
 
+from eagle_node.common import clock
 from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, Unreachable
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
@@ -44,6 +45,7 @@ from eagle_node.security.cluster_key import new_key
 from eagle_node.security.trust import Trust
 from eagle_node.tracker.messages import PeerAddress
 from tests.support import http
+from tests.support.clock import UnloadedClock
 from tests.unit.peer.examples import (
     BLOB,
     FETCH,
@@ -68,6 +70,13 @@ HEADER = Header(
 async def client() -> AsyncIterator[SeederClient]:
     async with SeederClient("caller", health=PeerHealth(silence_s=3600)) as client:
         yield client
+
+
+@pytest.fixture(autouse=True)
+def _not_overloaded() -> Iterator[None]:
+    """Heartbeats would say that the machine is busy."""
+    with clock.replaced_by(UnloadedClock(clock.source())):
+        yield
 
 
 async def fetch_all(client: SeederClient, seeder: Address) -> list[Reply]:
