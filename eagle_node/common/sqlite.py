@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 import msgspec
 
+from eagle_node.common import clock
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.files import set_aside
 from eagle_node.common.tasks import retrieve_error
@@ -350,6 +351,7 @@ class AnswerStore(TableStore):
 
 
 _ANSWER_S = 3.0
+"""A request waits so long for a store that it can do without. A busy disk syncs in less."""
 
 
 class OptionalStore:
@@ -361,20 +363,23 @@ class OptionalStore:
     def __init__(self, what: str) -> None:
         self._what = what
         self._is_working = True
-        self._late: asyncio.Future[Any] | None = None
+        self._overdue: asyncio.Future[Any] | None = None
         """A use that has not ended in time. Until it does, the store is left alone."""
 
     async def attempt(self, use: Awaitable[T]) -> T | None:
         """The result of ``use``, or None if the store fails."""
-        if self._late is not None and not self._late.done():
+        if self._overdue is not None and not self._overdue.done():
             if isinstance(use, Coroutine):
                 use.close()
             return None
         running = asyncio.ensure_future(use)
         running.add_done_callback(retrieve_error)
         try:
-            if not (await asyncio.wait([running], timeout=_ANSWER_S))[0]:
-                self._late = running
+            with suppress(TimeoutError):
+                async with clock.timeout(_ANSWER_S):
+                    await asyncio.wait([running])
+            if not running.done():
+                self._overdue = running
                 raise Unavailable(f"the disk has not answered for {_ANSWER_S:g} s")
             result = running.result()
         except Unavailable as error:

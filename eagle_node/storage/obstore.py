@@ -27,6 +27,7 @@ import obstore
 from obstore.exceptions import BaseError
 from obstore.store import LocalStore, MemoryStore, ObjectStore, from_url
 
+from eagle_node.common import clock
 from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
 from eagle_node.common.tasks import TaskSet
 from eagle_node.storage.interface import BlobNotFound, ObjectInfo, check_name
@@ -149,7 +150,7 @@ class ObstoreStorage:
     async def stat(self, name: str) -> ObjectInfo:
         """`Storage.stat`, by one ``HEAD`` request."""
         with translated(check_name(name)):
-            async with asyncio.timeout(self._stall_s):
+            async with clock.timeout(self._stall_s):
                 meta = await obstore.head_async(self.store, name)
         return ObjectInfo(name=name, size=meta["size"])
 
@@ -163,7 +164,7 @@ class ObstoreStorage:
             if size <= _PART_SIZE:
                 content = b"".join([chunk async for chunk in source])
                 with translated(name):
-                    async with asyncio.timeout(_REQUEST_S):
+                    async with clock.timeout(_REQUEST_S):
                         await obstore.put_async(self.store, name, content, use_multipart=False)
             else:
                 await self._put_parts(name, source, size)
@@ -188,7 +189,7 @@ class ObstoreStorage:
     async def delete(self, name: str) -> None:
         """`Storage.delete`; stores that report a missing blob as an error succeed too."""
         with suppress(BlobNotFound), translated(check_name(name)):
-            async with asyncio.timeout(self._stall_s):
+            async with clock.timeout(self._stall_s):
                 await obstore.delete_async(self.store, name)
 
     async def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
@@ -221,7 +222,7 @@ class ObstoreStorage:
 
     async def _window(self, name: str, start: int, stop: int) -> AsyncIterator[bytes]:
         with translated(name):
-            async with asyncio.timeout(self._stall_s):
+            async with clock.timeout(self._stall_s):
                 found = await obstore.get_async(self.store, name, options={"range": (start, stop)})
             left = stop - start
             chunks = aiter(found.stream(min_chunk_size=_CHUNK))
@@ -233,7 +234,7 @@ class ObstoreStorage:
 
     async def _next(self, items: AsyncIterator[T]) -> T | None:
         """The next item, or None at the end. Raises TimeoutError after a stall."""
-        async with asyncio.timeout(self._stall_s):
+        async with clock.timeout(self._stall_s):
             return await anext(items, None)
 
 

@@ -11,6 +11,7 @@ from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
 from eagle_node.common.tasks import TaskSet
@@ -105,7 +106,7 @@ class PostgresEngine:
         self._look_ups.append((blob, location, found))
         self._has_look_ups.set()
         try:
-            async with asyncio.timeout(_LOOK_UP_S):
+            async with clock.timeout(_LOOK_UP_S):
                 return await found
         except TimeoutError:
             raise Unavailable(f"PostgreSQL: no answer within {_LOOK_UP_S:g} s") from None
@@ -144,7 +145,7 @@ class PostgresEngine:
     async def _submit(self, work: Callable[[SqlConnection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(_ANSWER_S):
+            async with clock.timeout(_ANSWER_S):
                 return await loop.run_in_executor(self._threads, self._use, work, is_transaction)
         except TimeoutError:
             self._interrupt()

@@ -7,6 +7,8 @@ import selectors
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from eagle_node.common import clock
+
 T = TypeVar("T")
 
 _TURN_S = 1e-7
@@ -34,8 +36,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Virtual seconds since the loop was made."""
         return self._driven.now
 
+    now = time
+
+    def stall_share(self) -> float:
+        """It is never overloaded. With `now`, this makes it a `clock.Source`."""
+        return 0.0
+
 
 def run_virtually(main: Coroutine[Any, Any, T]) -> T:
-    """Run ``main``; ``asyncio.get_running_loop().time`` is its clock."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    """Run ``main``; ``asyncio.get_running_loop().time`` is its clock, also for `clock`."""
+    loop = VirtualLoop()
+    with clock.replaced_by(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:
         return runner.run(main)
