@@ -63,6 +63,9 @@ _HEAD_START_S = 1.0
 _LISTING_S = 60.0
 """A listing may take this time, and one that has failed is not tried again for the same. So a
 refusing hub gets one such request a minute from each host."""
+_COMMIT_S = 60.0
+"""Files are found in the listing of a commit for this time longer. Only whether the repository is
+gated can change, and a load of many files does not wait for that again and again."""
 _STALE_LISTING_S = 4 * STALE_AFTER_S
 """In an outage a listing is made of three stale answers. Clients wait 10 s."""
 _MAX_LISTINGS = 64
@@ -244,6 +247,9 @@ class Models:
 
     async def find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:
         """A file at any revision. Nothing is downloaded."""
+        if (snapshot := self._recent_snapshot(reference, client)) is not None:
+            found = await self._find_listed(snapshot, path, client)
+            return found or await self._ask_hub(reference, path, client)
         listed = partial(self._find_listed, path=path, client=client)
         ask = partial(self._ask_hub, reference, path, client)
         return await self.from_listing(reference, client, listed, ask)
@@ -274,6 +280,13 @@ class Models:
         if not (found := [each for each in found if each.file.size]):
             raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
         return found
+
+    def _recent_snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
+        """That of a commit, also after ``--tag-ttl``. The caller checks the client's permission."""
+        last = self._listings.get((reference, client)) if reference.is_commit else None
+        if last is None or monotonic() > last.expires_at + _COMMIT_S:
+            return None
+        return self._snapshot_of(last)
 
     def _listing(self, reference: HubReference, client: HubClient) -> _Listing:
         """The current listing. It is started if there is none."""
