@@ -13,7 +13,13 @@ import pytest_asyncio
 
 from eagle_node.common.values import digest_hex
 from eagle_node.registry.responses import DOCKER_MANIFEST, OCI_MANIFEST
-from tests.differential.builders import EACH_SEED, Outcomes, differences, reader_and_seeder
+from tests.differential.builders import (
+    EACH_SEED,
+    Outcomes,
+    differences,
+    is_error,
+    reader_and_seeder,
+)
 from tests.differential.clients import DOCKER
 from tests.differential.odd_registry import OddRegistry, RegistryHabits, odd_registry
 from tests.integration.models.test_other_clients import OLLAMA, OLLAMA_MODEL, ORAS, ollama
@@ -115,8 +121,8 @@ async def _outcomes(**steps: Callable[[], Awaitable[object]]) -> Outcomes:
 
 
 async def _containerd(way: Way) -> Outcomes:
-    route = Route(name=NAME, mirror=way.host) if way.is_node else Route(name=NAME, origin=way.host)
-    name = f"{NAME}/{way.habits.repository}"
+    route = Route(name=NAME if way.is_node else way.host, mirror=way.host, origin=way.host)
+    name = f"{route.name}/{way.habits.repository}"
     async with containerd(way.home, route) as client:
         return await _outcomes(
             pull=lambda: client.pull(f"{name}:{way.habits.tag}"),
@@ -219,4 +225,6 @@ async def test_a_registry_client_gets_the_same_through_nodes(
     through = await work(Way(site.node, True, registry.habits, tmp_path / "through"))
     print(registry.habits, direct, through, sep="\n")
     assert differences(direct, through, site.right) == {}
+    if client != "ollama" and registry.habits.login == "none" and registry.habits.has_digest_header:
+        assert not all(map(is_error, direct.values())), "the comparison says nothing"
     assert registry.readers_of_blobs <= {"eagle-node"}
