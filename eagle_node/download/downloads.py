@@ -1,7 +1,7 @@
 """Runs the downloads of this node: from other nodes, else from the origin; then the commit.
 
 **Every download ends.** Its sources run in one task. One timer for all downloads, which calls none
-of them, watches the deadlines and the disk at each tick.
+of them, watches the deadlines and the disk.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from eagle_node.common.metrics import Metrics, failure_cause
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import Signal
-from eagle_node.common.ticks import TICK_S, until_tick
 from eagle_node.common.values import Digest, short_digest
 from eagle_node.download.download import BlobRequest, Download, unexpected
 from eagle_node.download.fetch import Fetcher
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.peers import Peers
+from eagle_node.peer.protocol import HEARTBEAT_S
 
 log = logging.getLogger(__name__)
 DEADLINE_S = 60.0
@@ -46,6 +46,9 @@ LINGER_S = 20.0
 in bursts, with pauses of seconds, and a new download would ask for permission and roots again."""
 _LINGER_AFTER_REPAIR_S = 1.0
 """Its reader finds the next damaged piece within this time, if there is one."""
+_CHECK_S = HEARTBEAT_S / 2
+"""All downloads are checked so often. That is not at the shared ticks: with hundreds of downloads,
+a check would delay the heartbeats of the cluster each time."""
 _BYTES = 48 << 10
 """What a download costs beside its threads and connections. It may outlast its clients."""
 
@@ -186,7 +189,7 @@ class Downloads:
 
     def _schedule_check(self) -> None:
         if self._timer is None and self._watched:
-            self._timer = asyncio.get_running_loop().call_later(until_tick(TICK_S), self._check_all)
+            self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check_all)
 
     def _check_all(self) -> None:
         self._timer = None
@@ -214,7 +217,7 @@ class Downloads:
         quiet_s = watched.since_progress.elapsed_s
         if quiet_s >= self._deadline_s:
             raise NoProgress(f"{download.digest} has made no progress for {quiet_s:.0f} s")
-        if download.file is not None and quiet_s > TICK_S:
+        if download.file is not None and quiet_s > _CHECK_S:
             download.file.check_disk()
 
     # The end

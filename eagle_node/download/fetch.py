@@ -11,7 +11,7 @@ these tasks in line with its `Choice`:
 A task only reports how its source has failed. The next source continues after the last verified
 piece, so clients notice nothing.
 
-The loops wake on `Download.changed`. `Downloads` fires that at each tick in which no byte arrives.
+The loops wake on `Download.changed`. `Downloads` fires that twice a second while no byte arrives.
 While streams deliver, nothing does: such a download costs the event loop its start and its end.
 """
 

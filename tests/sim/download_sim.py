@@ -45,7 +45,7 @@ from tests.unit.tracker.builders import BLOB, holds, number_of
 
 TIMEOUTS = Timeouts(source_s=3.0)
 STEP_S = 0.5
-"""About a tick, at which a download without bytes looks at its timeouts."""
+"""A download without bytes looks at its timeouts so often."""
 SEGMENTS = segment_count(SIZE)
 _SEGMENT = SIZE / SEGMENTS
 _ALL = (1 << SEGMENTS) - 1
