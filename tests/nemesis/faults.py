@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
 
 import aiohttp
 
+from eagle_node.cache.files import DATA
+from eagle_node.cache.pieces import FRESH_S
 from tests.nemesis.hosts import Machine
 from tests.nemesis.periods import Periods
 from tests.nemesis.registry import Registry
@@ -262,9 +264,14 @@ def _fill(path: Path) -> None:
 
 
 def _flip_bits(directory: Path, draw: random.Random) -> None:
+    """It spares fresh bytes: these are read from memory, where no disk has changed them."""
     for parent, _, names in os.walk(directory):
         for name in names:
             with suppress(OSError, ValueError, IndexError), Path(parent, name).open("r+b") as file:
-                offset = draw.randrange(os.fstat(file.fileno()).st_size)
+                before = os.fstat(file.fileno())
+                if name == DATA and time() - before.st_mtime < 2 * FRESH_S:
+                    continue
+                offset = draw.randrange(before.st_size)
                 byte = os.pread(file.fileno(), 1, offset)[0]
                 os.pwrite(file.fileno(), bytes([byte ^ 1 << draw.randrange(8)]), offset)
+                os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
