@@ -413,7 +413,8 @@ class Config:
     )
     parallel_segments: int = option(
         values.count(minimum=1),
-        "Segments of a blob that are requested from one peer at a time",
+        "Segments of a blob that are requested from one peer at a time: for ranges, and without a "
+        "cluster key",
         default="3",
     )
     source_timeout: float = option(
