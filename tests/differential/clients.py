@@ -111,8 +111,10 @@ def install() -> None:
     else:
         print("without npm, the tests of @huggingface/hub are skipped")
     if shutil.which("cargo"):
-        build = ["cargo", "build", "--locked", "--quiet", f"--target-dir={RUST.parent.parent}"]
-        subprocess.run(build, cwd=HERE / "rust", check=True)
+        # Cargo.toml pins the client. A lock file would name the registry of each package.
+        sources = shutil.copytree(HERE / "rust", _BUILD / "rust-sources", dirs_exist_ok=True)
+        build = ["cargo", "build", "--quiet", f"--target-dir={RUST.parent.parent}"]
+        subprocess.run(build, cwd=sources, check=True)
     else:
         print("without cargo, the tests of hf-hub are skipped")
 
