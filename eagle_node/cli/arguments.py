@@ -11,10 +11,18 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from eagle_node import __version__, build_version
-from eagle_node.cli.help_texts import OPTIONS_MARK, TEXTS
+from eagle_node.cli.help_texts import DAILY_COMMANDS, EXIT_CODES, OPTIONS_MARK, TEXTS
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import parse_size
-from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, REPLACED_OPTIONS, Option, groups
+from eagle_node.config.config import (
+    ADVANCED,
+    COMMON,
+    DEPRECATED,
+    ENVIRONMENT_PREFIX,
+    OPTIONS,
+    REPLACED_OPTIONS,
+    Option,
+)
 from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE
 from eagle_node.config.values import SWITCH, did_you_mean
 from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
@@ -22,6 +30,7 @@ from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
 API_VARIABLE = "EAGLE_NODE_API"
 TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
+_HELP_ALL = "--help-all"
 _DEFAULT_WEB = "127.0.0.1:14380"
 _MAX_LISTED_CHOICES = 5
 """Up to this many choices are listed in full after a wrong one."""
@@ -50,13 +59,17 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
 
 
 class Parser(argparse.ArgumentParser):
-    """The parser of one command, with its text from `TEXTS`. It raises `UsageError`."""
+    """The parser of one command, with its text from `TEXTS`. It raises `UsageError`.
 
-    def __init__(self, prog: str = "eagle-node", **inherited: Any) -> None:
+    It takes all commands and options. Its help has the rare ones only with ``shows_all``.
+    """
+
+    def __init__(self, prog: str = "eagle-node", *, shows_all: bool, **inherited: Any) -> None:
         """From Python 3.14 on, a command's parser inherits ``color`` and ``suggest_on_error``."""
         super().__init__(
             prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False, **inherited
         )
+        self.shows_all = shows_all
         self._name = prog.partition(" ")[2]
         self.commands: dict[str, Parser] = {}
         text = TEXTS[self._name].partition("\n")[2]
@@ -76,6 +89,10 @@ class Parser(argparse.ArgumentParser):
         """Add ``--json``, with the same help in every command."""
         self.add_switch("--json", "Print JSON")
 
+    def add_help_all(self, help_text: str) -> None:
+        """Add ``--help-all``; `build_parser` sets ``shows_all`` if it is used."""
+        self.add_argument(_HELP_ALL, action="help", help=help_text)
+
     def add_commands(self, dest: str = "action", *, required: bool = True) -> dict[str, Parser]:
         """Add the commands that `TEXTS` has below this one."""
         subparsers = self.add_subparsers(
@@ -84,7 +101,10 @@ class Parser(argparse.ArgumentParser):
         for words, text in TEXTS.items():
             parent, _, name = words.rpartition(" ")
             if name and parent == self._name:
-                self.commands[name] = subparsers.add_parser(name, help=text.partition("\n")[0])
+                is_listed = parent or self.shows_all or name in DAILY_COMMANDS
+                listed: dict[str, Any] = {"help": text.partition("\n")[0]} if is_listed else {}
+                command = subparsers.add_parser(name, shows_all=self.shows_all, **listed)
+                self.commands[name] = command
         return self.commands
 
     def walk(self) -> Iterator[Parser]:
@@ -129,8 +149,11 @@ def given_options(arguments: argparse.Namespace) -> dict[str, list[str]]:
 
 def build_parser(words: Sequence[str] | None = None) -> Parser:
     """The parser of the command line. For speed, only commands among ``words`` get arguments."""
-    parser = Parser()
+    parser = Parser(shows_all=words is None or _HELP_ALL in words)
     parser.usage = "%(prog)s COMMAND [OPTION ...]"
+    parser.add_help_all("Show all commands, and the exit codes")
+    if parser.shows_all:
+        parser.epilog = f"{EXIT_CODES}\n{parser.epilog}"
     line = f"eagle-node {build_version()}"
     parser.add_argument("-V", "--version", action="version", version=line, help="Print the version")
     for name, command in parser.add_commands("command", required=False).items():
@@ -187,10 +210,12 @@ def _between(
 def _run(parser: Parser) -> None:
     parser.usage = "%(prog)s [--config FILE] [OPTION ...]"
     _add_config(parser, "none")
-    for heading, options in groups().items():
+    parser.add_help_all("Show the advanced options too")
+    groups = {f"advanced, {heading}": options for heading, options in ADVANCED.items()}
+    for heading, options in {"common": COMMON, **groups, "deprecated": DEPRECATED}.items():
         group = parser.add_argument_group(heading)
         for option in options:
-            _add_option(group, option)
+            _add_option(group, option, hidden=not (parser.shows_all or options is COMMON))
 
 
 def _add_set_up(parser: Parser) -> None:

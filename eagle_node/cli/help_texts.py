@@ -10,9 +10,21 @@ with each other, so the registry sends each layer once.
   eagle-node status           Show whether the node works and what it saves
   eagle-node doctor           Find problems and their solutions
 
-All commands: eagle-node --help. Options of a command: eagle-node help COMMAND.
+More commands: eagle-node --help. Their options: eagle-node help COMMAND.
 """
 """Printed when no command is given."""
+
+DAILY_COMMANDS = frozenset(
+    {"init", "join", "status", "tui", "rollouts", "explain", "doctor", "get", "images", "preheat"}
+)
+"""The commands that ``--help`` lists."""
+EXIT_CODES = """\
+exit codes:
+  0    success
+  1    failure: the message says what failed and what to do
+  2    wrong arguments, environment variables or configuration file
+  130  interrupted (Ctrl-C)
+"""
 
 OPTIONS_MARK = "[options]\n"
 # By command, in the order of the help. The first line is the summary for the list of commands.
@@ -21,21 +33,7 @@ TEXTS = {
 A peer-to-peer registry mirror: container hosts share image layers with each
 other, so the registry sends each layer once.
 [options]
-examples:
-  eagle-node demo                  Three nodes on this machine pull an image
-  eagle-node init                  Start a cluster; prints how other hosts join
-  eagle-node run --role auto       A node in the foreground, without a key
-  eagle-node mirror install        Container runtimes pull through the node
-  eagle-node status                Does the node work, and what does it save?
-  eagle-node preheat nginx:1.27    Send an image to all nodes in advance
-
-exit codes:
-  0    success
-  1    failure: the message says what failed and what to do
-  2    wrong arguments, environment variables or configuration file
-  130  interrupted (Ctrl-C)
-
-Help for a command: eagle-node help COMMAND, or eagle-node COMMAND --help
+Try it: eagle-node demo. Help for a command: eagle-node help COMMAND.
 """,
     "init": """Start a cluster on this host
 Make the cluster key, write the configuration, start the service, and print the
@@ -73,8 +71,7 @@ Sizes: 50MB is 50,000,000 bytes; 50M and 50MiB are 52,428,800 bytes. Rates are
 sizes per second. Times are in seconds.
 
 examples:
-  eagle-node run
-  eagle-node run --role auto --join 10.0.0.1 --zone eu-1
+  eagle-node run --join 10.0.0.1 --zone eu-1
   eagle-node run --registry ghcr.io=https://harbor.example --upload-limit 50MB
   eagle-node run --config /etc/eagle-node/config.toml
 """,

@@ -27,7 +27,7 @@ from eagle_node.cli.systemd import ProxyPorts, ServiceManager
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import escaped, without_secrets
 from eagle_node.common.tracing import request_id
-from eagle_node.config.config import Config
+from eagle_node.config.config import Config, deprecated_in
 from eagle_node.config.load import load
 
 if TYPE_CHECKING:
@@ -63,6 +63,8 @@ def run(arguments: argparse.Namespace) -> Exit:
 
     config = read()
     _configure_logging(config)
+    for option in deprecated_in(config):
+        log.warning("%s is deprecated, and the next release may refuse it: remove it", option.name)
     gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
     with _environment(_WHILE_IMPORTING):
         from eagle_node.app.app import run_node

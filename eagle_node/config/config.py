@@ -39,8 +39,6 @@ class Option(Struct, frozen=True):
     """A value in TOML, for options without a default."""
     many: bool
     """May be given several times (a list in TOML, separated by blanks in the environment)."""
-    heading: str
-    """Set on the first option of each group."""
 
     @property
     def flag(self) -> str:
@@ -60,14 +58,13 @@ def option(
     default: str = "",
     example: str = "",
     many: bool = False,
-    heading: str = "",
     secret: bool = False,
 ) -> Any:
     """A field of `Config`, named as the option. `repr` leaves out a ``secret`` value."""
     value = kind.parse(default) if default else () if many else kind.unset
     if default and "(default" not in help_text:
         help_text += f" (default: {default})"
-    unnamed = Option("", kind, help_text, default, example, many, heading)
+    unnamed = Option("", kind, help_text, default, example, many)
     return field(default=value, metadata={"option": unnamed}, repr=not secret)
 
 
@@ -81,7 +78,6 @@ class Config:
         "elects it) or a list of proxy, peer, seeder, tracker and auto (default: proxy,peer "
         "with --seeder and --tracker; auto with --join or --vip; else all four)",
         example='"auto"',
-        heading="node",
     )
     data_dir: Path = option(
         values.PATH,
@@ -111,7 +107,6 @@ class Config:
         "required on nodes that are not seeders",
         many=True,
         example='["10.0.0.1"]',
-        heading="cluster",
     )
     tracker: tuple[str, ...] = option(
         values.TRACKER_URL,
@@ -174,7 +169,6 @@ class Config:
         "ca-file, client-cert-file, client-key-file, proxy, plain-http-storage, include, exclude "
         "and [[registry.mirror]] tables",
         many=True,
-        heading="registries",
     )
     default_registry: str = option(
         values.REGISTRY_NAME, "Registry for requests that name none", default="docker.io"
@@ -246,7 +240,6 @@ class Config:
         "Registry mirror and HTTP proxy; with the default port, a node with CAP_NET_BIND_SERVICE "
         f"also listens on {values.MIRROR_ADDRESS}, which other users cannot take",
         default=str(values.PROXY_ADDRESS),
-        heading="listeners (port 0 = choose a free port)",
     )
     api_listen: Address | None = option(
         values.address(values.API_ADDRESS.port),
@@ -304,7 +297,6 @@ class Config:
         values.DISK_SIZE,
         "Maximum cache size, including running downloads; N% of the file system; 0 = unlimited",
         default="20GiB",
-        heading="cache and limits",
     )
     cache_reserve: int = option(
         values.DISK_SIZE,
@@ -369,7 +361,6 @@ class Config:
         values.one_of("text", "json"),
         "Format of the log on standard error",
         default="text",
-        heading="logs and traces",
     )
     log_level: str = option(
         values.one_of("debug", "info", "warning", "error"), "Minimum log level", default="info"
@@ -390,7 +381,6 @@ class Config:
         values.SECONDS,
         'How long a registry\'s "access granted" is cached per client and blob',
         default="300",
-        heading="tuning",
     )
     denial_ttl: float = option(
         values.SECONDS, 'How long a registry\'s "access denied" is cached', default="10"
@@ -498,15 +488,51 @@ OPTIONS: Mapping[str, Option] = {
     for each in fields(Config)
     if each.metadata and (name := each.name.replace("_", "-"))
 }
-"""Options by name, in the order of the help texts."""
+"""Options by name. Each is also in one of `COMMON`, `ADVANCED` and `DEPRECATED`."""
 
 
-def groups() -> dict[str, list[Option]]:
-    """Options under their headings."""
-    found: dict[str, list[Option]] = {}
-    for each in OPTIONS.values():
-        if each.heading:
-            group: list[Option] = []
-            found[each.heading] = group
-        group.append(each)
-    return found
+def _named(names: str) -> tuple[Option, ...]:
+    return tuple(OPTIONS[name] for name in names.split())
+
+
+COMMON = _named(
+    "zone advertise data-dir cache-size upload-limit download-limit keep https-proxy no-proxy "
+    "models-listen metrics-listen log-level registry"
+)
+"""The options that most sites need. ``run --help`` shows only these."""
+ADVANCED = {
+    "cluster": _named(
+        "name rack isolation-group cluster cluster-key-file join dns-server exclude-role "
+        "measure-bandwidth"
+    ),
+    "registries": _named(
+        "default-registry hub-url only-configured-registries docker-config preheat-docker-config "
+        "http-proxy authorization-ttl tag-ttl stale-if-error registry-timeout prefetch"
+    ),
+    "cache": _named(
+        "cache-reserve labels-file page-cache-ttl scrub-rate containerd-store containerd-dedupe "
+        "model-cache containerd-verify-rate blob-store"
+    ),
+    "listeners": _named("proxy-listen api-listen api-token-file bind peer-port"),
+    "the node as an HTTP proxy": _named("intercept-host allow-connect p2p-url-pattern"),
+    "webhooks": _named("webhook-listen webhook-token-file webhook-nodes"),
+    "logs and traces": _named("log-format otlp-endpoint mirror-check-file"),
+    "static roles": _named("role seeder tracker"),
+    "virtual IP": _named("vip"),
+    "etcd and PostgreSQL": _named("lease-store tracker-store"),
+    "BitTorrent": _named("transport torrent-port seeder-port max-torrents"),
+}
+"""The other options, under their headings."""
+DEPRECATED = _named(
+    "announce-interval denial-ttl parallel-segments registry-retries source-timeout unchoke-slots"
+)
+"""They work in 0.3, and may go in the release after it (docs/stability.md)."""
+
+
+def deprecated_in(config: Config) -> list[Option]:
+    """The deprecated options that ``config`` does not have at their defaults."""
+    return [
+        each
+        for each in DEPRECATED
+        if getattr(config, each.name.replace("-", "_")) != each.kind.parse(each.default)
+    ]

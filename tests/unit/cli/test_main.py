@@ -9,9 +9,10 @@ import shlex
 import pytest
 
 from eagle_node import build_version
-from eagle_node.cli.arguments import parse_arguments
+from eagle_node.cli.arguments import COMMANDS, given_options, parse_arguments
 from eagle_node.cli.help_texts import START, TEXTS
-from eagle_node.config.config import OPTIONS
+from eagle_node.config.config import COMMON, OPTIONS, deprecated_in
+from eagle_node.config.load import load
 from tests.unit.cli.conftest import Cli
 
 EXAMPLES = re.findall(r"^  eagle-node (.*?)(?:  | [|>] |$)", START + "".join(TEXTS.values()), re.M)
@@ -37,7 +38,6 @@ def test_help_fits_a_terminal(cli: Cli, monkeypatch: pytest.MonkeyPatch, command
     assert out.startswith(f"usage: eagle-node {command}")
     assert [line for line in out.splitlines() if len(line) > 80] == []
     assert len(out.splitlines()) < 50 or command == "run"
-    assert ("130  interrupted" in out) == (not command), "exit codes are listed once"
     assert out.rstrip().endswith(TEXTS[command].partition("[options]\n")[2].rstrip())
     assert cli(f"help {command}") == out
 
@@ -47,9 +47,30 @@ def test_the_examples_in_the_help_are_valid(example: str) -> None:
     parse_arguments(shlex.split(example))
 
 
-def test_help_of_run_names_every_option(cli: Cli) -> None:
-    out = cli("run --help")
-    assert [name for name in OPTIONS if f"  --{name} " not in out] == []
+def test_the_first_help_is_one_screen_with_ten_commands(cli: Cli) -> None:
+    first = cli("--help")
+    complete = cli("--help-all")
+    assert len(first.splitlines()) <= 24
+    assert len([name for name in COMMANDS if f"\n  {name} " in first]) == 10
+    assert [name for name in COMMANDS if f"\n  {name} " not in complete] == []
+    assert "130  interrupted" in complete
+
+
+def test_help_of_run_has_the_common_options_and_on_request_all(cli: Cli) -> None:
+    """A new option must be put into `COMMON` or `ADVANCED`."""
+    first, complete = (
+        re.findall(r"^  --([a-z0-9-]+) ", cli(f"run {flag}"), re.M)
+        for flag in ("--help", "--help-all")
+    )
+    assert first == ["config", "help-all", *(option.name for option in COMMON)]
+    assert sorted(complete) == sorted(["config", "help-all", *OPTIONS])
+
+
+def test_a_deprecated_option_works_and_is_named() -> None:
+    arguments = parse_arguments(["run", "--source-timeout", "9", "--tag-ttl", "9"])
+    config = load(given_options(arguments), file=None, environment={})
+    assert config.source_timeout == 9
+    assert deprecated_in(config) == [OPTIONS["source-timeout"]]
 
 
 @pytest.mark.parametrize(
