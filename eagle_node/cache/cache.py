@@ -40,7 +40,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import OptionalStore
+from eagle_node.common.sqlite import OptionalStore, WriteBehind
 from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, wait_for_event
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
@@ -156,6 +156,9 @@ class BlobCache:
         self._tasks = TaskSet()
         self._index = CacheIndex(root / "index.sqlite")
         self._try_index = OptionalStore("the cache index").attempt
+        self._unsaved_origins = WriteBehind[Digest, Origin](
+            lambda rows: self._try_index(self._index.add_origins(rows))
+        )
 
         self._open = OpenFiles()
         self._created: dict[BlobFile, BlobHandle] = {}
@@ -202,6 +205,7 @@ class BlobCache:
             try:
                 await asyncio.to_thread(self._root.mkdir, parents=True, exist_ok=True)
                 await stack.enter_async_context(self._index)
+                stack.push_async_callback(self._unsaved_origins.aclose)
                 stored = await asyncio.to_thread(files.recover, self._root)
             except OSError as error:
                 why = f"cannot use cache directory {self._root}: {error.strerror}"
@@ -296,7 +300,8 @@ class BlobCache:
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
         """Record that ``origin`` has sent the whole blob with the right digest."""
         self._origins[digest, origin] = None
-        await self._try_index(self._index.add_origin(digest, origin))
+        await self._unsaved_origins.flush()
+        await self._try_index(self._index.add_origins([(digest, origin)]))
 
     # External blobs
 
@@ -449,7 +454,9 @@ class BlobCache:
             self._origins[digest, file.origin] = None
         if is_new:
             _notify(self.on_commit, digest)
-        if is_new_origin and digest in self:
+        if is_new_origin and is_new:  # until the index has it, the blob's header tells it
+            self._unsaved_origins.add(digest, file.origin)
+        elif is_new_origin and digest in self:
             await self.add_origin(digest, file.origin)
 
     def _is_usable(self, file: BlobFile) -> bool:

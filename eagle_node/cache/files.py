@@ -22,7 +22,7 @@ import shutil
 import sqlite3
 import tempfile
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
@@ -396,11 +396,11 @@ class CacheIndex(TableStore):
         """Which blobs came from where, the oldest first."""
         return await self._rows("SELECT digest, origin FROM came_from ORDER BY rowid")
 
-    async def add_origin(self, digest: Digest, origin: Origin) -> None:
-        """Record that ``origin`` has sent a blob."""
+    async def add_origins(self, rows: Sequence[tuple[Digest, Origin]]) -> None:
+        """Record that each origin has sent its blob."""
         oldest = "DELETE FROM came_from WHERE rowid <= (SELECT max(rowid) FROM came_from) - ?"
         await self._execute(
-            ("INSERT OR REPLACE INTO came_from VALUES (?, ?)", [(digest, origin)]),
+            ("INSERT OR REPLACE INTO came_from VALUES (?, ?)", rows),
             (oldest, [(MAX_ORIGINS,)]),
         )
 

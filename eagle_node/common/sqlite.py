@@ -12,19 +12,20 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
 
 from eagle_node.common import clock
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.files import set_aside
-from eagle_node.common.tasks import retrieve_error
+from eagle_node.common.tasks import TaskSet, retrieve_error
 
 if TYPE_CHECKING:
     from sqlite_utils import Database as Tables
 
 log = logging.getLogger(__name__)
+K = TypeVar("K")
 T = TypeVar("T")
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _SIGNS_OF_DAMAGE = (
@@ -348,6 +349,42 @@ class AnswerStore(TableStore):
             for statement in ("BEGIN IMMEDIATE", *self.FORGET):
                 connection.execute(statement)
         connection.execute("PRAGMA wal_checkpoint")  # or a power failure may bring them back
+
+
+_BEHIND_S = 1.0
+"""Rows collect for this time. A transaction costs as much CPU time as a small file's download."""
+
+
+class WriteBehind(Generic[K, T]):
+    """Collects rows that a crash may lose, and passes them to ``write`` together."""
+
+    def __init__(self, write: Callable[[list[tuple[K, T]]], Awaitable[object]]) -> None:
+        self._write = write
+        self._tasks = TaskSet()
+        self.rows: dict[K, T] = {}
+        """Those that ``write`` has not got yet."""
+
+    def add(self, key: K, value: T) -> None:
+        """Have the row written soon."""
+        if not self.rows:
+            self._tasks.spawn(self._flush_later(), name="write behind")
+        self.rows[key] = value
+
+    async def aclose(self) -> None:
+        """Write what is left."""
+        await self._tasks.cancel()
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Write the rows now."""
+        rows = list(self.rows.items())
+        self.rows.clear()
+        if rows:
+            await self._write(rows)
+
+    async def _flush_later(self) -> None:
+        await asyncio.sleep(_BEHIND_S)
+        await self.flush()
 
 
 _ANSWER_S = 3.0

@@ -404,7 +404,7 @@ class Models:
             async for reply in replies:
                 if isinstance(reply, FileDigest):
                     if not isinstance(reply, SmallFile) or reply.source == "peers":
-                        await self._store.record_git_blob(file, reply)
+                        self._store.record_git_blob(file, reply)
                     return reply
         raise Unavailable(f"file {file} has no digest")
 

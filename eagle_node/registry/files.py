@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -14,7 +15,7 @@ from yarl import URL
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.metrics import Source
-from eagle_node.common.sqlite import AnswerStore, OptionalStore, tables
+from eagle_node.common.sqlite import AnswerStore, OptionalStore, WriteBehind, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
@@ -144,6 +145,16 @@ class FileStore(AnswerStore):
     def __init__(self, path: Path | None) -> None:
         super().__init__(path)
         self._attempt = OptionalStore("the digests of a hub's files").attempt
+        self._unsaved_git_blobs = WriteBehind[str, FileDigest](self._save_git_blobs)
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._unsaved_git_blobs.aclose()
+        await super().__aexit__(*error)
+
+    def forget(self) -> Awaitable[None]:
+        """Withdraw the answers, also those that are not written yet."""
+        self._unsaved_git_blobs.rows.clear()
+        return super().forget()
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
@@ -161,18 +172,25 @@ class FileStore(AnswerStore):
 
         `last_fetch` compares ``validator`` with the server's; an empty one never matches.
         """
+        await self._record([(name, found.digest, found.size, validator)])
+
+    async def _record(self, rows: Sequence[tuple[str, Digest, int, str]]) -> None:
         insert = "INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)"
         trim = "DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?"
-        row = (name, found.digest, found.size, validator)
-        await self._execute((insert, [row]), (trim, [(_MAX_SEEN,)]))
+        await self._execute((insert, rows), (trim, [(_MAX_SEEN,)]))
 
     async def git_blob(self, file: FileRef) -> FileDigest | None:
         """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
-        return await self._attempt(self.last_fetch(file.name))
+        unsaved = self._unsaved_git_blobs.rows.get(file.name)
+        return unsaved or await self._attempt(self.last_fetch(file.name))
 
-    async def record_git_blob(self, file: FileRef, found: FileDigest) -> None:
+    def record_git_blob(self, file: FileRef, found: FileDigest) -> None:
         """Record the digest of a verified `FileRef.git_blob`, if the database works."""
-        await self._attempt(self.record_fetch(file.name, found, ""))
+        self._unsaved_git_blobs.add(file.name, FileDigest(digest=found.digest, size=found.size))
+
+    async def _save_git_blobs(self, found: Sequence[tuple[str, FileDigest]]) -> None:
+        rows = [(name, each.digest, each.size, "") for name, each in found]
+        await self._attempt(self._record(rows))
 
     async def was_wrong(self, digest: Digest) -> bool:
         """Whether `record_wrong` has recorded the blob. An error counts as no."""

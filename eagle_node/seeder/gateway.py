@@ -215,7 +215,7 @@ class FileResolver:
         blob = file.blob(digest)
         self._authorizations.put_allowed(blob, credentials, size=size)
         await put_blob(self._cache, digest, found.body, self._upstreams.origins(blob)[0])
-        await self._store.record_git_blob(file, found)
+        self._store.record_git_blob(file, found)
         return found
 
     async def _read(
@@ -265,7 +265,7 @@ class FileResolver:
         if found.digest not in self._cache:
             await spool.add_to_cache(found.digest, origin)
         if file.git_blob is not None:
-            await self._store.record_git_blob(file, found)
+            self._store.record_git_blob(file, found)
         else:
             await self._store.record_fetch(file.name, found, state.validator)
 

@@ -8,7 +8,14 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.values import digest_of
-from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore, TrustedDigest
+from eagle_node.registry.files import (
+    FileDigest,
+    FileRef,
+    FileState,
+    FileStore,
+    GitBlob,
+    TrustedDigest,
+)
 
 
 def name(text: str) -> str:
@@ -71,3 +78,17 @@ async def test_a_trusted_digest_survives_a_restart_until_it_is_replaced(tmp_path
         assert await store.trusted("f/a") == first
         await store.trust("f/a", second)
         assert await store.trusted("f/a") == second
+
+
+async def test_the_digest_of_a_git_blob_counts_at_once_and_until_it_is_withdrawn(
+    tmp_path: Path,
+) -> None:
+    kept, withdrawn = (FileRef("hub", "/a", git_blob=GitBlob(digit * 40, 4)) for digit in "12")
+    async with FileStore(tmp_path / "files.sqlite") as store:
+        store.record_git_blob(withdrawn, FOUND)
+        await store.forget()
+        store.record_git_blob(kept, FOUND)
+        assert await store.git_blob(kept) == FOUND
+    async with FileStore(tmp_path / "files.sqlite") as store:
+        assert await store.git_blob(kept) == FOUND
+        assert await store.git_blob(withdrawn) is None
