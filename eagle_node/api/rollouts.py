@@ -67,7 +67,7 @@ class Bottleneck(Struct, frozen=True, kw_only=True):
         link = f"from {self.sender} to {name}" if self.sender else f"of {name}"
         phrases: dict[str, str] = {
             Cause.PERMISSION: "the manifest and permission",
-            Cause.ORIGIN: "the origin",
+            Cause.ORIGIN: "the registry",
             Cause.CLUSTER: "a seeder or tracker",
             Cause.PEER: f"bytes from {name}",
             Cause.LINK: f"the link {link}",

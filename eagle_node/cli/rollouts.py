@@ -63,15 +63,15 @@ def _screen(found: Rollouts, console: Console) -> RenderableType:
     cells, height = _size(console)
     first, *others = found.rollouts
     tree = view.Tree(first, cells, is_folded=first.host_count > view.MAX_UNFOLDED)
-    room = height - 11 - min(len(others), _MAX_LISTED)
+    room = height - 7 - min(len(others), _MAX_LISTED)
     rows = tree.rows(room)
-    lines = [Style.STRONG(view.name_of(first, cells)), *view.headline(first, cells), ()]
-    lines += [Style.MUTED(tree.heading), *(row.draw() for row in rows)]
+    lines = [Style.STRONG(view.title(first, cells)), *view.headline(first, cells), ()]
+    lines += [tree.heading, *(row.draw() for row in rows)]
     return Group(_lines(lines), "", _table(others)) if others else _lines(lines)
 
 
 def _table(found: Sequence[Rollout]) -> RenderableType:
-    numbers = ("done", "running", "failed", "time", "copies")
+    numbers = ("done", "running", "failed", "time", "registry sent")
     table = new_table(
         Column("other roll-outs", overflow="fold"),
         *(Column(name, justify="right", no_wrap=True) for name in numbers),
@@ -79,7 +79,7 @@ def _table(found: Sequence[Rollout]) -> RenderableType:
     for each in found[:_MAX_LISTED]:
         counts = (f"{count:,}" for count in (each.done, each.running, each.failed))
         table.add_row(
-            view.name_of(each, 60), *counts, view.time_of(each), f"{each.origin_copies:.2f}"
+            view.name_of(each, 60), *counts, view.time_of(each), text.size(each.origin_bytes)
         )
     more = len(found) - _MAX_LISTED
     return Group(table, f"and {more} more: name an IMAGE, or use --json") if more > 0 else table
@@ -99,7 +99,7 @@ def explain(arguments: argparse.Namespace) -> None:
     if not found:
         raise EagleError(
             "no recent pull through this node matches; it keeps the latest 50 until it stops. "
-            "For another host add --node NAME"
+            "For another node add --node NAME"
         )
     console = new_console()
     cells, _ = _size(console)

@@ -188,7 +188,7 @@ def _conclusion(pull: PullExplanation, error: str) -> str:
 
 
 def _longest(waits: Sequence[PullWait]) -> str:
-    """``70 % for the origin``, and the second wait if that is long too."""
+    """``70 % for the registry``, and the second wait if that is long too."""
     whole = sum(each.seconds for each in waits) or 1.0
     named = [waits[0], *(each for each in waits[1:2] if each.seconds >= _SECOND_SHARE * whole)]
     return " and ".join(f"{100 * w.seconds / whole:.0f} % for {w.bottleneck}" for w in named)

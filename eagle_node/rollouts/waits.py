@@ -111,7 +111,7 @@ class Observer(Struct, frozen=True, kw_only=True):
             return self.here(Cause.CLIENT)
         if trace.uses_origin:
             is_full = self.scheduler.is_link_full
-            return self.here(Cause.LINK, sender="the origin") if is_full else ORIGIN
+            return self.here(Cause.LINK, sender="the registry") if is_full else ORIGIN
         if trace.uses_torrent:
             return Bottleneck(cause=Cause.PEER, name="the swarm")
         if trace.seeder is not None and (has_parent or trace.awaits_whole_blob):

@@ -44,12 +44,12 @@ async def _measure(members: int, transfers: int, arguments: argparse.Namespace) 
     async with dashboard(node=node, size=(200, 50)) as ui:
         frames: list[float] = []
         pages: list[float] = []
-        for number in range(1, len(PAGES) + 1):
-            pages.append(await _page(ui, number))
+        for name in PAGES:
+            pages.append(await _page(ui, name))
             await ui.pilot.pause()
             await ui.poll()
             frames += [await _frame(ui, n) for n in range(arguments.frames)]
-        await ui.pilot.press("2")
+        await ui.pilot.press("3")
         share = await _share(ui, arguments.watch)
     return {
         "frame_median_ms": statistics.median(frames),
@@ -60,11 +60,11 @@ async def _measure(members: int, transfers: int, arguments: argparse.Namespace) 
     }
 
 
-async def _page(ui: Driver, number: int) -> float:
+async def _page(ui: Driver, name: str) -> float:
     """Time a page change, from the key's action until the page is drawn."""
     drawn = asyncio.Event()
     begun = time.perf_counter()
-    ui.app.action_page_at(number)
+    await ui.app.action_page(name)
     ui.app.call_after_refresh(drawn.set)
     await drawn.wait()
     return (time.perf_counter() - begun) * 1000

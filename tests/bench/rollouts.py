@@ -24,7 +24,7 @@ from tests.support.fake_node import FakeNode
 from tests.support.process import running
 from tests.support.waiting import until
 
-KEYS = ("enter", "down", "down", "pagedown", "pageup", "f", "pagedown", "f", "escape", "down", "up")
+KEYS = ("down", "down", "pagedown", "pageup", "f", "pagedown", "f", "right", "left", "down", "up")
 SERVER = "import asyncio, tests.bench.rollouts as b; asyncio.run(b.serve({hosts}))"
 
 
@@ -83,7 +83,8 @@ async def _key(app: Dashboard, key: str) -> tuple[float, float]:
     await asyncio.sleep(0.3)
     drawn = asyncio.Event()
     before, begun = time.process_time(), time.perf_counter()
-    await app._check_bindings(key)  # noqa: SLF001 - the pilot would wait for an idle CPU
+    # The pilot would wait for an idle CPU.
+    await app._check_bindings(key, priority=key in ("left", "right"))  # noqa: SLF001
     await asyncio.sleep(0)
     app.page.call_after_refresh(drawn.set)
     await drawn.wait()

@@ -73,6 +73,8 @@ class FakeNode:
         self.wave_bytes = 800 * MIB
         self.others: dict[str, str | ApiError] = {}
         """The API's URL of other nodes, or the error of a request for them."""
+        self.past_events: Sequence[Event] = EVENTS
+        """What a test may publish before it starts."""
         self.changes: list[object] = []
         """The changes that were requested."""
         self.metrics, ticks = Metrics(), count(1)
@@ -319,6 +321,32 @@ class FakeNode:
         )
 
 
+class IdleNode(FakeNode):
+    """Of a new cluster of three healthy nodes, through which nothing has been pulled."""
+
+    def __init__(self) -> None:
+        super().__init__(members=3, transfers=0, blobs=0)
+        self.has_served = False
+        self.image_rows = {}
+        self.jobs = {}
+        self.board = Board()
+        self.past_events = EVENTS[1:3]
+
+    async def cluster(self) -> schema.ClusterSummary:
+        unused = {"served_from": ServedFrom(cache=0, peers=0, registry=0), "registry_bytes": 0}
+        unused |= {"in_rate": 0, "out_rate": 0, "cache_used_bytes": 0}
+        nodes = (await super().cluster()).nodes
+        return schema.ClusterSummary(nodes=tuple(replace(each, **unused) for each in nodes))
+
+    async def history(self) -> schema.History:
+        """It has measured its bandwidth once."""
+        rates = (0,) * 170 + (2 * MIB,) + (0,) * 9
+        none = (0,) * len(rates)
+        return schema.History(
+            interval_s=1.0, from_registries=none, from_peers=rates, to_peers=rates, served=none
+        )
+
+
 def _summary(member: schema.MemberStatus, n: int) -> schema.NodeSummary:
     """Every third node of eu-2 has a warning."""
     has_warning, registry = member.zone == "eu-2" and n % 9 == 5, n % 5 * 900 * MIB
@@ -342,7 +370,7 @@ def _summary(member: schema.MemberStatus, n: int) -> schema.NodeSummary:
 SETTINGS = [
     Setting(key=key, value=value, scope=scope, changeable=key != "trackers", help=text, default="2")
     for key, value, scope, text in (
-        ("upload-limit", "50MB", "node", "Maximum upload rate to other hosts; 0 = unlimited"),
+        ("upload-limit", "10066328", "node", "Maximum upload rate to other hosts; 0 = unlimited"),
         ("download-limit", "0", "node", "Maximum download rate from other hosts; 0 = unlimited"),
         ("cache-size", "20GiB", "node", "Maximum cache size"),
         ("log-level", "info", "node", "Minimum log level"),

@@ -41,6 +41,7 @@ BACKGROUND = PALETTES[DARK].background
 BARS: dict[str, tuple[float, float]] = {"━": (7, 4), "─": (8.5, 1), "█": (-0.5, HEIGHT + 1)}
 """Top and height of the signs that fill their cell's width."""
 BARS |= {sign: (HEIGHT * (7 - n) / 8, HEIGHT * (n + 1) / 8) for n, sign in enumerate("▁▂▃▄▅▆▇")}
+BARS["▀"] = (0, HEIGHT / 2)
 SHAPES = {
     "│": "m3.5 0h1v18h-1z",
     "├": "m3.5 0h1v8.5h3.5v1h-3.5v8.5h-1z",

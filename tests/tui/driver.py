@@ -16,7 +16,7 @@ from textual.widget import Widget
 
 from eagle_node.api.access import Access
 from eagle_node.api.client import ApiClient
-from tests.support.fake_node import EVENTS, FakeNode
+from tests.support.fake_node import FakeNode
 from tests.support.waiting import until
 
 
@@ -25,9 +25,9 @@ class Driver:
 
     pilot: Pilot[None]
 
-    def __init__(self, node: FakeNode, api: ApiClient, theme: str) -> None:
+    def __init__(self, node: FakeNode, api: ApiClient, theme: str, first_page: str) -> None:
         self.node, self.now = node, 1000.0
-        self.app = Dashboard(api, PAGES, clock=lambda: self.now, theme=theme)
+        self.app = Dashboard(api, PAGES, clock=lambda: self.now, theme=theme, first_page=first_page)
 
     @property
     def table(self) -> VirtualTable[Any]:
@@ -48,9 +48,8 @@ class Driver:
         for key in keys:
             await self.pilot.press(key)
             await self._draw()
-        await self._draw()
-        self.app.show()
-        for _ in range(3):  # the footer is composed after one frame, and has its size after two
+        for _ in range(2):  # a page that has changed its size shares out the room again
+            self.app.show()
             await self._draw()
 
     async def click(self, widget: Widget | str, offset: tuple[int, int] = (0, 0)) -> None:
@@ -72,9 +71,18 @@ class Driver:
                 node.poll_now()
             return node.polls >= wanted
 
-        await self.press(*keys)
+        if keys:
+            await self.press(*keys)
         node, wanted = self.app.node, self.app.node.polls + 2
         await self.until(has_polled)
+
+    async def open(self, keys: str) -> None:
+        """Go to a page. ``\\r`` is Enter, and ``@`` moves the cursor to the node that is asked."""
+        for key in keys:
+            if key == "@":
+                self.table.go_to(self.app.node.id)
+            else:
+                await self.poll("enter" if key == "\r" else key)
 
     async def _draw(self) -> None:
         """Handle all messages, then draw. Textual's pilot takes a busy machine for an idle app."""
@@ -93,13 +101,15 @@ async def dashboard(
     theme: str = DARK,
     read_only: bool = False,
 ) -> AsyncIterator[Driver]:
-    """A dashboard that has the node's events, and shows the page with the key ``page``."""
+    """A dashboard that has the node's events, and shows the page that the keys ``page`` open."""
     async with node or FakeNode() as node, ApiClient(node.url, read_only=read_only) as api:
-        for event in EVENTS:
+        for event in node.past_events:
             node.events.publish(event)
-        ui = Driver(node, api, theme)
+        ui = Driver(node, api, theme, first_page=list(PAGES)[int(page[0]) - 1])
         async with ui.app.run_test(size=size, notifications=True) as ui.pilot:
             if node.anonymous is Access.FULL:
-                await ui.until(lambda: len(ui.app.node.events) == len(EVENTS))
-            await ui.poll(page)
+                await until(lambda: len(ui.app.node.events) == len(node.past_events))
+            await until(lambda: ui.app.node.polls)
+            await ui.press()
+            await ui.open(page[1:])
             yield ui

@@ -12,49 +12,64 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from eagle_tui.pages import PAGES
 from eagle_tui.palette import DARK, LIGHT
 
 from tests.support import ROOT, write
-from tests.support.fake_node import FakeNode
+from tests.support.fake_node import FakeNode, IdleNode
 from tests.tui.driver import dashboard
 
 GOLDENS = Path(__file__).parent / "screens"
 FIRST_PAGE = ROOT / "docs" / "dashboard.svg"
-KEYS = {"\r": "enter"}
 
 
 class Picture(NamedTuple):
     keys: str
-    """That of the page, then others."""
+    """For `Driver.open`."""
     size: tuple[int, int] = (80, 24)
     theme: str = DARK
     members: int = 12
     transfers: int = 5
+    is_idle: bool = False
 
 
+WIDE = (160, 48)
+VIEWS = {
+    "cluster": "1",
+    "rollouts": "2",
+    "nodes": "3",
+    "images": "4",
+    "events": "5",
+    "list": "2a",
+    "node": "3@\r",
+    "transfers": "3@\r\r",
+    "settings": "1s",
+    "layers": "4L",
+    "preheat": "4J",
+}
+"""The keys that lead to each page, for `Driver.open`."""
 PICTURES = {
-    **{name: Picture(str(number)) for number, name in enumerate(PAGES, start=1)},
-    "help": Picture("2?"),
-    "member": Picture("2d"),
-    "evict": Picture("6e"),
-    "explanation": Picture("3w"),
-    "tree": Picture("3\r"),
-    "map": Picture("3\r", members=1000),
-    "wide-rollouts": Picture("3", (200, 60)),
-    "wide-map": Picture("3", (200, 60), members=1000),
-    "phone-node": Picture("1", (54, 50)),
-    "wide-node": Picture("1", (160, 45)),
-    "wide-cluster": Picture("2", (160, 45), members=1000),
-    "wide-transfers": Picture("4", (160, 45), LIGHT, transfers=60),
+    **{name: Picture(keys) for name, keys in VIEWS.items()},
+    **{
+        f"idle-{name}": Picture(VIEWS[name], is_idle=True)
+        for name in ("cluster", "rollouts", "node")
+    },
+    **{f"wide-{name}": Picture(VIEWS[name], WIDE) for name in ("cluster", "rollouts", "node")},
+    "help": Picture("3?"),
+    "describe": Picture("3d"),
+    "evict": Picture("4Le"),
+    "explanation": Picture("1w"),
+    "large-cluster": Picture("1", members=1000),
+    "map": Picture("2", members=1000),
+    "wide-map": Picture("2", WIDE, members=1000),
+    "wide-nodes": Picture("3", WIDE, LIGHT, members=1000),
+    "phone-cluster": Picture("1", (54, 50)),
 }
 
 
 async def drawn(picture: Picture) -> tuple[str, str]:
     """Its text and its SVG."""
-    node = FakeNode(picture.members, picture.transfers)
-    async with dashboard(picture.keys[0], node, size=picture.size, theme=picture.theme) as ui:
-        await ui.press(*(KEYS.get(key, key) for key in picture.keys[1:]))
+    node = IdleNode() if picture.is_idle else FakeNode(picture.members, picture.transfers)
+    async with dashboard(picture.keys, node, size=picture.size, theme=picture.theme) as ui:
         await ui.until(lambda: "asking the node" not in ui.text)
         return ui.text, ui.app.export_screenshot(title="eagle-node")
 

@@ -17,16 +17,21 @@ from eagle_node.common.errors import UsageError
 from tests.support.fake_node import EVENTS, IMAGES, FakeNode, event, problem
 from tests.support.simulated_wave import node_id
 from tests.tui.driver import dashboard
+from tests.tui.pictures import VIEWS
 
 
 async def test_digits_brackets_tab_and_clicks_change_the_page() -> None:
     async with dashboard("4") as ui:
-        steps = {"]": "images", "tab": "blobs", "[": "images", "shift+tab": "transfers"}
+        steps = {"]": "events", "tab": "cluster", "[": "events", "shift+tab": "images"}
         for key, page in steps.items():
             await ui.press(key)
             assert ui.app.page.id == page
         await ui.click("#tabs", (4, 0))
-        assert ui.app.page.id == "node"
+        assert ui.app.page.id == "cluster"
+        await ui.click("#keys", (ui.text.splitlines()[-1].index("Settings"), 0))
+        assert "› Settings" in ui.text
+        await ui.press("escape")
+        assert ui.app.page.id == "cluster"
 
 
 async def test_keys_work_while_the_help_shows_them() -> None:
@@ -34,22 +39,22 @@ async def test_keys_work_while_the_help_shows_them() -> None:
         await ui.press("f1")
         assert "everywhere" in ui.text
         await ui.press("4")
-        assert ui.app.page.id == "transfers"
+        assert ui.app.page.id == "images"
         assert "everywhere" not in ui.text
 
 
 async def test_a_search_narrows_members_and_escape_ends_it() -> None:
-    async with dashboard("2") as ui:
+    async with dashboard("3") as ui:
         await ui.press(*"/suspect")
         assert len(ui.table.rows) == 1
-        assert "1 of 12 members" in ui.text
+        assert "1 of 12 nodes" in ui.text
         assert ui.table.outer_size.width == 80
         await ui.press("escape")
         assert len(ui.table.rows) == 12
 
 
 async def test_the_cursor_stays_on_its_row_when_others_go() -> None:
-    async with dashboard("2") as ui:
+    async with dashboard("3") as ui:
         await ui.press("down", "down", "down")
         before = ui.table.current
         del ui.node.members[7]
@@ -58,15 +63,15 @@ async def test_the_cursor_stays_on_its_row_when_others_go() -> None:
 
 
 async def test_a_click_on_a_heading_sorts_and_a_second_one_reverses() -> None:
-    async with dashboard("2") as ui:
+    async with dashboard("3") as ui:
         names = sorted(member.name for member in ui.node.members)
         for expected in (names, names[::-1]):
-            await ui.click(ui.table, (13, 1))
+            await ui.click(ui.table, (14, 1))
             assert [row.name for row in ui.table.rows] == expected
 
 
 async def test_the_current_row_stays_visible_after_sorting() -> None:
-    async with dashboard("2", FakeNode(members=200)) as ui:
+    async with dashboard("3", FakeNode(members=200)) as ui:
         await ui.press("end")
         name = ui.table.rows[-1].name
         for key in "oooO":
@@ -78,12 +83,12 @@ async def test_the_current_row_stays_visible_after_sorting() -> None:
 async def test_enter_shows_the_details_of_a_row() -> None:
     async with dashboard() as ui:
         for page, fact in (
-            ("4", ui.node.transfer_rows[0].digest[:40]),
-            ("6", list(ui.node.blob_rows)[-1][:40]),
-            ("7", "10.0.0.3: no space left: 120 MiB free, 240"),
-            ("8", "setting-changed"),
+            ("3@\r\r", ui.node.transfer_rows[0].digest[:40]),
+            ("4L", list(ui.node.blob_rows)[-1][:40]),
+            ("4J", "10.0.0.3: no space left: 120 MiB free, 240"),
+            ("5", "setting-changed"),
         ):
-            await ui.poll(page)
+            await ui.open(page)
             await ui.press("enter")
             assert ui.app.screen.is_modal
             assert fact in ui.text
@@ -92,25 +97,25 @@ async def test_enter_shows_the_details_of_a_row() -> None:
 
 
 async def test_the_keys_of_a_row_do_nothing_in_an_empty_table() -> None:
-    async with dashboard("6", FakeNode(blobs=0)) as ui:
+    async with dashboard("4L", FakeNode(blobs=0)) as ui:
         await ui.press("enter", *"pevy")
         assert "the cache is empty" in ui.text
         assert (ui.app.screen.is_modal, ui.node.changes) == (False, [])
 
 
 @pytest.mark.slow
-async def test_an_image_leads_to_its_blobs_and_back() -> None:
-    async with dashboard("5") as ui:
+async def test_an_image_leads_to_its_layers_and_back() -> None:
+    async with dashboard("4") as ui:
         await ui.press("enter")
-        await ui.shows("7 blobs with")
+        await ui.shows("7 layers with")
         await ui.press("escape")
         assert ui.app.page.id == "images"
-        await ui.poll("6")
+        await ui.open("4L")
         assert len(ui.table.rows) == 40
 
 
 async def test_an_image_is_pinned_preheated_and_evicted() -> None:
-    async with dashboard("5") as ui:
+    async with dashboard("4") as ui:
         await ui.press("p")
         await ui.until(lambda: "⚑" in ui.row)
         await ui.press("n", "ctrl+u", *"node=us-1-web-0005", "enter")
@@ -122,7 +127,7 @@ async def test_an_image_is_pinned_preheated_and_evicted() -> None:
 
 
 async def test_an_image_shows_which_nodes_have_it() -> None:
-    async with FakeNode() as other, dashboard("5") as ui:
+    async with FakeNode() as other, dashboard("4") as ui:
         ui.node.others = {node_id(0): other.url, node_id(2): other.url}
         await ui.press("d")
         await ui.shows("us-1-web-0002  4/4 layers")
@@ -130,7 +135,7 @@ async def test_an_image_shows_which_nodes_have_it() -> None:
 
 
 async def test_evicting_a_blob_needs_confirmation() -> None:
-    async with dashboard("6") as ui:
+    async with dashboard("4L") as ui:
         await ui.press("down", "e", "enter")
         assert (ui.app.screen.is_modal, ui.node.changes) == (False, [])
         digest = ui.table.rows[1].digest
@@ -141,7 +146,7 @@ async def test_evicting_a_blob_needs_confirmation() -> None:
 
 @pytest.mark.slow
 async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
-    async with dashboard("6") as ui:
+    async with dashboard("4L") as ui:
         await ui.press("down", "p")
         await ui.until(lambda: "⚑" in ui.row)
         await ui.press("e", "y")
@@ -151,30 +156,30 @@ async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
 @pytest.mark.slow
 async def test_the_node_searches_and_sorts_blobs() -> None:
     """Brackets in a search are no markup."""
-    async with dashboard("6", FakeNode(blobs=900)) as ui:
+    async with dashboard("4L", FakeNode(blobs=900)) as ui:
         assert "first 500 shown" in ui.text
         await ui.poll(*"oO/postgres")
-        assert "150 blobs with 'postgres'" in ui.text
+        assert "150 layers with 'postgres'" in ui.text
         assert ui.node.blob_query.sort == "-image"
         await ui.poll(*"[/x]")
-        assert "0 blobs with 'postgres[/x]'" in ui.text
+        assert "0 layers with 'postgres[/x]'" in ui.text
 
 
 @pytest.mark.slow
 async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
-    async with FakeNode(blobs=3, at=5) as other, dashboard("2", size=(120, 40)) as ui:
+    async with FakeNode(blobs=3, at=5) as other, dashboard("3", size=(120, 40)) as ui:
         ui.node.others = {node_id(5): other.url}
         ui.table.go_to(node_id(5))
         await ui.press("enter")
-        await ui.shows("through us-1-web-0002, esc: back")
+        await ui.shows("through us-1-web-0002")
         assert ui.app.page.id == "node"
         assert "production / us-1-web-0005" in ui.text
-        await ui.poll("6")
+        await ui.open("4L")
         assert len(ui.table.rows) == 3
-        await ui.press("escape")
-        assert ui.app.page.id == "cluster"
+        await ui.press("escape", "escape")
+        assert ui.app.page.id == "nodes"
         assert "through" not in ui.text
-        await ui.poll("6")
+        await ui.open("4L")
         assert len(ui.table.rows) == 40
         ui.node.events.publish(event("blob-added", "the newest"))
         await ui.until(lambda: ui.app.node.events[-1].text == "the newest")
@@ -182,52 +187,52 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
 
 
 async def test_an_unreachable_member_shows_the_reason() -> None:
-    async with dashboard("2") as ui:
+    async with dashboard("3") as ui:
         await ui.press("enter")
         await ui.shows("the cluster has no such node")
-        assert ui.app.page.id == "cluster"
+        assert ui.app.page.id == "nodes"
 
 
 async def test_unhealthy_nodes_come_first() -> None:
-    async with dashboard("2", FakeNode(members=60), size=(160, 45)) as ui:
-        assert "▲ registry ghcr.io 5 nodes in eu-2" in ui.text
-        assert ui.text.count("▲ alive") == 5
-        assert ui.text.index("▲ alive") < ui.text.index("● alive")
+    async with dashboard("3", FakeNode(members=60), size=(160, 45)) as ui:
+        assert ui.text.count("▲ warning") == 5
+        assert ui.text.index("▲ warning") < ui.text.index("● alive")
 
 
 async def test_without_a_cluster_key_members_have_no_traffic_columns() -> None:
     node = FakeNode()
     node.has_key = False
-    async with dashboard("2", node) as ui:
-        assert "only with a cluster key" in ui.text
-        assert "cache" not in ui.text
+    async with dashboard("3", node) as ui:
+        assert "pulled" not in ui.text
         assert len(ui.table.rows) == 12
+        await ui.press("1")
+        assert "Not known: only with a cluster key" in ui.text
 
 
 async def test_duplicate_node_names_get_an_id_suffix() -> None:
     node = FakeNode()
     node.members[5] = replace(node.members[5], name=node.members[4].name)
-    async with dashboard("2", node, size=(120, 40)) as ui:
+    async with dashboard("3", node, size=(120, 40)) as ui:
         for member in node.members[4:6]:
             assert f"{member.name}·{member.id[:4]}" in ui.text
 
 
 @pytest.mark.slow
 async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
-    async with dashboard("9") as ui:
+    async with dashboard("1s") as ui:
         await ui.press("enter", "ctrl+u", *"soon", "enter")
         await ui.shows("is not a size")
         await ui.press("c", "ctrl+u", *"3145728")
         await ui.click(ui.app.screen.query(Button).last())
-        await ui.until(lambda: "3145728" in ui.row)
+        await ui.until(lambda: "3.0 MiB/s" in ui.row)
         assert ui.node.changes == [("upload-limit", "3145728")]
-        await ui.press("1")
+        await ui.open("3@\r")
         assert "limit 3.0 MiB/s" in ui.text
 
 
 @pytest.mark.slow
 async def test_a_preheat_job_is_started_and_cancelled() -> None:
-    async with dashboard("7") as ui:
+    async with dashboard("4J") as ui:
         await ui.press(*"nnginx", "enter", "enter", "enter")
         await ui.until(lambda: len(ui.table.rows) == 3)
         assert ui.node.changes == [("nginx", "all", "")]
@@ -236,7 +241,7 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
 
 
 async def test_events_follow_until_the_cursor_moves_up() -> None:
-    async with dashboard("8") as ui:
+    async with dashboard("5") as ui:
         for n in range(30):
             ui.node.events.publish(event("blob-added", f"blob {n}"))
         await ui.shows("blob 29")
@@ -250,20 +255,21 @@ async def test_events_follow_until_the_cursor_moves_up() -> None:
 
 
 async def test_the_level_filter_hides_less_severe_events() -> None:
-    """A failed pull is an error."""
-    async with dashboard("8") as ui:
+    """A failed pull is an error, and an election is for debugging."""
+    async with dashboard("5") as ui:
         ui.node.events.publish(event("image-pulled"))
         ui.node.events.publish(event("image-failed"))
-        await ui.shows("12 lines · info and above")
+        await ui.shows("10 lines · info and above")
+        assert "leads" not in ui.text
         for subtitle in ("4 lines · warning", "2 lines · error", "13 lines · debug"):
             await ui.press("l")
             assert subtitle in ui.text
 
 
 async def test_details_replace_control_characters() -> None:
-    async with dashboard("8") as ui:
-        ui.node.events.publish(event("hostile", "GET /\x1b[2J\x1b]0;title\x07 200"))
-        await ui.shows("hostile")
+    async with dashboard("5") as ui:
+        ui.node.events.publish(event("hostile", "PUT /\x1b[2J\x1b]0;title\x07 200"))
+        await ui.shows("PUT /")
         await ui.press("enter")
         assert "[2J" in ui.text
         assert not {"\x1b", "\x07"} & set(ui.text)
@@ -272,7 +278,7 @@ async def test_details_replace_control_characters() -> None:
 @pytest.mark.slow
 async def test_the_command_palette_finds_members_and_their_actions() -> None:
     async with dashboard(node=FakeNode(members=200)) as ui:
-        for query, shown in (("0123", "│▌● alive   eu-1-web-0123"), ("Descr", node_id(123))):
+        for query, shown in (("0123", "│▌● alive    eu-1-web-0123"), ("Descr", node_id(123))):
             await ui.press(":", *query)
             await ui.until(lambda: all(each.node is not ui.app.screen for each in ui.app.workers))
             await ui.press("enter")
@@ -295,12 +301,12 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
     """Its action keys are hidden and ignored, and the client refuses too."""
     async with dashboard(read_only=True) as ui:
         for page, keys, name in (
-            ("5", "penPE", "Evict"),
-            ("6", "pev", "Evict"),
-            ("7", "nx", "New job"),
-            ("9", ("c", "enter"), "Change"),
+            ("4", "penPE", "Evict"),
+            ("4L", "pev", "Evict"),
+            ("4J", "nx", "New job"),
+            ("1s", ("c", "enter"), "Change"),
         ):
-            await ui.poll(page)
+            await ui.open(page)
             await ui.press(*keys)
             assert not ui.app.screen.is_modal
             assert name not in ui.text
@@ -314,11 +320,12 @@ async def test_a_user_without_the_right_is_told_what_is_not_shown() -> None:
     node = FakeNode()
     node.anonymous = Access.SUMMARY
     async with dashboard(node=node, size=(120, 40)) as ui:
-        for page in "123456789":
-            await ui.poll(page)
+        for page, keys in VIEWS.items():
+            await ui.open(keys)
             assert RESTRICTED in ui.text
             assert "● connected" in ui.text
-            assert (NEEDS_ROOT in ui.text) == (page in "135678"), page
+            is_public = page in ("nodes", "node", "transfers", "settings")
+            assert (NEEDS_ROOT in ui.text) != is_public, page
             assert not any(word in ui.text for word in ("nginx", "acme", "Evict", "Change"))
 
 
@@ -326,8 +333,7 @@ async def test_a_user_without_the_right_is_told_what_is_not_shown() -> None:
 async def test_a_lost_connection_is_shown_and_recovers() -> None:
     """Totals stay, rates and readiness do not."""
     async with dashboard(size=(120, 40)) as ui:
-        await ui.poll("2")
-        await ui.press("1")
+        await ui.open("3@\r")
         await ui.node.stop()
         await ui.poll()
         assert ui.app.node.lost_since
@@ -337,15 +343,16 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
         assert "✖ not reachable" in ui.text.splitlines()[0]
         assert "67 % from peers" in ui.text
         assert "● ready" not in ui.text
-        assert re.findall(r"(\w+) [\d.]+ MiB/s", ui.text) == ["peak", "peak"]
-        assert ui.text.count("MiB/s") == 2
-        for keys in ("4", "2", "jjjd"):
+        assert re.findall(r"(\w+) [\d.]+ MiB/s", ui.text) == ["limit", "peak", "peak"]
+        assert ui.text.count("MiB/s") == 3
+        for keys in (["enter"], "1", "3", "d"):
             await ui.press(*keys)
+            assert "Healthy" not in ui.text
             assert "B/s" not in ui.text
         assert "in –, out –" in ui.text
         await ui.press("escape")
         await ui.node.start()
-        await ui.poll("1")
+        await ui.open("3@\r")
         assert "● connected" in ui.text
         assert "● ready" in ui.text
         assert "not reachable" not in ui.text
@@ -369,7 +376,7 @@ async def test_a_problem_is_on_every_page_with_its_remedy() -> None:
     node = FakeNode()
     node.found_problems = [problem("warning", "it is alone"), problem("warning", "it is full")]
     async with dashboard(node=node) as ui:
-        for page in "18":
+        for page in "15":
             await ui.press(page)
             assert "● connected" not in ui.text
             assert "▲ 2 warnings" in ui.text
@@ -381,7 +388,7 @@ async def test_a_problem_is_on_every_page_with_its_remedy() -> None:
 async def test_a_node_without_clients_says_what_to_do() -> None:
     node = FakeNode()
     node.has_served, node.found_problems = False, [problem("error", "the disk is full")]
-    async with dashboard(node=node) as ui:
+    async with dashboard("3@\r", node) as ui:
         assert "No client has pulled through this node yet." in ui.text
         assert "✖ not ready" in ui.text
         assert "the disk is full" in ui.text

@@ -18,7 +18,7 @@ WINDOW_COLOURS = {"#292929", "#c5c8c6", "#ff5f57", "#febc2e", "#28c840", "#d9d9d
 async def test_every_page_matches_its_golden() -> None:
     async with dashboard() as ui:
         for name in PAGES:
-            await ui.poll(PICTURES[name].keys)
+            await ui.open(PICTURES[name].keys)
             assert ui.text == (GOLDENS / f"{name}.txt").read_text()
 
 
@@ -41,7 +41,7 @@ async def test_the_picture_of_the_first_page_is_up_to_date() -> None:
 @pytest.mark.parametrize("theme", PALETTES)
 async def test_a_page_has_the_colours_of_its_palette_only(theme: str) -> None:
     """This keeps it colour-blind safe."""
-    _, svg = await drawn(Picture("2", theme=theme))
+    _, svg = await drawn(Picture("3", theme=theme))
     used = set(re.findall(r"fill(?:=\"|: )(#[0-9a-f]{6})", svg)) - WINDOW_COLOURS
     assert used
     assert [colour for colour in used if colour not in vars(PALETTES[theme]).values()] == []

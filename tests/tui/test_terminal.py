@@ -20,9 +20,9 @@ PROGRAM = (sys.executable, "-m", "eagle_node")
 async def test_the_demo_shows_a_wave_to_its_end(tmp_path: Path) -> None:
     async with terminal(tmp_path, [*PROGRAM, "demo", "--tui", "--nodes=3", "--size=4M"]) as screen:
         await screen.shows("3 running", "the bottleneck is the download limit of oslo-02")
-        await screen.shows("3 done", "1.00 copies from origin")
+        await screen.shows("3 done", "registry sent 4.0 MiB")
         await screen.type("w")
-        await screen.shows("% for the origin")
+        await screen.shows("% for the registry")
         await screen.type("q", "q")
         await screen.shows("verified blobs", "[0]")
 
@@ -34,12 +34,14 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
         terminal(tmp_path, [*PROGRAM, "tui", "--api", node.api_url]) as screen,
     ):
         shown = await screen.shows(
-            "▲ 1 warning", "1 node", "No client has pulled", "no cluster key", "eu-1"
+            "▲ 1 warning", "1 node", "This node needs attention", "no cluster key", "eu-1"
         )
         assert max(len(line) for line in shown.splitlines()) <= 80
-        await screen.type("2")
-        await screen.shows("● 1 alive", "◆ web-1")
-        await screen.type("9")
+        await screen.type("3")
+        await screen.shows("▲ warning", "◆ web-1")
+        await screen.type("Enter")
+        await screen.shows("No client has pulled")
+        await screen.type("s")
         await screen.shows("upload-limit")
         await screen.type("?")
         await screen.shows("everywhere", "Command palette")

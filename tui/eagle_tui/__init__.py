@@ -1,4 +1,4 @@
-"""The dashboard of a node and its cluster, in a terminal or a browser.
+"""The dashboard of a cluster and its nodes, in a terminal or a browser.
 
 It uses only the control API.
 
@@ -7,7 +7,7 @@ It uses only the control API.
 ``pages``       the columns, panels and keys of each page
 ``rollouts``    the headline, tree and map of a roll-out as lines; ``pulls`` the timeline of a pull
 ``widgets``     a table that draws visible rows only, and a widget for lines
-``text``        styled lines, bars, charts, number formats; ``palette`` has the colours
+``text``        styled lines, panels, bars, charts, number formats; ``palette`` has the colours
 ``dialogs``     confirmation, input, details, help, the explanation of a pull
 ``web``         the dashboard in browsers
 """

@@ -20,7 +20,7 @@ from textual.content import Content
 from textual.css.query import NoMatches
 from textual.dom import DOMNode
 from textual.driver import Driver
-from textual.widgets import ContentSwitcher, Footer, Input
+from textual.widgets import ContentSwitcher, Input
 
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import EagleError
@@ -45,6 +45,9 @@ _MAX_HITS = 40
 class Page(Vertical):
     """A page. While it is visible, `show` is called after every change."""
 
+    TITLE: ClassVar[str]
+    IS_DETAIL: ClassVar[bool] = False
+    """A detail has no tab. Another page opens it, and Escape leads back."""
     DOCUMENTS: ClassVar[tuple[str, ...]] = ()
     """The documents to poll while the page is visible."""
     CHANGES: ClassVar[tuple[str, ...]] = ()
@@ -57,13 +60,13 @@ class Page(Vertical):
 
     @property
     def node(self) -> NodeState:
-        """The node that is shown now. It changes when the user opens another member."""
+        """The node that is shown now. It changes when the user opens another node."""
         return self.dashboard.node
 
     @property
     def title(self) -> str:
-        """The text of the page's tab, made from its id."""
-        return str(self.id).title()
+        """Its name in the row of tabs."""
+        return self.TITLE
 
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
         """Hide and disable the actions in `CHANGES` if this user can change nothing."""
@@ -105,7 +108,7 @@ class TablePage(Page, Generic[T]):
 
     def show_rows(self, columns: Sequence[Column[T]], rows: Sequence[T], subtitle: str) -> None:
         """Update table and panels. An error of the page's document replaces ``subtitle``."""
-        error = self.node.errors.get(str(self.id))
+        error = self.node.errors.get(self.DOCUMENTS[0] if self.DOCUMENTS else str(self.id))
         if error and self.node.is_restricted:
             self.table.empty_text = NEEDS_ROOT
         self.table.show(columns, rows)
@@ -154,11 +157,11 @@ class SearchPage(TablePage[T]):
     """A page with a search field, which ``/`` opens and Escape clears."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("/", "search", "Search"),
-        Binding("escape", "end_search", "Clear the search", show=False, key_display="esc"),
+        Binding("/", "search", "Search", key_display="/"),
+        Binding("escape", "end_search", "Clear the search", key_display="esc"),
     ]
-    _back = ""
-    """The page that started the search; empty if the user typed it."""
+    _is_search_given = False
+    """Whether another page has opened this one with a search."""
 
     @staticmethod
     def search_field(hint: str) -> Input:
@@ -170,13 +173,19 @@ class SearchPage(TablePage[T]):
         """The text in the search field, stripped; empty without a search."""
         return self.query_one(Input).value.strip()
 
-    def search_for(self, search: str, *, back: str) -> None:
-        """Show this page with a search, whose end leads to the page ``back``."""
-        self.dashboard.action_page(str(self.id))
+    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
+        """Without a search, Escape reaches the app."""
+        if action == "end_search":
+            return any(field.display for field in self.query(Input))
+        return super().check_action(action, parameters)
+
+    async def search_for(self, search: str) -> None:
+        """Open this page with a search, whose end leads back."""
+        await self.dashboard.action_page(str(self.id))
         field = self.query_one(Input)
         field.value = search
-        field.display = True
-        self._back = back
+        field.display = bool(search)
+        self._is_search_given = bool(search)
 
     def matching(self, rows: Collection[T], fields: Callable[[T], Sequence[str]]) -> list[T]:
         """The rows whose ``fields`` contain all words of the search."""
@@ -191,18 +200,15 @@ class SearchPage(TablePage[T]):
         field.focus()
         field.display = True
 
-    def action_end_search(self) -> None:
-        """Clear the search, and return to the page that started it.
-
-        Raises `SkipAction` if the field is hidden, so that the key reaches the app.
-        """
+    async def action_end_search(self) -> None:
+        """Clear the search, and return to the page that started it."""
         field = self.query_one(Input)
-        if not field.display:
-            raise SkipAction
         field.value = ""
         field.display = False
-        self.dashboard.action_page(self._back or str(self.id))
-        self._back = ""
+        self.enter()
+        if self._is_search_given:
+            self._is_search_given = False
+            await self.dashboard.action_back()
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
         """Enter keeps the search and goes back to the rows."""
@@ -215,7 +221,7 @@ class SearchPage(TablePage[T]):
 
 
 class Commands(Provider):
-    """The command palette: pages and actions; a search finds members and transfers too."""
+    """The command palette: pages and actions; a search finds nodes and transfers too."""
 
     async def discover(self) -> Hits:
         """The pages and actions, which are listed before anything is typed."""
@@ -223,7 +229,7 @@ class Commands(Provider):
             yield DiscoveryHit(title, run, help=help_text)
 
     async def search(self, query: str) -> Hits:
-        """The first fuzzy matches of ``query`` among pages, actions, members and transfers."""
+        """The first fuzzy matches of ``query`` among pages, actions, nodes and transfers."""
         matcher = self.matcher(query)
         found = (each for each in (*self._actions(), *self._rows()) if matcher.match(each[0]) > 0)
         for title, help_text, run in islice(found, _MAX_HITS):
@@ -231,8 +237,9 @@ class Commands(Provider):
 
     def _actions(self) -> Iterator[Command]:
         app = cast("Dashboard", self.app)
-        for number, (name, page) in enumerate(app.pages.items(), start=1):
-            yield f"Page: {page.title}", f"key {number}", partial(app.action_page, name)
+        for name, page in app.pages.items():
+            key = "" if page.IS_DETAIL else f"key {app.tabs.index(page) + 1}"
+            yield f"Page: {page.TITLE}", key, partial(app.action_page, name)
         for each in cast("list[Binding]", app.page.BINDINGS):
             if each.show and app.page.check_action(each.action, ()):
                 run = partial(app.page.run_action, each.action)
@@ -250,9 +257,9 @@ class Commands(Provider):
             title = f"transfer {row.image} {text.short_digest(digest)}"
             yield title, "peers", partial(app.go_to, "transfers", digest)
         for member in app.node.members.values():
-            title = f"member {app.node.name_of(member.id)}"
+            title = f"node {app.node.name_of(member.id)}"
             facts = f"{member.address}, {member.state}, {member.id}"
-            yield title, facts, partial(app.go_to, "cluster", member.id)
+            yield title, facts, partial(app.go_to, "nodes", member.id)
 
 
 class Dashboard(App[None]):
@@ -261,22 +268,21 @@ class Dashboard(App[None]):
     TITLE = "eagle-node"
     CSS = frame.CSS
     COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {Commands}
-    HORIZONTAL_BREAKPOINTS = [(0, "-narrow"), (70, "-medium"), (120, "-wide")]  # noqa: RUF012
     VERTICAL_BREAKPOINTS = [(0, "-short"), (40, "-tall")]  # noqa: RUF012
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("?,f1", "help", "Help"),
+        Binding("escape", "back", "Back", key_display="esc"),
+        Binding("?,f1", "help", "Help", key_display="?"),
         Binding("w", "explain", "Why was a pull slow?", show=False),
         Binding(":", "palette", "Command palette", show=False, key_display=": ctrl+p"),
         Binding("!", "problems", "Problems", show=False),
         Binding("t", "toggle_theme", "Light, dark", show=False),
         Binding("q", "quit", "Quit"),
         Binding("ctrl+c", "interrupt", "Quit", show=False, priority=True),
-        Binding("escape", "leave_node", "Back", show=False, key_display="esc"),
         Binding("tab", "step(1)", "Next page", show=False, priority=True),
         Binding("shift+tab", "step(-1)", "Previous page", False, "⇧tab", priority=True),
         Binding("]", "step(1)", "Next page", show=False),
         Binding("[", "step(-1)", "Previous page", show=False),
-        *(Binding(str(n), f"page_at({n})") for n in range(1, 10)),
+        *(Binding(str(n), f"page_at({n})") for n in range(1, 6)),
     ]
 
     def __init__(
@@ -286,12 +292,14 @@ class Dashboard(App[None]):
         *,
         clock: Callable[[], float] = monotonic,
         theme: str = DARK,
-        first_page: str = "node",
+        first_page: str = "cluster",
     ) -> None:
         super().__init__(driver_class=_browser_driver() if "TEXTUAL_DRIVER" in os.environ else None)
         self.pages = {name: kind(id=name) for name, kind in pages.items()}
-        self.page = self.pages[first_page]
-        """The visible page."""
+        """A page is mounted when it is first shown."""
+        self.tabs = [page for page in self.pages.values() if not page.IS_DETAIL]
+        self._trail = [self.pages[first_page]]
+        """The page whose tab is selected, then the details that are open."""
         self.wanted = Wanted(self.page.DOCUMENTS)
         self.first = NodeState(api, self.wanted, clock)
         """The node of ``api``, which forwards requests to the others."""
@@ -299,25 +307,32 @@ class Dashboard(App[None]):
         """The node that is shown."""
         self._clock = clock
         self._shown_at = 0.0
-        self._top = Canvas(lambda cells, _: [frame.top_bar(self.node, cells)], id="top")
-        self._tabs = frame.PageTabs([page.title for page in self.pages.values()])
-        self._tabs.current = self.page.title
         self._banner = Canvas(lambda cells, _: frame.banner(self.node, cells), id="banner")
+        self._top = Canvas(lambda cells, _: [frame.top_bar(self.node, cells)], id="top")
+        self._tab_bar = frame.ClickableBar(self._tab_items, "tabs")
+        self._key_bar = frame.ClickableBar(self._key_items, "keys")
+        self._switcher = ContentSwitcher(self.page, initial=first_page)
         for name, palette in palettes().items():
             self.register_theme(palette.theme(name))
         self.theme = theme
 
+    @property
+    def page(self) -> Page:
+        """The visible page."""
+        return self._trail[-1]
+
     def compose(self) -> ComposeResult:
-        """Top bar, tabs and banner; below them the current page and the footer."""
-        yield self._top
-        yield self._tabs
-        yield self._banner
-        yield ContentSwitcher(*self.pages.values(), initial=self.page.id)
-        yield Footer(compact=True, show_command_palette=True)
+        """Top bar, tabs and banner; below them the current page and its keys."""
+        yield from (self._top, self._tab_bar, self._banner, self._switcher, self._key_bar)
+
+    def check_action(self, action: str, _: tuple[object, ...]) -> bool:
+        """Escape is offered where it leads back."""
+        return action != "back" or self.page.IS_DETAIL or self.node is not self.first
 
     def on_mount(self) -> None:
         """Start to watch the first node, and start the timer that redraws."""
         self.page.enter()
+        self.screen.bindings_updated_signal.subscribe(self, lambda _: self._key_bar.redraw())
         self._watch_node(self.first)
         self.set_interval(_FRAME_S, self._show_if_changed, name="frames")
 
@@ -327,9 +342,9 @@ class Dashboard(App[None]):
             return
         with suppress(NoMatches):  # widgets are being mounted or removed
             self._banner.display = bool(frame.banner(self.node, self.size.width))
-            for bar in (self._top, self._tabs, self._banner):
-                bar.redraw()
             self.page.show()
+            for bar in (self._top, self._tab_bar, self._banner, self._key_bar):
+                bar.redraw()
             self.node.has_changed = False
             self._shown_at = self._clock()
 
@@ -343,40 +358,47 @@ class Dashboard(App[None]):
             await node.fetch_status()
         if node is not self.node:
             self._watch_node(node)
-        self.action_page("node")
+        await self.action_page("node")
 
-    def go_to(self, page: str, key: str) -> None:
+    async def go_to(self, page: str, key: str) -> None:
         """Show a page with the cursor on a row."""
-        self.action_page(page)
+        await self.action_page(page)
         self.page.query_one(VirtualTable).go_to(key)
 
-    def action_leave_node(self) -> None:
-        """Return from another member to the cluster page of the first node."""
-        if self.node is not self.first:
+    async def action_back(self) -> None:
+        """Close a detail. With the last one, or without any, return from another node."""
+        back = self._trail[-2] if self.page.IS_DETAIL else self.pages["nodes"]
+        if back.id == "nodes" and self.node is not self.first:
             self._watch_node(self.first)
-            self.action_page("cluster")
+        await self.action_page(str(back.id))
 
-    def action_page(self, name: str) -> None:
+    async def action_page(self, name: str) -> None:
         """Show the page with the id ``name``, and poll its documents at once."""
-        self.page = self.pages[name]
-        self.query_one(ContentSwitcher).current = name
-        self._tabs.current = self.page.title
-        self.wanted.documents = self.page.DOCUMENTS
+        page = self.pages[name]
+        if page.parent is None:
+            page.display = False
+            await self._switcher.mount(page)
+        if not page.IS_DETAIL:
+            self._trail.clear()
+        elif page in self._trail:
+            del self._trail[self._trail.index(page) :]
+        self._trail.append(page)
+        self._switcher.current = name
+        self.wanted.documents = page.DOCUMENTS
         self.node.poll_now()
-        self.page.enter()
+        page.enter()
         self.show()
 
-    def action_page_at(self, number: int) -> None:
-        """Show the page at this position, counted from 1. A number beyond the last is ignored."""
-        if number <= len(self.pages):
-            self.action_page(list(self.pages)[number - 1])
+    async def action_page_at(self, number: int) -> None:
+        """Show the page whose tab is at this position, counted from 1."""
+        await self.action_page(str(self.tabs[number - 1].id))
 
-    def action_step(self, pages: int) -> None:
+    async def action_step(self, pages: int) -> None:
         """Move so many pages to the right, wrapping around. Raises `SkipAction` in a dialog."""
         if self.screen.is_modal:  # in a dialog, Tab moves the focus
             raise SkipAction
-        at = list(self.pages.values()).index(self.page)
-        self.action_page_at((at + pages) % len(self.pages) + 1)
+        at = self.tabs.index(self._trail[0])
+        await self.action_page_at((at + pages) % len(self.tabs) + 1)
 
     def action_problems(self) -> None:
         """Open a dialog with the node's problems and their remedies."""
@@ -410,9 +432,20 @@ class Dashboard(App[None]):
     def action_help(self) -> None:
         """Open a dialog with the keys of this page, of its table, and of the app."""
         rows = _keys(VirtualTable) if isinstance(self.page, TablePage) else []
-        everywhere = [*_keys(Dashboard), (f"1 … {len(self.pages)}", "Page")]
+        everywhere = [*_keys(Dashboard), (f"1 … {len(self.tabs)}", "Page")]
         own = _keys(type(self.page))
         self.push_screen(Help({self.page.title: own, "rows": rows, "everywhere": everywhere}))
+
+    def _tab_items(self, cells: int) -> list[tuple[text.Line, str]]:
+        titles = [page.title for page in self.tabs]
+        return frame.tabs(titles, [page.title for page in self._trail], cells)
+
+    def _key_items(self, cells: int) -> list[tuple[text.Line, str]]:
+        """The page's own keys, then those of its table, then the app's."""
+        active = self.screen_stack[0].active_bindings.values() if self.screen_stack else ()
+        ranks: dict[DOMNode, int] = {self.page: 0, self: 2}
+        ordered = sorted(active, key=lambda each: ranks.get(each.node, 1))
+        return frame.keys(ordered, cells)
 
     def _watch_node(self, node: NodeState) -> None:
         self.workers.cancel_group(self, "node")

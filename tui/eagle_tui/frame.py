@@ -1,11 +1,12 @@
-"""The style sheet, top bar, page tabs and problem banner."""
+"""The style sheet, top bar, page tabs, problem banner and key bar."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from textwrap import wrap
 
 from textual import events
+from textual.binding import ActiveBinding
 
 from eagle_tui import text
 from eagle_tui.node_state import NodeState
@@ -17,11 +18,11 @@ Screen { background: $background; color: $foreground; }
 #top { height: 1; background: $panel; }
 #tabs { height: 1; background: $surface; }
 #banner { height: auto; max-height: 4; background: $panel; display: none; }
-Footer { background: $panel; }
-Footer FooterKey.-command-palette { border-left: vkey $rule; }
+#keys { height: 1; background: $panel; }
 
 ContentSwitcher { height: 1fr; }
 Page { height: 1fr; padding: 0; background: $background; }
+Page > Canvas { height: 1fr; }
 
 .panel, VirtualTable {
     border: round $rule;
@@ -34,34 +35,17 @@ Page { height: 1fr; padding: 0; background: $background; }
     padding: 0 1;
 }
 VirtualTable { padding: 0; height: 1fr; scrollbar-size-vertical: 1; overflow-x: hidden; }
-VirtualTable:focus { border: round $accent; }
 Canvas { background: $background; }
 
-#served { height: 5; }
-#charts { height: 1fr; min-height: 4; max-height: 16; }
-#charts Canvas { width: 1fr; height: 1fr; padding: 0; }
-#cards { height: 5; }
-#cache { width: 2fr; }
-#facts { width: 3fr; }
-#cards Canvas { height: 1fr; }
-Screen.-narrow.-tall #charts { layout: vertical; height: 2fr; max-height: 24; }
-Screen.-narrow.-tall #charts Canvas { width: 100%; }
-Screen.-narrow.-tall #cards { layout: vertical; height: 10; }
-Screen.-narrow.-tall #cards Canvas { width: 100%; }
-#lists { height: 1fr; min-height: 4; }
-#active { width: 1fr; height: 1fr; }
-#recent { width: 1fr; height: 1fr; display: none; }
-Screen.-wide #recent { display: block; }
-
-#summary { height: auto; max-height: 9; }
+#summary { height: auto; }
 
 #tree { height: 8; }
 Screen.-tall #tree { height: 14; }
 #job { height: 8; }
 Screen.-tall #job { height: 16; }
 
-#rates { width: 2fr; height: 1fr; }
-#causes { width: 1fr; min-width: 40; height: 1fr; }
+#headline { height: auto; border-bottom: none; }
+#hosts, #hosts:focus { border: round $rule; border-top: none; }
 
 #search { height: 1; display: none; background: $panel; padding: 0 1; }
 
@@ -88,42 +72,54 @@ Screen.-tall .explanation { padding: 1 2; }
 """
 
 
-_TAB_FORMS = (
-    (" {} ", "{} ", "", " {} {} "),
-    (" {}", "{}", " ", "{}{}"),
-    (" {} ", "", "", " {} {} "),
-)
-"""From wide to narrow: a tab's key and title; the gap before the current tab, and that tab."""
+class ClickableBar(Canvas):
+    """One line of ``items(cells)``: texts, each with the action that a click on it runs."""
 
-
-class PageTabs(Canvas):
-    """The pages' titles with their keys; a click shows a page."""
-
-    def __init__(self, titles: Sequence[str]) -> None:
-        super().__init__(lambda cells, _: [line(*self._tabs(cells))], id="tabs")
-        self.current = titles[0]
-        self._titles = titles
+    def __init__(self, items: Callable[[int], Sequence[tuple[Line, str]]], id: str) -> None:
+        super().__init__(lambda cells, _: [line(*(shown for shown, _ in items(cells)))], id=id)
+        self._items = items
 
     async def on_click(self, event: events.Click) -> None:
-        """Show the page whose tab is under the pointer."""
+        """Run the action of the item under the pointer."""
         x = event.x
-        for number, tab in enumerate(self._tabs(self.size.width), start=1):
-            if 0 <= x < text.width(tab):
-                await self.run_action(f"app.page_at({number})")
-            x -= text.width(tab)
+        for shown, action in self._items(self.size.width):
+            if 0 <= x < text.width(shown) and action:
+                await self.run_action(action)
+            x -= text.width(shown)
 
-    def _tabs(self, cells: int) -> list[Line]:
-        """The widest tabs that fit; on a narrow screen only the current one has its title."""
-        for key, label, gap, selected in _TAB_FORMS:
-            tabs = [
-                line(gap, Style.SELECTED(selected.format(number, title)))
-                if title == self.current
-                else line(Style.ACCENT(key.format(number)), label.format(title))
-                for number, title in enumerate(self._titles, start=1)
-            ]
-            if text.width(line(*tabs)) <= cells:
-                break
-        return tabs
+
+def tabs(titles: Sequence[str], trail: Sequence[str], cells: int) -> list[tuple[Line, str]]:
+    """The pages with their keys. ``trail`` has the current one, then the details that are open.
+
+    On a narrow screen only the current page has its title.
+    """
+    current, *details = trail
+    for form in (" {} ", " "):
+        items = []
+        for number, title in enumerate(titles, start=1):
+            tab = line(Style.ACCENT(f" {number}"), form.format(title), " ")
+            if title == current:
+                tab = line(Style.SELECTED(f" {number} {title} "), " ")
+            items.append((tab, f"app.page_at({number})"))
+        items += [(Style.MUTED(" › ") + Style.STRONG(each), "") for each in details[-1:]]
+        if sum(text.width(shown) for shown, _ in items) <= cells:
+            break
+    return items
+
+
+def keys(bindings: Sequence[ActiveBinding], cells: int) -> list[tuple[Line, str]]:
+    """The keys that work now. Where not all fit, those before the last three go."""
+    items = {}
+    for _, binding, _, _ in bindings:
+        if binding.show and binding.action not in items:
+            gap = "  " if items else " "
+            key = Style.ACCENT(f"{gap}{binding.key_display or binding.key} ")
+            shown = key + Style.MUTED(f"{binding.description} ")
+            items[binding.action] = shown, f"app.simulate_key({binding.key!r})"
+    fitting = list(items.values())
+    while len(fitting) > 3 and sum(text.width(shown) for shown, _ in fitting) > cells:
+        del fitting[-4]
+    return fitting
 
 
 def top_bar(node: NodeState, cells: int) -> Line:
@@ -132,10 +128,10 @@ def top_bar(node: NodeState, cells: int) -> Line:
     if node.status is not None:
         name = Style.STRONG(node.name_of(node.id, 30 if cells >= 100 else 14))
         parts.append(line(node.cluster.name, Style.FAINT(" / "), name))
-        if cells >= 76:
+        if cells >= 100:
             parts.append(Style.MUTED(node.status.node.address))
     if node.via:
-        parts.append(Style.ACCENT(f"through {node.via}, esc: back"))
+        parts.append(Style.ACCENT(f"through {node.via}"))
     return spread(join(parts), _connection(node, cells), cells)
 
 

@@ -116,6 +116,21 @@ class NodeState:
         """A node's display name, or else its id, shortened to ``cells`` cells."""
         return text.node_name(self.names.get(node_id, node_id), cells)
 
+    def problem_counts(self, node_id: str) -> tuple[int, int]:
+        """A node's errors and warnings. Those of other nodes are known with a cluster key."""
+        if node_id == self.id:
+            errors = sum(each.level == "error" for each in self.problems)
+            return errors, len(self.problems) - errors
+        summary = self.summaries.get(node_id)
+        return (summary.errors, summary.warnings) if summary else (0, 0)
+
+    def subject_of(self, node_id: str) -> str:
+        """What a node's first problem is about; empty if it has none."""
+        if node_id == self.id:
+            return self.problems[0].subject if self.problems else ""
+        summary = self.summaries.get(node_id)
+        return summary.subject if summary else ""
+
     def if_fresh(self, value: str) -> str:
         """``value``, or a dash if the data is too old for rates and estimates."""
         return value if self.is_fresh else text.DASH

@@ -1,17 +1,17 @@
 """A roll-out as lines: its headline, its tree, and a map of many hosts. The command uses them too.
 
-Plans are often long chains. If their steps do not fit, the tree is drawn like a commit graph: a
-host's largest branch continues in its column.
+Each zone has a section of its own. Plans are often long chains, so the tree is drawn like a commit
+graph: a host's largest branch continues in its column.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from math import inf
+from math import ceil, inf
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -30,7 +30,10 @@ _STATES = {
 }
 _UNKNOWN = ("?", Style.WARN)
 _LEVELS = "▁▂▃▄▅▆▇"
-_MAX_FOLDED_SOURCES = 4
+_MAX_FOLDED_SOURCES = 2
+_MAX_NAMED = 6
+"""Hosts of a folded zone that get a row."""
+_MAX_LEAD_CELLS = 10
 _ORIGIN_CAUSES = (Cause.ORIGIN, Cause.PERMISSION)
 
 
@@ -72,29 +75,29 @@ def time_of(rollout: Rollout) -> str:
     return DASH if rollout.eta_s is None else f"{text.roughly(rollout.eta_s)} left"
 
 
+def title(rollout: Rollout, cells: int) -> str:
+    """Its name, size and number of nodes."""
+    rest = f": {text.size(rollout.size)} to {text.count(rollout.host_count, 'node')}"
+    return name_of(rollout, max(12, cells - len(rest))) + rest
+
+
 def headline(rollout: Rollout, cells: int) -> list[Line]:
-    """Four lines: progress and time, a bar, the hosts and the origin's part, the bottleneck."""
-    share = share_of(rollout)
-    what = f" of {text.size(rollout.size)} on {text.count(rollout.host_count, 'host')}"
+    """Three lines: progress and time, the nodes and the registry's part, the bottleneck."""
+    share = fit(Style.STRONG(text.percent(share_of(rollout))), 6)
     clock = Style.STRONG(time_of(rollout))
     if rollout.ended_s is None:
-        clock = Style.MUTED(f"{text.span(rollout.seconds)} so far, ") + clock
+        clock = Style.MUTED(f"  {text.span(rollout.seconds)} so far, ") + clock
     else:
-        clock += Style.MUTED(f", ended {text.ago(rollout.ended_s)}")
+        clock = line("  ", clock, Style.MUTED(f", {text.roughly(rollout.ended_s)} ago"))
+    bar = _headline_bar(rollout, max(1, cells - width(share) - width(clock)))
     counts = {name: getattr(rollout, name) for name in ("done", "running", "failed", "stale")}
-    states = [line(glyph(name), f" {n:,} ", Style.MUTED(name)) for name, n in counts.items() if n]
-    copies = line(
-        Style.REGISTRY(f"{rollout.origin_copies:.2f}"), Style.MUTED(" copies from origin")
-    )
-    if cells >= 96 and rollout.size:
-        delivered = Style.PEERS(f"{rollout.have_bytes / rollout.size:,.2f}")
-        copies = line(delivered, Style.MUTED(" copies on hosts, "), copies)
-    return [
-        spread(line(Style.STRONG(text.percent(share)), what), clock, cells),
-        _headline_bar(rollout, cells),
-        spread(join(states), copies, cells),
-        _verdict(rollout),
-    ]
+    states = join(line(glyph(k), f" {n:,} ", Style.MUTED(k)) for k, n in counts.items() if n)
+    sent = Style.MUTED("registry sent ") + Style.REGISTRY(text.size(rollout.origin_bytes))
+    got = Style.MUTED("nodes got ") + Style.PEERS(text.size(rollout.have_bytes))
+    both = line(got, Style.MUTED(", "), sent)
+    fits = width(states) + width(both) + 2 <= cells
+    lines = [share + bar + clock, spread(states, both if fits else sent, cells), verdict(rollout)]
+    return [fit(each, cells) for each in lines]
 
 
 def _headline_bar(rollout: Rollout, cells: int) -> Line:
@@ -105,11 +108,24 @@ def _headline_bar(rollout: Rollout, cells: int) -> Line:
     return Style.GOOD("▆" * done) + others + Style.FAINT("▆" * (cells - filled))
 
 
-def _verdict(rollout: Rollout) -> Line:
+def verdict(rollout: Rollout) -> Line:
+    """A sentence that names the bottleneck."""
     if rollout.bottleneck is None:
         return Style.MUTED("no bottleneck is known")
     verb = "is" if rollout.state == "running" else "was"
     return line(Style.WARN("▲ "), f"the bottleneck {verb} ", Style.WARN(str(rollout.bottleneck)))
+
+
+def rates(rollout: Rollout) -> Line:
+    """The legend of `chart`; with the current rates while it runs."""
+    parts = (
+        (Style.PEERS, "all nodes", rollout.rate),
+        (Style.REGISTRY, "from the registry", rollout.origin_rate),
+    )
+    return join(
+        line(style("■ "), Style.MUTED(name), f" {text.rate(rate)}" if rate else "")
+        for style, name, rate in parts
+    )
 
 
 def causes(rollout: Rollout, cells: int, rows: int) -> list[Line]:
@@ -123,7 +139,7 @@ def causes(rollout: Rollout, cells: int, rows: int) -> list[Line]:
         style = Style.WARN if cause == rollout.bottleneck else style
         bar = text.slim_bar(max(count / counts.total(), 1 / room), room, style)
         lines.append(line(str(cause)))
-        lines.append(spread(bar, Style.MUTED(text.count(count, "host")), cells))
+        lines.append(spread(bar, Style.MUTED(text.count(count, "node")), cells))
     return lines
 
 
@@ -175,28 +191,35 @@ class Tree:
         self._rollout = rollout
         self._is_folded = is_folded
         self._hosts = {host.id: host for host in rollout.hosts}
-        self._zones: defaultdict[str, list[RolloutHost]] = defaultdict(list)
+        self._zones: defaultdict[str, dict[str, RolloutHost]] = defaultdict(dict)
         for host in sorted(self._hosts.values(), key=lambda each: (each.zone, each.name, each.id)):
-            if host.state != "source":
-                self._zones[host.zone].append(host)
+            self._zones[host.zone][host.id] = host
         self._cells = cells
-        self._children: dict[str, list[str]] = {}
-        self._tops: list[str] = []
-        self._step = ""
-        """What leads to a host's largest branch."""
-        self._name_cells = 24 if cells < 100 else 30
-        if not is_folded:
-            self._arrange()
-        self._parent_cells = 0 if cells < 140 else 18
+        self._name_cells = 26 if cells < 100 else 32
+        self._parent_cells = 0 if cells < 140 else 23
         self._note_cells = 0 if cells < 96 else min(56, cells * 28 // 100)
-        figures = 30 + self._parent_cells + self._note_cells
+        self._rate_cells = 0 if cells < 66 else 13
+        figures = 18 + self._rate_cells + self._parent_cells + self._note_cells
         self._bar_cells = max(4, cells - self._name_cells - figures)
 
     @property
-    def heading(self) -> str:
-        """The titles of the columns."""
-        titles = Style.TEXT("progress"), "", "rate", "left", "from", Style.TEXT("waits for")
-        return text.plain(self._columns((), *titles))
+    def heading(self) -> Line:
+        """The registry, which stands above all rows."""
+        rollout = self._rollout
+        cause = rollout.bottleneck
+        is_marked = cause is not None and cause.cause in _ORIGIN_CAUSES
+        name = text.middle(_origin_name(rollout.image), self._name_cells - 5)
+        label = line(Style.REGISTRY("◆ "), Style.STRONG(name), Style.WARN(" ▲" * is_marked))
+        note = Style.MUTED(f"sent {text.size(rollout.origin_bytes)}")
+        note = Style.WARN("▲ the bottleneck") if is_marked else note
+        share = min(1.0, rollout.origin_copies)
+        rate = rollout.origin_rate
+        left = ""
+        if rate and share < 1:
+            left = f"{text.roughly((1 - share) * rollout.size / rate)} left"
+        bar = text.slim_bar(share, self._bar_cells, Style.REGISTRY)
+        speed = text.rate(rate) if rate else ""
+        return self._columns(label, bar, text.percent(share), speed, left, "", note)
 
     def rows(self, height: int) -> list[Row]:
         """All rows. With ``height`` to spare they are spaced, or name more hosts of each zone."""
@@ -205,111 +228,61 @@ class Tree:
         spaced = list(self._unfolded(is_spaced=True))
         return spaced if len(spaced) <= height else list(self._unfolded(is_spaced=False))
 
+    def _in_order(self) -> list[tuple[str, dict[str, RolloutHost]]]:
+        """The zones by name, but those that the registry sends to first."""
+        zones = self._zones.items()
+        return sorted(zones, key=lambda zone: not any(h.origin_bytes for h in zone[1].values()))
+
     # Every host
 
     def _unfolded(self, *, is_spaced: bool) -> Iterator[Row]:
-        named_zones: set[str] = set()
-        for number, top in enumerate(self._tops):
-            if number and (self._children[top] or self._children[self._tops[number - 1]]):
-                yield _rule(f"above {top}", "")
-            stack = [(top, "", "", "")]
+        for zone, hosts in self._in_order():
+            if zone or len(self._zones) > 1:
+                if is_spaced:
+                    yield _rule(f"above zone {zone}", "")
+                yield Row(f"zone {zone}", partial(self._zone, zone))
+            children, tops = _forest(hosts)
+            stack = [(top, "→ ", "  ") for top in reversed(tops)]
             while stack:
-                key, first, rest, zone_above = stack.pop()
-                host = self._hosts.get(key)
-                zone = host.zone if host else ""
-                if is_spaced and key != top:
-                    yield _rule(f"before {key}", _trunk(first))
-                entered = zone if zone != zone_above else ""
-                if entered and zone in self._zones and zone not in named_zones:
-                    lead = first + ("╮" if first != rest else "│")
-                    yield Row(f"zone {key}", partial(self._zone, lead, zone))
-                    named_zones.add(zone)
-                    first = rest
-                    entered = ""
-                draw = partial(self._host, first, host, entered) if host else self._origin
-                yield Row(key or "origin", draw, host)
-                below = enumerate(self._children[key])
-                stack += [(each, *self._leads(rest, at), zone) for at, each in below]
-
-    def _leads(self, above: str, position: int) -> tuple[str, str]:
-        """What stands before a child, and before the rows of its branch."""
-        if position == 0:
-            return above + self._step, above + " " * len(self._step)
-        branch = "├" + (self._step or "╰─")[1:]
-        above = above[-self._name_cells // 2 :] if not self._step else above
-        return above + branch, above + "│".ljust(len(branch))
-
-    def _arrange(self) -> None:
-        """Choose the widest step with which the names fit."""
-        self._children, self._tops = self._forest()
-        depths = dict.fromkeys(self._tops, 0)
-        for key, below in self._children.items():
-            depths |= dict.fromkeys(below, depths[key] + 1)
-        most = max(self._name_cells, self._cells * 3 // 10)
-        for step in ("╰─", "╰"):
-            hosts = self._hosts.values()
-            widths = (len(step) * depths[each.id] + _label_cells(each) for each in hosts)
-            if (needed := max(widths, default=0)) <= most:
-                self._step = step
-                self._name_cells = max(self._name_cells, needed)
-                return
-
-    def _forest(self) -> tuple[dict[str, list[str]], list[str]]:
-        """The children of each host, the largest branch first; and the tops. "" is the origin.
-
-        Reports have different ages, so parents may form a circle. One of its hosts becomes a top.
-        """
-        named: defaultdict[str, list[str]] = defaultdict(list)
-        for host in sorted(self._hosts.values(), key=lambda each: (each.name, each.id)):
-            if host.parent or host.origin_bytes:
-                named[host.parent].append(host.id)
-        holders_first = sorted(self._hosts, key=lambda key: self._hosts[key].state != "source")
-        children: dict[str, list[str]] = {}
-        tops = []
-        for top in ["", *holders_first] if named[""] else holders_first:
-            if top not in children:
-                tops.append(top)
-                children[top] = []
-                queue = [top]
-                for key in queue:
-                    children[key] = [each for each in named[key] if each not in children]
-                    children.update({each: [] for each in children[key]})
-                    queue += children[key]
-        sizes: dict[str, int] = {}
-        for key in reversed(children):
-            sizes[key] = 1 + sum(sizes[each] for each in children[key])
-            children[key].sort(key=sizes.__getitem__, reverse=True)
-        return children, tops
+                key, first, rest = stack.pop()
+                if is_spaced and key not in tops:
+                    yield _rule(f"above {key}", first.removesuffix("├─") + "│")
+                yield Row(key, partial(self._host, first, hosts[key]), hosts[key])
+                largest = [(each, rest, rest) for each in children[key][:1]]
+                stem = rest[-_MAX_LEAD_CELLS:]
+                stack += largest + [(each, stem + "├─", stem + "│ ") for each in children[key][1:]]
 
     # Zones and their maps
 
     def _folded(self, height: int) -> Iterator[Row]:
+        """Each zone gets the same room: for its heading, its map, and its most urgent hosts."""
         sources = [h for h in self._hosts.values() if h.origin_bytes or h.state == "source"]
         sources.sort(key=lambda each: (-each.origin_bytes, each.name))
         del sources[_MAX_FOLDED_SOURCES:]
-        yield Row("origin", self._origin)
         for host in sources:
-            yield Row(f"source {host.id}", partial(self._host, "", host), host)
-        room = height - 1 - len(sources)
-        sizes = [len(hosts) for hosts in self._zones.values()]
-        gap = " " if sum(-(-2 * n // self._map_cells) + 4 for n in sizes) <= room else ""
-        per_row = self._map_cells // (1 + len(gap))
-        room -= sum(-(-size // per_row) + 1 + len(gap) for size in sizes)
-        named = max(1, min(6, room // max(1, len(sizes))))
-        for number, (zone, hosts) in enumerate(self._zones.items(), start=1):
-            first, rest = ("├─", "│ ") if number < len(sizes) else ("╰─", "  ")
-            if gap:
-                yield _rule(f"before {zone}", "│")
-            yield Row(f"zone {zone}", partial(self._zone, first + "◇", zone))
-            for at in range(0, len(hosts), per_row):
-                draw = partial(self._map, rest + "  ", hosts[at : at + per_row], gap)
-                yield Row(f"map {zone} {at}", draw)
-            for host in sorted(hosts, key=self._urgency)[:named]:
-                yield Row(host.id, partial(self._host, rest + "  ", host), host)
+            yield Row(f"source {host.id}", partial(self._host, "→ ", host), host)
+        room = (height - len(sources)) // max(1, len(self._zones)) - 1
+        for zone, found in self._in_order():
+            hosts = list(found.values())
+            yield Row(f"zone {zone}", partial(self._zone, zone))
+            maps = self._maps(hosts, max(1, room - 1))
+            yield from (Row(f"map {zone} {at}", draw) for at, draw in enumerate(maps))
+            for host in sorted(hosts, key=self._urgency)[
+                : max(1, min(_MAX_NAMED, room - len(maps)))
+            ]:
+                yield Row(host.id, partial(self._host, "  ", host), host)
 
-    @property
-    def _map_cells(self) -> int:
-        return max(8, self._cells - 5)
+    def _maps(self, hosts: Sequence[RolloutHost], rows: int) -> list[Callable[[], Line]]:
+        """At most ``rows`` lines. With too few cells, each shows the most urgent of a group."""
+        cells = max(8, self._cells - 2)
+        gap = " " if 2 * len(hosts) <= cells * (rows - 1) else ""
+        per_row = cells // (1 + len(gap))
+        per_cell = ceil(len(hosts) / (per_row * rows))
+        if per_cell > 1:
+            groups = (hosts[at : at + per_cell] for at in range(0, len(hosts), per_cell))
+            hosts = [min(group, key=self._urgency) for group in groups]
+        starts = range(0, len(hosts), per_row)
+        return [partial(self._map, "  ", hosts[at : at + per_row], gap) for at in starts]
 
     def _urgency(self, host: RolloutHost) -> tuple[int, float]:
         """The bottleneck, then failed and stale hosts, then those that end last."""
@@ -332,46 +305,24 @@ class Tree:
 
     # One row
 
-    def _origin(self) -> Line:
-        rollout = self._rollout
-        cause = rollout.bottleneck
-        is_marked = cause is not None and cause.cause in _ORIGIN_CAUSES
-        name = text.middle(_origin_name(rollout.image), self._name_cells - 5)
-        label = line(Style.REGISTRY("◆ "), Style.STRONG(name), Style.WARN(" ▲" * is_marked))
-        note = Style.MUTED(f"sent {text.size(rollout.origin_bytes)}")
-        note = Style.WARN("▲ bottleneck: the origin") if is_marked else note
-        share = min(1.0, rollout.origin_copies)
-        rate = rollout.origin_rate
-        left = text.roughly((1 - share) * rollout.size / rate) if rate and share < 1 else ""
-        bar = text.slim_bar(share, self._bar_cells, Style.REGISTRY)
-        return self._columns(label, bar, text.percent(share), text.rate(rate), left, "", note)
-
-    def _zone(self, lead: str, zone: str) -> Line:
+    def _zone(self, zone: str) -> Line:
+        """A rule with the zone's name, the number of its hosts, and where their bytes come from."""
         hosts = self._zones[zone]
-        label = Style.MUTED(f"{lead} ") + Style.STRONG(f"zone {zone}" if zone else "no zone")
-        states = Counter(host.state for host in hosts)
-        running = [host for host in hosts if host.state == "running"]
-        share = sum(map(_share, hosts)) / len(hosts)
-        eta_s = max((host.eta_s for host in running if host.eta_s is not None), default=None)
-        note = ", ".join(f"{states[each]:,} {each}" for each in _STATES if states[each])
-        return self._columns(
-            label,
-            text.slim_bar(share, self._bar_cells, Style.MUTED),
-            text.percent(share),
-            text.rate(sum(host.rate for host in running)),
-            text.roughly(eta_s) if running else "",
-            "",
-            Style.MUTED(note),
+        sources = {"the registry": None} if any(h.origin_bytes for h in hosts.values()) else {}
+        for host in hosts.values():
+            if (parent := self._hosts.get(host.parent)) and parent.zone != zone:
+                sources[parent.zone or _name(parent, 24)] = None
+        facts = text.count(len(hosts), "node") + (f", from {' and '.join(sources)}" * bool(sources))
+        label = line(
+            Style.STRONG(f"zone {zone}" if zone else "no zone"), Style.MUTED(f"  {facts} ")
         )
+        return fit(label + Style.FAINT("┄" * (self._cells - width(label))), self._cells)
 
-    def _host(self, lead: str, host: RolloutHost, zone: str = "") -> Line:
-        """``zone`` is named if the branch enters it here, and it has no row of its own above."""
+    def _host(self, lead: str, host: RolloutHost) -> Line:
         is_marked = self._is_bottleneck(host)
         style = Style.REGISTRY if host.origin_bytes and not host.parent else style_of(host.state)
         style = Style.WARN if is_marked else style
         role = " seeder" if host.is_seeder else ""
-        if zone and not role and len(lead + zone) + _label_cells(host) + 4 <= self._name_cells:
-            role = f" in {zone}"
         room = self._name_cells - len(lead) - len(role) - (5 if is_marked else 3)
         label = line(
             Style.MUTED(lead),
@@ -381,7 +332,7 @@ class Tree:
             Style.MUTED(role),
         )
         parent = self._hosts.get(host.parent)
-        source = _name(parent, 15) if parent else "origin" if host.origin_bytes else ""
+        source = _name(parent, 15) if parent else "the registry" if host.origin_bytes else ""
         share = _share(host)
         return self._columns(
             label,
@@ -389,7 +340,7 @@ class Tree:
             text.percent(share),
             text.rate(host.rate if host.state != "stale" else 0),
             _time_left(host),
-            source,
+            source and f"from {source}",
             self._note(host),
         )
 
@@ -403,7 +354,9 @@ class Tree:
         if host.state == "source":
             sends = f", sends {text.rate(host.upload_rate)}" if host.upload_rate else ""
             return Style.MUTED(("fetches for others" if host.size else "has it already") + sends)
-        return Style.MUTED(_seen_from(host, host.bottleneck))
+        verb = "waits" if host.state == "running" else "waited"
+        cause = _seen_from(host, host.bottleneck)
+        return Style.MUTED(cause and f"{verb} for {cause}")
 
     def _is_bottleneck(self, host: RolloutHost) -> bool:
         return self._rollout.bottleneck is not None and self._rollout.bottleneck.node == host.id
@@ -415,8 +368,8 @@ class Tree:
             fit(label, self._name_cells),
             fit(bar, self._bar_cells),
             fit(line(share), 6, right=True),
-            fit(line(rate), 13, right=True),
-            fit(line(left), 11, right=True),
+            fit(line(rate), self._rate_cells, right=True),
+            fit(line(left), 12, right=True),
             fit(Style.MUTED(f"   {source}"), self._parent_cells),
             fit(line("   ", note) if width(note) else (), self._note_cells),
         )
@@ -435,15 +388,30 @@ def _seen_from(host: RolloutHost, cause: Bottleneck | None) -> str:
     return own.replace("the ", "its ", 1)
 
 
-def _trunk(lead: str) -> str:
-    """The line that comes down to a row with this lead."""
-    stem = lead.rstrip("─")
-    return (stem[:-1] if stem.endswith(("├", "╰")) else stem) + "│"
+def _forest(hosts: Mapping[str, RolloutHost]) -> tuple[dict[str, list[str]], list[str]]:
+    """The children of each host, the largest branch first; and the hosts without a parent here.
 
-
-def _label_cells(host: RolloutHost) -> int:
-    """Of sign, name, mark and role."""
-    return len(_name(host, 24)) + (12 if host.is_seeder else 5)
+    Reports have different ages, so parents may form a circle. One of its hosts becomes a top.
+    """
+    named: defaultdict[str, list[str]] = defaultdict(list)
+    for host in hosts.values():
+        named[host.parent].append(host.id)
+    children: dict[str, list[str]] = {}
+    tops = []
+    for top in sorted(hosts, key=lambda k: (hosts[k].parent in hosts, not hosts[k].origin_bytes)):
+        if top not in children:
+            tops.append(top)
+            children[top] = []
+            queue = [top]
+            for key in queue:
+                children[key] = [each for each in named[key] if each not in children]
+                children.update({each: [] for each in children[key]})
+                queue += children[key]
+    sizes: dict[str, int] = {}
+    for key in reversed(children):
+        sizes[key] = 1 + sum(sizes[each] for each in children[key])
+        children[key].sort(key=sizes.__getitem__, reverse=True)
+    return children, tops
 
 
 def _name(host: RolloutHost, cells: int) -> str:
@@ -452,7 +420,7 @@ def _name(host: RolloutHost, cells: int) -> str:
 
 def _origin_name(image: str) -> str:
     """The registry of an image; of a model, what stands before ``://``."""
-    return image.partition("/")[0].removesuffix(":") or "origin"
+    return image.partition("/")[0].removesuffix(":") or "registry"
 
 
 def _share(host: RolloutHost) -> float:
@@ -465,7 +433,7 @@ def _share(host: RolloutHost) -> float:
 def _time_left(host: RolloutHost) -> str:
     match host.state:
         case "running":
-            return text.roughly(host.eta_s)
+            return DASH if host.eta_s is None else f"{text.roughly(host.eta_s)} left"
         case "done":
             return f"took {text.roughly(host.seconds)}"
         case "stale":

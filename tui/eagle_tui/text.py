@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Sequence
 from itertools import chain, groupby
 from operator import itemgetter
+from textwrap import wrap
 
 from rich.cells import cell_len, set_cell_size
 
@@ -53,6 +54,9 @@ Line = tuple[tuple[str, Style], ...]
 """One row of terminal cells, as spans of one style; ``+`` concatenates lines."""
 DASH = "–"
 ELLIPSIS = "…"
+BORDER_CELLS = 4
+BORDER_ROWS = 2
+"""What a `panel` adds to the width and the height of its content."""
 
 
 def line(*parts: Line | str) -> Line:
@@ -100,6 +104,55 @@ def spread(left: Line, right: Line, cells: int) -> Line:
 def plain(of: Line) -> str:
     """The text without its styles."""
     return "".join(text for text, _ in of)
+
+
+def wrapped(text: str, cells: int, style: Style) -> list[Line]:
+    """``text`` in lines of at most ``cells`` cells."""
+    return [style(each) for each in wrap(text, max(10, cells), break_on_hyphens=False)]
+
+
+def at_most(lines: list[Line], rows: int) -> list[Line]:
+    """The first ``rows`` lines. If there are more, the last one counts the rest."""
+    if len(lines) <= max(1, rows):
+        return lines
+    return [*lines[: max(0, rows - 1)], Style.MUTED(f"and {len(lines) - max(1, rows) + 1} more")]
+
+
+def panel(
+    title: str, lines: Sequence[Line], cells: int, *, rows: int = 0, note: str = ""
+) -> list[Line]:
+    """``lines`` in a border of ``cells`` cells, with ``note`` in its lower edge.
+
+    Blank lines are added up to ``rows``.
+    """
+    inner = cells - BORDER_CELLS
+    side = Style.FAINT("│")
+    padded = [*lines, *[()] * (rows - len(lines))]
+    label = fit(Style.STRONG(title), min(cell_len(title), inner - 2))
+    lower = Style.MUTED(f" {note} ") if 0 < cell_len(note) <= inner - 2 else ()
+    return [
+        line(Style.FAINT("╭─ "), label, Style.FAINT(f" {'─' * (inner - width(label) - 1)}╮")),
+        *(line(side, " ", fit(each, inner), " ", side) for each in padded),
+        line(Style.FAINT(f"╰{'─' * (inner - width(lower) + 1)}"), lower, Style.FAINT("─╯")),
+    ]
+
+
+def beside(left: Sequence[Line], right: Sequence[Line]) -> list[Line]:
+    """Two blocks of the same height, side by side."""
+    return [one + other for one, other in zip(left, right, strict=True)]
+
+
+_LARGE_DIGITS = (
+    "▄▄▄  ▄  ▄▄▄ ▄▄▄ ▄ ▄ ▄▄▄ ▄▄▄ ▄▄▄ ▄▄▄ ▄▄▄ ",
+    "█ █ ▀█  ▄▄█  ▄█ █▄█ █▄▄ █▄▄   █ █▄█ █▄█ ",
+    "█▄█ ▄█▄ █▄▄ ▄▄█   █ ▄▄█ █▄█   █ █▄█ ▄▄█ ",
+)
+
+
+def large(digits: str, style: Style) -> list[Line]:
+    """``digits`` in three lines, each digit four cells wide."""
+    starts = [4 * int(digit) for digit in digits]
+    return [style("".join(row[at : at + 4] for at in starts)) for row in _LARGE_DIGITS]
 
 
 def severity(is_error: bool) -> Line:
@@ -217,7 +270,7 @@ def saved(summary: ClusterSummary, of: str = "") -> str:
     if (amount := summary.saved) is None:
         return "unknown"
     if amount < 0:
-        return f"nothing: origins sent {size(-amount)} more than clients got"
+        return f"nothing: registries sent {size(-amount)} more than clients got"
     return f"{size(amount)}, {percent(amount / summary.served)}{of}" if summary.served else "0 B"
 
 

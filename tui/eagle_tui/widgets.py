@@ -100,6 +100,8 @@ class Column(Generic[T]):
     max_cells: int = 1000
     right: bool = False
     """Right-aligned, and sorted in descending order first."""
+    heading: Line = ()
+    """Shown in place of the title."""
     drop: int = 0
     """On a narrow screen, the column with the highest value is hidden first; 0: never."""
 
@@ -117,7 +119,7 @@ def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], i
     """The columns that fit into ``cells``, with their widths; each has a cell on both sides."""
     shown = list(columns)
     left = cells - 1 - sum(column.cells + 1 for column in shown)
-    while left < 0 and (dropped := max(shown, key=lambda column: column.drop)).drop:
+    while left < 0 and shown and (dropped := max(shown, key=lambda column: column.drop)).drop:
         shown.remove(dropped)
         left += dropped.cells + 1
     widths = [column.cells for column in shown]
@@ -144,7 +146,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         Binding("home,g", "jump(False)", "First", show=False),
         Binding("end,G", "jump(True)", "Last", show=False),
         Binding("enter", "choose", "Details", show=False),
-        Binding("o", "sort_next", "Order"),
+        Binding("o", "sort_next", "Sort"),
         Binding("O", "reverse", "Reverse order", show=False),
     ]
 
@@ -167,7 +169,6 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         self.rows: Sequence[T] = ()
         """In display order."""
         self.cursor = 0
-        self.shows_cursor = True
         self.follows = False
         """Whether the cursor stays on the last row as rows come."""
         self.sorted_by: str | None = None
@@ -202,6 +203,10 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         self._redraw()
         if self._current_key() != before:
             self.post_message(self.Moved())
+
+    def check_action(self, action: str, _: tuple[object, ...]) -> bool:
+        """Hide the key that sorts if no column can be sorted."""
+        return action != "sort_next" or any(column.sort for column in self._columns)
 
     def go_to(self, key: str) -> None:
         """Put the cursor on the row of ``key``, if there is one."""
@@ -271,7 +276,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
 
     def _has_cursor(self, y: int) -> bool:
         is_row = y > 0 and bool(self.rows)
-        return self.shows_cursor and is_row and y - 1 + self.scroll_offset.y == self.cursor
+        return is_row and y - 1 + self.scroll_offset.y == self.cursor
 
     def _redraw(self) -> None:
         for y in range(self.size.height):
@@ -285,15 +290,19 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
             return Style.MUTED(f"  {self.empty_text}") if y == 2 and not self.rows else ()
         mark = "▌" if self.has_focus else "▏"
         parts: list[Line | str] = [Style.ACCENT(mark) if self._has_cursor(y) else " "]
+        follows_a_number = False
         for column, cells in self._widths:
-            cell = column.cell(self.rows[index], cells) if y else self._heading(column)
+            gap = " " if follows_a_number and not column.right else ""
+            room = cells - len(gap)
+            cell = column.cell(self.rows[index], room) if y else self._heading(column)
             shown = Style.TEXT(cell) if isinstance(cell, str) else cell
-            parts += [fit(shown, cells, right=column.right), " "]
+            parts += [gap, fit(shown, room, right=column.right), " "]
+            follows_a_number = column.right
         return line(*parts)
 
     def _heading(self, column: Column[T]) -> Line:
         if column.title != self.sorted_by:
-            return Style.MUTED(column.title)
+            return column.heading or Style.MUTED(column.title)
         return Style.ACCENT(column.title + ("▼" if self.is_descending else "▲"))
 
     def _sort(self, column: Column[T]) -> None:

@@ -55,7 +55,7 @@ async def pull_all(nodes: Sequence[Node], image: Image) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow", "expected"),
-    [("b", " to b"), ("origin", "the origin"), ("", "the upload limit of s (488.3 KiB/s)")],
+    [("b", " to b"), ("origin", "the registry"), ("", "the upload limit of s (488.3 KiB/s)")],
     ids=["slow host", "slow registry", "upload limit"],
 )
 async def test_the_dashboard_and_the_explanation_name_the_true_cause(
@@ -69,8 +69,8 @@ async def test_the_dashboard_and_the_explanation_name_the_true_cause(
             await here.net.shape(slow, SLOW_RATE)
         tui = ["ip", "netns", "exec", str(a.namespace), *EAGLE_NODE, "tui", "--api", a.api_url]
         async with terminal(tmp_path, tui) as screen:
-            await screen.shows("Rollouts")
-            await screen.type("3")
+            await screen.shows("Roll-outs")
+            await screen.type("2")
             async with background(pull_all([a, b], image), name="pulls") as pulls:
                 await until_traffic(b, "peer_download_bytes", 2 * MIB)
                 await until_value(
@@ -78,7 +78,7 @@ async def test_the_dashboard_and_the_explanation_name_the_true_cause(
                     lambda shown: expected in shown.partition("bottleneck is")[2].split("\n")[0],
                 )
                 await pulls
-            shown = await screen.shows("2 done", "1.00 copies from origin", "the bottleneck was")
+            shown = await screen.shows("2 done", "registry sent 15.0 MiB", "the bottleneck was")
             assert expected in shown.partition("bottleneck was")[2].split("\n")[0]
         (pull,) = json.loads(await output(b, "explain", "--json"))["pulls"]
         assert expected in pull["conclusion"].partition(" % for")[2].partition(" and ")[0]

@@ -57,7 +57,7 @@ def only(board: Board, now: float = 0.0) -> Rollout:
 @pytest.mark.parametrize(
     ("upload", "expected"),
     [
-        ("peer", "the origin"),
+        ("peer", "the registry"),
         ("upload-limit", "the upload limit of s (1.0 KiB/s)"),
         ("disk", "the disk of s"),
         ("link", "the link from s to a"),

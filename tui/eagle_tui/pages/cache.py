@@ -1,9 +1,9 @@
-"""The blobs and the images in the cache: pin, evict, verify, preheat."""
+"""The images and their layers in the cache: pin, evict, verify, preheat."""
 
 from __future__ import annotations
 
 from math import inf
-from typing import ClassVar
+from typing import ClassVar, cast
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
@@ -18,7 +18,7 @@ from eagle_tui.widgets import Column, VirtualTable, number_column
 
 
 def _pinned(row: BlobStatus | ImageStatus, _: int) -> Line:
-    return Style.ACCENT("⚑ pinned") if row.pinned else Style.FAINT(DASH)
+    return Style.ACCENT("⚑ pinned") if row.pinned else ()
 
 
 def _digest(row: BlobStatus, cells: int) -> Line:
@@ -31,9 +31,14 @@ def _state(row: BlobStatus, cells: int) -> Line:
     return text.progress(row.have_bytes / max(1, row.size), cells, Style.PEERS)
 
 
-class BlobsPage(SearchPage[BlobStatus]):
-    """The node filters and sorts, because the dashboard has only one page of the blobs."""
+class LayersPage(SearchPage[BlobStatus]):
+    """All blobs: layers, and the configurations of images and files of models.
 
+    The node filters and sorts, because the dashboard has only one page of them.
+    """
+
+    TITLE = "Layers"
+    IS_DETAIL = True
     DOCUMENTS = ("blobs",)
     CHANGES = ("pin", "evict", "verify")
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -46,7 +51,7 @@ class BlobsPage(SearchPage[BlobStatus]):
     def compose(self) -> ComposeResult:
         """A search field above the table of blobs."""
         yield self.search_field("image or digest")
-        yield VirtualTable[BlobStatus]("blobs", lambda row: row.digest, "")
+        yield VirtualTable[BlobStatus]("layers and files", lambda row: row.digest, "")
 
     def show(self) -> None:
         """Show the blobs that the node has sent, and say if it has more."""
@@ -54,15 +59,15 @@ class BlobsPage(SearchPage[BlobStatus]):
             Column("image", 24, self._image, lambda row: row.image, grows=3),
             Column("digest", 12, _digest, lambda row: row.digest, grows=1, max_cells=71),
             number_column("size", 10, lambda row: row.size, text.size),
-            Column("state", 12, _state, grows=1, max_cells=24, drop=2),
-            Column("pinned", 8, _pinned),
+            Column("state", 13, _state, grows=1, max_cells=24, drop=2),
+            Column("pinned", 9, _pinned),
         ]
         page = self.node.blobs
         search = f" with {self.search!r}" if self.search else ""
-        total = f"{text.count(page.total, 'blob')}{search}, {text.size(page.total_bytes)}"
+        total = f"{text.count(page.total, 'layer')}{search}, {text.size(page.total_bytes)}"
         if len(page.blobs) < page.total:
             total += f": first {len(page.blobs):,} shown, search for others"
-        self.table.empty_text = "no blob found" if search else "the cache is empty"
+        self.table.empty_text = "no layer found" if search else "the cache is empty"
         self.show_rows(columns, page.blobs, total)
 
     def on_input_changed(self) -> None:
@@ -88,29 +93,29 @@ class BlobsPage(SearchPage[BlobStatus]):
             ("state", f"{state}, in the {row.source}"),
             ("pinned", "yes: it is never evicted" if row.pinned else "no"),
         ]
-        self.show_details("blob", facts)
+        self.show_details("layer", facts)
 
     def action_pin(self) -> None:
         """Pin the current blob, or unpin it if it is pinned."""
         action = "unpin" if self.row.pinned else "pin"
-        self.request(f"{action} blob", self._act(self.row, action))
+        self.request(f"{action} layer", self._act(self.row, action))
 
     def action_verify(self) -> None:
         """Let the node hash the current blob; a notification shows the result."""
         self.notify(f"reading {text.size(self.row.size)} of {text.short_digest(self.row.digest)}")
-        self.request("verify blob", self._act(self.row, "verify"))
+        self.request("verify layer", self._act(self.row, "verify"))
 
     def action_evict(self) -> None:
         """Evict the current blob after a confirmation."""
         row = self.row
         images = "\n".join(self.row.images)
         dialog = Confirm(
-            "Evict this blob?",
+            "Evict this layer?",
             f"{images}\n{text.short_digest(row.digest)}, {text.size(row.size)}\n\n"
             "The next pull that needs it downloads it again.",
             yes="Evict",
         )
-        self.ask(dialog, "evict blob", lambda _: self._act(row, "evict"))
+        self.ask(dialog, "evict layer", lambda _: self._act(row, "evict"))
 
     async def _act(self, row: BlobStatus, action: str) -> str:
         return (await self.node.api.act(row.digest, action)).text
@@ -142,16 +147,17 @@ def _recency(row: ImageStatus) -> float:
 _IMAGE_COLUMNS: list[Column[ImageStatus]] = [
     Column("image", 24, image_cell, lambda row: row.image, grows=1),
     Column("layers", 7, _layers, lambda row: row.have_layers / max(1, row.layers), right=True),
-    number_column("size", 9, lambda row: row.size, text.size),
+    number_column("size", 10, lambda row: row.size, text.size),
     number_column("nodes", 6, lambda row: row.nodes, lambda n: DASH if n is None else f"{n:,}"),
-    Column("last pull", 13, _last_pull, _recency, right=True, drop=1),
-    Column("pinned", 8, _pinned, lambda row: not row.pinned),
+    Column("last pull", 11, _last_pull, _recency, right=True, drop=1),
+    Column("pinned", 9, _pinned, lambda row: not row.pinned),
 ]
 
 
 class ImagesPage(SearchPage[ImageStatus]):
-    """One table; Enter shows the blobs of an image."""
+    """One table; Enter shows the layers of an image."""
 
+    TITLE = "Images"
     DOCUMENTS = ("images",)
     CHANGES = ("pin", "evict", "preheat")
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -160,24 +166,38 @@ class ImagesPage(SearchPage[ImageStatus]):
         Binding("e", "evict", "Evict"),
         Binding("E", "evict(True)", "Evict on all nodes", show=False),
         Binding("n", "preheat", "Preheat"),
+        Binding("J", "app.page('preheat')", "Jobs"),
         Binding("d", "describe", "Nodes"),
+        Binding("L", "layers('')", "All layers", show=False),
         Binding("y", "copy", "Copy name", show=False),
     ]
 
     def compose(self) -> ComposeResult:
         """A search field above the table of images."""
         yield self.search_field("image")
-        yield VirtualTable[ImageStatus]("images", lambda row: row.image, "no images in the cache")
+        yield VirtualTable[ImageStatus](
+            "images",
+            lambda row: row.image,
+            "no image in the cache: pull one, or press J and n to preheat one",
+        )
 
     def show(self) -> None:
         """Show the cached images whose name matches the search."""
         rows = self.matching(self.node.images, lambda row: [row.image])
         total = text.count(len(self.node.images), "image")
-        self.show_rows(_IMAGE_COLUMNS, rows, f"{len(rows):,} of {total}" if self.search else total)
+        self.show_rows(
+            _IMAGE_COLUMNS,
+            rows,
+            f"{len(rows):,} of {total}" if self.search else f"enter: layers · {total}",
+        )
 
-    def action_open(self) -> None:
-        """Go to the page of blobs, with a search for the current image."""
-        self.app.query_one(BlobsPage).search_for(self.row.image, back="images")
+    async def action_open(self) -> None:
+        """Show the layers of the current image."""
+        await self.action_layers(self.row.image)
+
+    async def action_layers(self, search: str) -> None:
+        """Show the layers that match ``search``."""
+        await cast("LayersPage", self.dashboard.pages["layers"]).search_for(search)
 
     def action_describe(self) -> None:
         """Ask all nodes what they have of the current image, and show their answers."""
@@ -194,7 +214,7 @@ class ImagesPage(SearchPage[ImageStatus]):
         dialog = Confirm(
             "Evict this image on all nodes?" if everywhere else "Evict this image?",
             f"{row.image}\n{text.size(row.have_bytes)} in the cache of this node\n\n"
-            "Blobs that other images need stay. The next pull downloads the others again.",
+            "Layers that other images need stay. The next pull downloads the others again.",
             yes="Evict",
         )
         self.ask(dialog, "evict image", lambda _: self._act(row.image, "evict", everywhere))

@@ -1,289 +1,251 @@
-"""The cluster: its members, leader and leases."""
+"""The first page: is the cluster healthy, what has it saved, and what moves now?"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable
-from math import inf
-from typing import Any, ClassVar
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
-from eagle_node.api.schema import MemberStatus, NodeSummary
-from eagle_tui import text
-from eagle_tui.app import SearchPage
-from eagle_tui.node_state import NodeState
-from eagle_tui.text import DASH, Line, Style, fit, join, line, spread
-from eagle_tui.widgets import Canvas, Column, VirtualTable, number_column
+from eagle_node.api.rollouts import Rollout
+from eagle_node.api.schema import MemberStatus
+from eagle_tui import rollouts, text
+from eagle_tui.app import Page
+from eagle_tui.node_state import STALE_S, NodeState
+from eagle_tui.pages import events
+from eagle_tui.pages.nodes import HEALTH, health_of
+from eagle_tui.text import BORDER_CELLS, BORDER_ROWS, Line, Style, fit, join, line, panel, spread
+from eagle_tui.widgets import Canvas
 
-_STATES = {
-    "alive": ("● ", Style.GOOD),
-    "suspect": ("◐ ", Style.WARN),
-    "dead": ("✖ ", Style.BAD),
-    "left": ("○ ", Style.MUTED),
-}
-_UNKNOWN = ("? ", Style.WARN)
-_SEVERITY = {"dead": 0, "suspect": 1, "alive": 2, "left": 3}
-"""Sort order: unhealthy members first."""
-_LEGEND = "◆ this node ★ leader ☆ voter"
-
-
-def _summary(node: NodeState, cells: int) -> list[Line]:
-    """Health and leadership, then a labelled line for each other fact that is known."""
-    if node.status is None:
-        return [Style.MUTED("waiting for the node")]
-    members = node.members.values()
-    versions = Counter(member.version for member in members if member.version)
-    zones = Counter(member.zone or "no zone" for member in members)
-    mixed = Style.WARN("▲ mixed  " if len(versions) > 1 else "")
-    leases = join(
-        line(Style.ACCENT(f"{name} "), node.name_of(lease.holder or "nobody", 16))
-        for name, lease in node.leases.items()
-    )
-    facts = {
-        "saved": _traffic(node),
-        "problems": _common_problems(node),
-        "zones": _counted(zones) if set(zones) != {"no zone"} else (),
-        "versions": mixed + _counted(versions) or Style.MUTED(DASH),
-        "leases": leases or Style.MUTED("none"),
-    }
-    labelled = [fit(Style.MUTED(label), 10) + fact for label, fact in facts.items() if fact]
-    return [_health(members, cells), _leadership(node, cells), *labelled]
+_SIDE_BY_SIDE_CELLS = 130
+_SAVED_ROWS = 3
+_MIN_MOVING_ROWS = 3
+_MIN_CHART_ROWS = 5
+_MAX_CHART_ROWS = 18
+_MAX_ENDED = 5
+_MAX_NAMED = 2
+"""More nodes with the same trouble are counted."""
 
 
-def _counted(found: Counter[str]) -> Line:
-    return join(
-        line(f"{value} ", Style.MUTED(f"({many:,})")) for value, many in found.most_common()
-    )
+class ClusterPage(Page, can_focus=True):
+    """Health, savings, running roll-outs and recent events."""
 
-
-def _health(members: Iterable[MemberStatus], cells: int) -> Line:
-    found = Counter(member.state for member in members)
-    counts = []
-    parts = []
-    for state in [each for each in {**_STATES, **found} if each in found]:  # known states first
-        glyph, style = _STATES.get(state, _UNKNOWN)
-        counts.append(line(style(glyph), f"{found[state]:,} ", Style.MUTED(state)))
-        parts.append((found[state], style, "━" if state == "alive" else "╍"))
-    return spread(join(counts), text.stacked(parts, max(10, min(40, cells // 4))), cells)
-
-
-def _leadership(node: NodeState, cells: int) -> Line:
-    """Leader, term, voters and the virtual IP."""
-    cluster = node.cluster
-    term = Style.MUTED(f", term {node.cluster.term}")
-    if cluster.leader is not None:
-        left = Style.ACCENT("★ ") + Style.STRONG(node.name_of(cluster.leader, 30)) + term
-    elif cluster.term:
-        left = line(Style.WARN("★ "), "no leader", term)
-    else:
-        left = line(Style.MUTED("★ "), "roles elected by etcd" if node.leases else "static roles")
-    if cluster.voters:
-        left += Style.MUTED(f"   {text.count(len(cluster.voters), 'voter')}")
-    if (vip := cluster.vip) is None:
-        return left
-    holder = node.name_of(vip.holder, 20) if vip.holder else Style.BAD("nobody")
-    right = line(Style.MUTED("VIP "), Style.STRONG(vip.address), Style.MUTED(" at "), holder)
-    return spread(left, right, cells)
-
-
-def _traffic(node: NodeState) -> Line:
-    """The cluster's savings, rates and cache use, or why other nodes do not report them."""
-    nodes = node.summary.nodes
-    if node.summary.error:
-        return Style.MUTED(f"unknown: {node.summary.error}")
-    if not nodes:
-        return ()
-    used = sum(n.cache_used_bytes for n in nodes)
-    limit = sum(n.cache_limit_bytes for n in nodes)
-    figures = [
-        Style.STRONG(text.saved(node.summary)),
-        line(Style.MUTED("in "), node.rate(sum(n.in_rate for n in nodes))),
-        line(Style.MUTED("out "), node.rate(sum(n.out_rate for n in nodes))),
-        line(Style.MUTED("cache "), text.percent(used / limit) if limit else text.size(used)),
+    TITLE = "Cluster"
+    DOCUMENTS = ("cluster", "rollouts")
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("w", "app.explain", "Why was a pull slow?"),
+        Binding("s", "app.page('settings')", "Settings"),
     ]
-    return join(figures, gap="   ")
-
-
-def _common_problems(node: NodeState) -> Line:
-    """The most common problems, with the number of nodes and their zone if they share one."""
-    if len(node.summaries) < 2:
-        return ()
-    unhealthy = [each for each in node.summary.nodes if each.subject or each.problem]
-    subjects = Counter((each.subject, each.errors > 0) for each in unhealthy)
-    found = []
-    for (subject, is_error), many in subjects.most_common(3):
-        members = [node.members.get(each.id) for each in unhealthy if each.subject == subject]
-        zones = {member.zone if member else "" for member in members}
-        zone = f" in {zones.pop()}" if len(zones) == 1 and "" not in zones else ""
-        nodes = Style.MUTED(f" {text.count(many, 'node')}{zone}")
-        found.append(line(text.severity(is_error), subject, nodes))
-    return join(found)
-
-
-def _columns(node: NodeState) -> list[Column[MemberStatus]]:
-    def state(member: MemberStatus, _: int) -> Line:
-        glyph, style = _STATES.get(member.state, _UNKNOWN)
-        if member.state == "alive" and _problems(node, member):
-            glyph = "✖ " if node.summaries[member.id].errors else "▲ "
-            style = Style.WARN
-        return line(style(glyph), member.state)
-
-    def health(member: MemberStatus) -> tuple[object, ...]:
-        return _SEVERITY.get(member.state, 0), -_problems(node, member), member.name, member.id
-
-    def name(member: MemberStatus, cells: int) -> Line:
-        here, style = ("◆ ", Style.STRONG) if member.id == node.id else ("", Style.TEXT)
-        mark = " ★" if member.id == node.cluster.leader else " ☆" if member.voter else ""
-        shown = style(node.name_of(member.id, cells - len(here + mark)))
-        return Style.ACCENT(here) + shown + Style.ACCENT(mark)
-
-    def since(member: MemberStatus, _: int) -> Line:
-        return Style.MUTED(text.span(_unchanged_for_s(node, member)))
-
-    return [
-        Column("state", 9, state, health),
-        Column("node", 20, name, lambda m: (m.name, m.id), grows=3, max_cells=44),
-        Column("address", 15, _address, _address_order, grows=1, max_cells=39, drop=3),
-        *(_summary_columns(node) if len(node.summaries) > 1 else []),
-        Column(
-            "roles", 10, _roles, lambda m: (-len(m.roles), m.roles), grows=2, max_cells=26, drop=1
-        ),
-        Column("zone", 11, _zone, lambda m: (m.zone, m.rack), grows=1, max_cells=20),
-        Column("version", 9, _version, lambda member: member.version, drop=4),
-        Column("since", 11, since, _recency, right=True, drop=5),
-    ]
-
-
-def _summary_columns(node: NodeState) -> list[Column[MemberStatus]]:
-    """The columns of what the members report, which needs a cluster key."""
-
-    def reported(value: Callable[[NodeSummary], Any]) -> Callable[[MemberStatus], Any]:
-        return lambda member: value(found) if (found := node.summaries.get(member.id)) else None
-
-    def problem(member: MemberStatus, cells: int) -> Line:
-        """The subject of its first problem."""
-        if not (summary := node.summaries.get(member.id)) or not summary.subject:
-            return Style.FAINT(DASH)
-        kind, _, name = summary.subject.partition(" ")
-        return line(text.severity(summary.errors > 0), text.image_name(name or kind, cells - 2))
-
-    return [
-        number_column("served", 9, reported(lambda each: each.served_from.total), text.size),
-        number_column("in", 11, reported(lambda each: each.in_rate), node.rate),
-        number_column("out", 11, reported(lambda each: each.out_rate), node.rate),
-        number_column("cache", 6, reported(_cache_use), text.percent, drop=1),
-        Column("problem", 14, problem, lambda member: _problems(node, member), grows=6, drop=2),
-    ]
-
-
-def _cache_use(summary: NodeSummary) -> float | None:
-    limit = summary.cache_limit_bytes
-    return summary.cache_used_bytes / limit if limit else None
-
-
-def _problems(node: NodeState, member: MemberStatus) -> float:
-    """A sort key: one error outweighs all warnings."""
-    summary = node.summaries.get(member.id)
-    return summary.errors + summary.warnings / 1000 if summary else 0
-
-
-def _address(member: MemberStatus, cells: int) -> Line:
-    return Style.MUTED(text.middle(member.address, cells))
-
-
-def _address_order(member: MemberStatus) -> tuple[bool, list[str]]:
-    """IPv4 addresses by their numbers, then IPv6 addresses."""
-    return ":" in member.address, [part.zfill(3) for part in member.address.split(".")]
-
-
-def _roles(member: MemberStatus, cells: int) -> Line:
-    """Elected roles are highlighted. Where not all fit, those that most nodes have are left out."""
-    elected = [role for role in member.roles if role in ("seeder", "tracker")]
-    fits = len(" ".join(member.roles)) <= cells
-    shown = member.roles if fits or not elected else elected
-    return join((Style.ACCENT(r) if r in elected else Style.MUTED(r) for r in shown), gap=" ")
-
-
-def _zone(member: MemberStatus, cells: int) -> Line:
-    if member.rack and len(member.zone) + len(member.rack) < cells:
-        return line(member.zone, Style.MUTED(f"/{member.rack}"))
-    return line(member.zone or DASH)
-
-
-def _version(member: MemberStatus, cells: int) -> Line:
-    return Style.MUTED(text.middle(member.version or DASH, cells))
-
-
-def _unchanged_for_s(node: NodeState, member: MemberStatus) -> float | None:
-    return None if member.unchanged_for_s is None else member.unchanged_for_s + node.age_s
-
-
-def _recency(member: MemberStatus) -> float:
-    return -inf if member.unchanged_for_s is None else -member.unchanged_for_s
-
-
-def _fields(row: MemberStatus) -> list[str]:
-    return [row.id, row.name, row.address, row.state, *row.roles, row.zone, row.rack, row.version]
-
-
-class ClusterPage(SearchPage[MemberStatus]):
-    """The summary above the members; Enter opens the pages of a member."""
-
-    DOCUMENTS = ("cluster",)
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("d", "describe", "Describe")]
 
     def compose(self) -> ComposeResult:
-        """The cluster's summary, a search field, and the table of members."""
-        yield Canvas(lambda cells, _: _summary(self.node, cells), "cluster", "summary")
-        yield self.search_field("name, address, state, role, zone or version")
-        yield VirtualTable[MemberStatus]("members", lambda member: member.id, "no member found")
+        """One canvas for all panels."""
+        yield Canvas(lambda cells, rows: overview(self.node, cells, rows))
 
-    def on_mount(self) -> None:
-        """Sort by state until the user chooses another column."""
-        self.table.sorted_by = "state"
+    def enter(self) -> None:
+        """Fetch the rates of the first roll-out, whichever another page has shown."""
+        self.dashboard.wanted.rollout = ""
+        super().enter()
 
-    def show(self) -> None:
-        """Show the members that match the search; without a search the subtitle is the legend."""
-        rows = self.matching(self.node.members.values(), _fields)
-        found = f"{len(rows):,} of {text.count(len(self.node.members), 'member')}"
-        self.show_rows(_columns(self.node), rows, found if self.search else _LEGEND)
 
-    def action_open(self) -> None:
-        """Switch the whole dashboard to the current member."""
-        self.request(f"open {self.row.name or self.row.id}", self.dashboard.open_node(self.row.id))
+def overview(node: NodeState, cells: int, rows: int) -> list[Line]:
+    """The whole page, in at most ``rows`` lines if those are 16 or more."""
+    if node.status is None:
+        return [(), Style.MUTED("  waiting for the node")]
+    lines = _health_and_savings(node, cells, rows)
+    room = rows - len(lines) - BORDER_ROWS
+    moving = _moving(node, cells - BORDER_CELLS, room)
+    recent = events.recent_panel(node, cells, room - len(moving))
+    return lines + panel("moving now", moving, cells, rows=room - len(recent)) + recent
 
-    def action_describe(self) -> None:
-        """Show the current member's roles, leases and figures in a dialog."""
-        member = self.row
-        node = self.node
-        held = [name for name, lease in node.leases.items() if lease.holder == member.id]
-        raft = []
-        if node.cluster.leader == member.id:
-            raft.append("leader")
-        if member.voter:
-            raft.append("voter")
-        since = _unchanged_for_s(node, member)
-        facts = [
-            ("name", member.name or DASH),
-            ("id", member.id),
-            ("address", member.address),
-            ("state", member.state + ("" if since is None else f", for {text.span(since)}")),
-            ("roles", ", ".join(member.roles) or "none"),
-            ("leases", ", ".join(held) or "none"),
-            ("cluster", ", ".join(raft) or "neither leader nor voter"),
-            ("zone, rack", f"{member.zone or DASH}, {member.rack or DASH}"),
-            ("version", member.version or DASH),
+
+def _health_and_savings(node: NodeState, cells: int, rows: int) -> list[Line]:
+    if cells < _SIDE_BY_SIDE_CELLS:
+        room = min(rows // 3, rows - _SAVED_ROWS - _MIN_MOVING_ROWS - 3 * BORDER_ROWS)
+        health = _health(node, cells - BORDER_CELLS, room)
+        saved = _saved(node, cells - BORDER_CELLS)
+        return panel("health", health, cells) + panel("saved", saved, cells)
+    left = cells // 2
+    health = _health(node, left - BORDER_CELLS, rows // 4)
+    saved = _saved(node, cells - left - BORDER_CELLS)
+    height = max(len(health), len(saved))
+    saved = [()] * ((height - len(saved)) // 2) + saved
+    return text.beside(
+        panel("health", health, left, rows=height), panel("saved", saved, cells - left, rows=height)
+    )
+
+
+# Is it healthy?
+
+
+def _health(node: NodeState, cells: int, rows: int) -> list[Line]:
+    """The verdict, what is wrong, and the zones if all of them have room."""
+    members = [each for each in node.members.values() if each.state != "left"]
+    lines = [spread(_verdict(node, members), _cache_use(node), cells)]
+    lines += text.at_most(list(_troubles(node, members)), rows - 1)
+    zones = _zones(node, members, cells)
+    if len(lines) + len(zones) < rows:
+        return [*lines, (), *zones]
+    return lines + zones if len(lines) + len(zones) == rows else lines
+
+
+def _verdict(node: NodeState, members: Sequence[MemberStatus]) -> Line:
+    if not node.is_fresh:
+        return Style.MUTED("○ not known: this node does not answer")
+    found = Counter(health_of(node, each) for each in members)
+    unhealthy = len(members) - found["alive"]
+    if not unhealthy:
+        whole = "this node is alone" if len(members) == 1 else f"all {len(members):,} nodes answer"
+        return line(Style.GOOD("● "), Style.STRONG("Healthy"), f": {whole}")
+    verb = "needs" if unhealthy == 1 else "need"
+    sign = text.severity(found["dead"] + found["error"] > 0)
+    some = f"{unhealthy:,} of {len(members):,} nodes" if len(members) > 1 else "This node"
+    return sign + Style.STRONG(f"{some} {verb} attention")
+
+
+def _cache_use(node: NodeState) -> Line:
+    used = sum(each.cache_used_bytes for each in node.summary.nodes)
+    limits = [each.cache_limit_bytes for each in node.summary.nodes]
+    if node.summary.error or not used or not all(limits):
+        return ()
+    return Style.MUTED(f"caches {text.percent(used / sum(limits))} full")
+
+
+def _troubles(node: NodeState, members: Sequence[MemberStatus]) -> Iterator[Line]:
+    """One line for each kind of trouble, the worst first, with the nodes that have it."""
+    found: defaultdict[tuple[str, str], list[MemberStatus]] = defaultdict(list)
+    for member in members:
+        health = health_of(node, member)
+        if health in ("error", "warning"):
+            found[health, node.subject_of(member.id)].append(member)
+        elif health != "alive":
+            found[health, "does not answer" if health == "suspect" else health].append(member)
+    order = list(HEALTH)
+    for health, what in sorted(found, key=lambda key: (order.index(key[0]), -len(found[key]))):
+        glyph, style = HEALTH[health]
+        yield line("  ", style(f"{glyph} "), f"{what}: ", _named(node, found[health, what]))
+
+
+def _named(node: NodeState, members: Sequence[MemberStatus]) -> Line:
+    """Their names, or their number and the zone that they share."""
+    if len(members) <= _MAX_NAMED:
+        return Style.MUTED(", ".join(node.name_of(each.id, 24) for each in members))
+    zones = {each.zone for each in members}
+    place = f" in {members[0].zone}" if len(zones) == 1 and members[0].zone else ""
+    return Style.MUTED(f"{len(members):,} nodes{place}")
+
+
+def _zones(node: NodeState, members: Sequence[MemberStatus], cells: int) -> list[Line]:
+    """For each zone a sign for each node, or a bar if they are too many."""
+    zones: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for member in members:
+        zones[member.zone][health_of(node, member)] += 1
+    label_cells = min(20, max([7, *map(len, zones)])) + 2 if any(zones) else 0
+    room = cells - label_cells - 15
+    has_signs = all(2 * found.total() <= room for found in zones.values())
+    lines = []
+    for zone, found in sorted(zones.items()):
+        parts = [(found[each], style, glyph) for each, (glyph, style) in reversed(HEALTH.items())]
+        signs = line(*(style(f"{glyph} " * many) for many, style, glyph in parts))
+        if not has_signs:
+            signs = text.stacked([(n, s, "━" if g == "●" else g) for n, s, g in parts], room)
+        many = fit(Style.MUTED(text.count(found.total(), "node")), 13)
+        lines.append(line("  ", fit(line(zone or "no zone"), label_cells), many, signs))
+    return lines
+
+
+# What has it saved?
+
+
+def _saved(node: NodeState, cells: int) -> list[Line]:
+    """The share in large digits, beside what clients got and what registries sent."""
+    summary = node.summary
+    if error := summary.error or node.errors.get("cluster"):
+        return text.wrapped(f"Not known: {error}", cells, Style.MUTED)[:_SAVED_ROWS]
+    if not summary.nodes:
+        return [Style.MUTED("asking the nodes …")]
+    if not summary.served:
+        return [
+            line("Nothing yet: no client has pulled through the cluster."),
+            line(Style.MUTED("Test the container runtimes: "), "eagle-node mirror check"),
         ]
-        if summary := node.summaries.get(member.id):
-            served = summary.served_from
-            full = text.percent(_cache_use(summary))
-            facts += [
-                ("served", f"{text.size(served.total)}, {text.size(served.peers)} from peers"),
-                ("rates", f"in {node.rate(summary.in_rate)}, out {node.rate(summary.out_rate)}"),
-                ("cache", f"{text.size(summary.cache_used_bytes)}, {full} full"),
-                ("problem", summary.problem or "none"),
-            ]
-        facts.append(("dashboard", f"ssh -t {member.address} eagle-node tui"))
-        self.show_details("member", facts)
+    saved = summary.saved or 0
+    sent = summary.served - saved
+    share = text.percent(max(0, saved) / summary.served)
+    digits = text.large(share.removesuffix(" %"), Style.GOOD if saved > 0 else Style.MUTED)
+    figure = [fit(digits[0], 15), fit(digits[1], 15), fit(digits[2] + Style.STRONG("%"), 15)]
+    if cells < 66:
+        figure = [(), (), ()]
+    room = cells - text.width(figure[0]) - 28
+    top = max(summary.served, sent)
+
+    def row(label: str, amount: int, style: Style) -> Line:
+        size = fit(line(text.size(amount)), 10, right=True)
+        bar = text.slim_bar(max(amount / top, 0.5 / room if amount else 0), room, style)
+        return line(fit(Style.MUTED(label), 16), size, "  ", bar)
+
+    verdict = line(Style.STRONG(text.size(saved)), " that registries did not have to send")
+    if saved <= 0:
+        verdict = line("Nothing yet: the second pull of an image saves")
+    rows = [
+        verdict,
+        row("clients pulled", summary.served, Style.PEERS),
+        row("registries sent", sent, Style.REGISTRY),
+    ]
+    return text.beside(figure, rows)
+
+
+# What moves now?
+
+
+def _moving(node: NodeState, cells: int, rows: int) -> list[Line]:
+    """The running roll-outs, the rate of the first if there is room, then those that have ended."""
+    if node.is_restricted:
+        return [Style.MUTED(text.NEEDS_ROOT)]
+    error = node.errors.get("rollouts", "")
+    if error or not node.is_fresh or (node.rollouts and node.rollouts_age_s >= STALE_S):
+        return [Style.MUTED(f"Not known: {error or 'this node does not answer'}")]
+    running = [each for each in node.rollouts if each.state == "running"]
+    ended = [_summary(each, cells) for each in node.rollouts if each.state != "running"]
+    lines = text.at_most([_summary(each, cells) for each in running], rows)
+    if not running:
+        lines = [line("No image is on its way.")]
+        if not ended and rows > 1:
+            lines.append(line(Style.MUTED("Send one to all nodes: "), "eagle-node preheat IMAGE"))
+    elif 2 * len(running) <= rows:
+        lines = [each for one in running for each in (_summary(one, cells), _held_up_by(one))]
+    ended = ended[: min(_MAX_ENDED, rows - len(lines))]
+    room = min(_MAX_CHART_ROWS, (rows - len(lines) - len(ended)) * 2 // 3)
+    return lines + ended + _chart(node.rollout, cells, room)
+
+
+def _summary(rollout: Rollout, cells: int) -> Line:
+    is_running = rollout.state == "running"
+    name_cells = max(18, min(50, cells // 3))
+    name = (Style.STRONG if is_running else Style.TEXT)(rollouts.name_of(rollout, name_cells - 1))
+    left = line(rollouts.glyph(rollout.state), " ", fit(name, name_cells))
+    nodes = text.count(rollout.host_count, "node")
+    if not is_running:
+        parts = [f"{text.size(rollout.size)} to {nodes}", rollouts.time_of(rollout)]
+        if cells >= 100:
+            parts.append(f"the registry sent {text.size(rollout.origin_bytes)}")
+        failed = Style.BAD(f"{rollout.failed:,} failed, ") if rollout.failed else ()
+        age = Style.MUTED(f"{text.roughly(rollout.ended_s)} ago") if rollout.ended_s else ()
+        return spread(left + failed + Style.MUTED(", ".join(parts)), age, cells)
+    done = line(f"  {rollout.done:,} of {nodes}") if cells >= 70 else ()
+    right = join((done, fit(line(rollouts.time_of(rollout)), 11, right=True)), gap=" ")
+    room = cells - text.width(left) - text.width(right)
+    return left + text.progress(rollouts.share_of(rollout), room, Style.ACCENT) + right
+
+
+def _held_up_by(rollout: Rollout) -> Line:
+    return line("  ", rollouts.verdict(rollout))
+
+
+def _chart(rollout: Rollout | None, cells: int, rows: int) -> list[Line]:
+    if rollout is None or rollout.state != "running" or rows < _MIN_CHART_ROWS:
+        return []
+    chart = rollouts.chart(rollout, cells, rows - 2)
+    name = Style.MUTED(f"{rollouts.name_of(rollout, cells // 3)} since its start")
+    return [(), *chart, spread(name, rollouts.rates(rollout), cells)] if chart else []

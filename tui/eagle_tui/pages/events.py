@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import ClassVar
 
 from textual.app import ComposeResult
@@ -9,7 +10,8 @@ from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import Event
 from eagle_tui.app import SearchPage
-from eagle_tui.text import Line, Style, count, line, with_short_names
+from eagle_tui.node_state import NodeState
+from eagle_tui.text import BORDER_ROWS, Line, Style, count, line, panel, with_short_names
 from eagle_tui.widgets import Column, VirtualTable
 
 _LEVELS = {
@@ -41,20 +43,46 @@ _KINDS = {
     "setting-changed": Style.ACCENT("✎"),
 }
 
+_ELECTION_KINDS = ("leader-changed", "lease-changed")
+_ELECTION_LOGGERS = ("cluster.raft.service", "cluster.cluster")
+_NOTABLE_KINDS = ("image-", "member-", "preheat-", "setting-")
+"""Beside warnings and errors, the kinds that begin like this are shown on other pages."""
 
-def summary_line(event: Event) -> Line:
-    """One line for the node page."""
-    time = Style.MUTED(f"{event.time[11:19]} ")
-    return line(time, _glyph(event), f" {with_short_names(event.text)}")
+
+def recent_panel(node: NodeState, cells: int, rows: int) -> list[Line]:
+    """The latest notable events in ``rows`` lines; nothing if there are none."""
+    latest = islice(filter(_is_notable, reversed(node.events)), max(0, rows - BORDER_ROWS))
+    lines = [
+        line(Style.MUTED(f"{each.time[11:19]} "), _glyph(each), f" {with_short_names(each.text)}")
+        for each in latest
+    ]
+    if not lines:
+        return []
+    return panel("recent events", lines, cells, rows=rows - BORDER_ROWS, note="newest first, UTC")
+
+
+def _is_notable(event: Event) -> bool:
+    level = _level(event)
+    return event.kind.startswith(_NOTABLE_KINDS) if level == "info" else level != "debug"
 
 
 def _level(event: Event) -> str:
     """One of `_LEVELS`: that of a log line, else one by the event's kind."""
+    if _is_of_an_election(event):
+        return "debug"
     if event.log is not None:
         return event.log.level if event.log.level in _LEVELS else "error"
     if event.kind in ("download-failed", "image-failed", "member-dead"):
         return "error"
     return "warning" if event.kind in ("member-suspect", "events-missed") else "info"
+
+
+def _is_of_an_election(event: Event) -> bool:
+    """Roles move by themselves. If that fails, the node has a problem that says so."""
+    if event.log is not None:
+        return event.log.level == "info" and event.log.logger.endswith(_ELECTION_LOGGERS)
+    is_new_role = event.kind == "member-changed" and " is now " in event.text
+    return is_new_role or event.kind in _ELECTION_KINDS
 
 
 def _glyph(event: Event) -> Line:
@@ -80,13 +108,14 @@ COLUMNS: list[Column[Event]] = [
     Column("UTC", 8, lambda event, _: Style.MUTED(event.time[11:19])),
     Column("", 1, lambda event, _: _glyph(event)),
     Column("kind", 17, _kind, drop=1),
-    Column("event", 20, _text, grows=1),
+    Column("event", 60, _text, grows=1),
 ]
 
 
 class EventsPage(SearchPage[Event]):
     """Newest at the bottom. The table follows new events until the cursor moves up."""
 
+    TITLE = "Events"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("f", "follow", "Follow"),
         Binding("l", "level", "Level"),

@@ -1,177 +1,157 @@
-"""The first page (is this node working, and what does it serve?) and the page of its settings."""
+"""The details of one node: what it serves and moves, and its settings."""
 
 from __future__ import annotations
 
-from functools import partial
 from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import Horizontal
-from textual.content import Content
 
-from eagle_node.api.schema import Setting
+from eagle_node.api.schema import History, Setting, Status
 from eagle_tui import text
 from eagle_tui.app import Page, TablePage
 from eagle_tui.dialogs import InputDialog
+from eagle_tui.node_state import NodeState
 from eagle_tui.pages import events, transfers
-from eagle_tui.text import DASH, Line, Style, join, line, spread
-from eagle_tui.widgets import Canvas, Column, VirtualTable, set_subtitle, set_title
+from eagle_tui.text import BORDER_CELLS, BORDER_ROWS, Line, Style, fit, join, line, panel, spread
+from eagle_tui.widgets import Canvas, Column, VirtualTable
 
-_MIN_SCALE = 10 << 20
-"""Minimum chart scale in bytes/s, so that bandwidth measurements (2 MiB) look small."""
+_MIN_CHARTED_BYTES = 8 << 20
+"""Less gets no chart: an idle node moves a few MiB to measure its bandwidth."""
+_MIN_CHART_ROWS = 2
+_MAX_CHART_ROWS = 12
 _LIMITS = {"in": "download-limit", "out": "upload-limit"}
 """The charts, and the settings that limit their rates."""
 
 
 class NodePage(Page, can_focus=True):
-    """Served bytes, throughput, cache, transfers and events."""
+    """Served bytes, cache, throughput, transfers and events. Empty panels are left out."""
 
+    TITLE = "This node"
+    IS_DETAIL = True
     DOCUMENTS = ("history", "transfers", "settings")
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("w", "app.explain", "Why slow?")]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("enter", "app.page('transfers')", "Transfers"),
+        Binding("s", "app.page('settings')", "Settings"),
+        Binding("w", "app.explain", "Why slow?"),
+    ]
+
+    @property
+    def title(self) -> str:
+        """The node's name."""
+        return self.node.name_of(self.node.id, 20)
 
     def compose(self) -> ComposeResult:
-        """The served bytes, then three rows: charts; cache and facts; transfers and events."""
-        yield Canvas(self._served, "served", "served")
-        with Horizontal(id="charts"):
-            for direction in _LIMITS:
-                yield Canvas(partial(self._chart, direction), direction, direction)
-        with Horizontal(id="cards"):
-            yield Canvas(self._cache, "cache", "cache")
-            yield Canvas(self._facts, "this node", "facts")
-        with Horizontal(id="lists"):
-            yield Canvas(self._transfers, "transfers", "active")
-            yield Canvas(self._events, "events", "recent")
+        """One canvas for all panels."""
+        yield Canvas(lambda cells, rows: _panels(self.node, cells, rows))
 
-    def show(self) -> None:
-        """Update the titles that contain data, then redraw the panels."""
-        totals = self.node.status.totals if self.node.status else None
-        since = totals.since[:10] if totals else "the start"
-        set_title(self.query_one("#served"), f"served since {since}")
-        for direction in _LIMITS:
-            self._label_chart(direction)
-        super().show()
 
-    def _served(self, cells: int, _: int) -> list[Line]:
-        """The share that came from peers, and the sources as a bar with a legend."""
-        if (status := self.node.status) is None:
-            return [(), Style.MUTED("  waiting for the node")]
-        served = (status.totals or status.traffic).served_from
-        last_s = status.traffic.last_served_s
-        if not served.total:
-            return [
-                line("No client has pulled through this node yet."),
-                line(Style.MUTED("Set up container runtimes:  "), "eagle-node mirror install"),
-                line(Style.MUTED("Download an image yourself: "), "eagle-node get nginx -o nginx"),
-            ]
-        share = Style.STRONG(text.percent(served.peers / served.total))
-        sizes = f": {text.size(served.peers)} of {text.size(served.total)}" if cells >= 70 else ""
-        last: Line = ()
-        if last_s is not None:
-            last = line(Style.MUTED("last pull "), text.ago(last_s + self.node.age_s))
-        return [
-            spread(line(share, " from peers", sizes), last, cells),
-            text.served_bar(served, cells),
-            join(text.served_legend(served, shares=cells < 60), gap="   "),
-        ]
+def _panels(node: NodeState, cells: int, rows: int) -> list[Line]:
+    if (status := node.status) is None:
+        return [(), Style.MUTED("  waiting for the node")]
+    inner = cells - BORDER_CELLS
+    since = f" since {status.totals.since[:10]}" if status.totals else ""
+    lines = panel(node.name_of(node.id), _facts(node, status, inner), cells)
+    lines += panel(f"pulled{since}", _served(node, status, inner), cells)
+    lines += _charts(node, cells, min(_MAX_CHART_ROWS, (rows - len(lines)) // 2 - BORDER_ROWS))
+    active = sorted(node.transfers.values(), key=lambda row: -row.download_rate - row.upload_rate)
+    room = rows - len(lines) - BORDER_ROWS
+    if active and room > 0:
+        shown = [transfers.summary_line(node, row, inner) for row in active[:room]]
+        lines += panel("transfers", shown, cells, note=text.count(len(active), "transfer"))
+    return lines + events.recent_panel(node, cells, rows - len(lines))
 
-    def _samples(self, direction: str, cells: int) -> list[tuple[int, Style]]:
-        """The rates that a chart has room for, each in the style of its larger part."""
-        if (history := self.node.history) is None:
-            return []
-        pairs = zip(history.served, history.to_peers, strict=True)
-        style = Style.CACHE
-        if direction == "in":
-            pairs = zip(history.from_registries, history.from_peers, strict=True)
-            style = Style.REGISTRY
-        samples = [(own + peers, style if own > peers else Style.PEERS) for own, peers in pairs]
-        return samples[-cells * 2 :]
 
-    def _chart(self, direction: str, cells: int, rows: int) -> list[Line]:
-        samples = self._samples(direction, cells)
-        highest = max([_MIN_SCALE, *(rate for rate, _ in samples)])
-        return text.area(samples, cells, rows, text.scale_top(highest))
-
-    def _label_chart(self, direction: str) -> None:
-        """Put the current rate and its limit above a chart, and the time axis below it."""
-        chart = self.query_one(f"#{direction}")
-        history = self.node.history
-        if history is None:
-            set_title(chart, f"{direction}  {DASH}")
-            return
-        cells = chart.size.width
-        rates = [rate for rate, _ in self._samples(direction, cells)] or [0]
-        title = f"{direction}  {self.node.if_fresh(f'{text.size(rates[-1])}/s')}"
-        limit = self.node.settings.get(_LIMITS[direction])
-        if limit and limit.value not in ("", "0"):
-            shown = text.size(int(limit.value)) if limit.value.isdecimal() else limit.value
-            title += f", limit {shown}/s"
-        set_title(chart, title)
-        peak = [f"peak {text.rate(max(rates))}"] if max(rates) else []
-        marks = [f"{text.roughly(cells * 2 * history.interval_s)} ago", *peak, "now"]
-        set_subtitle(chart, Content.from_markup(_axis(marks, cells)))
-
-    def _cache(self, cells: int, _: int) -> list[Line]:
-        if self.node.status is None:
-            return []
-        cache = self.node.status.cache
-        used = text.size(cache.used_bytes)
-        blobs = text.count(cache.blobs, "blob")
-        if not cache.limit_bytes:
-            return [line(Style.STRONG(used), ", no limit"), line(blobs)]
+def _facts(node: NodeState, status: Status, cells: int) -> list[Line]:
+    """State, roles and place; then the cache."""
+    own = status.node
+    cache = status.cache
+    state = Style.GOOD("● ready") if node.is_ready else Style.WARN("▲ not ready")
+    state += line(Style.MUTED(", up "), text.span(own.uptime_s + node.age_s))
+    roles = " ".join(role for role in own.roles if role in ("seeder", "tracker"))
+    place = "/".join(filter(None, (own.zone, own.rack)))
+    about = join(map(Style.MUTED, (roles, place, own.address, own.version)))
+    used = line(Style.MUTED("cache "), text.size(cache.used_bytes))
+    if cache.limit_bytes:
+        used += Style.MUTED(f" of {text.size(cache.limit_bytes)}  ")
         share = cache.used_bytes / cache.limit_bytes
-        full = Style.STRONG(text.percent(share)) + Style.MUTED(" full")
+        used += text.progress(share, cells - text.width(used), Style.CACHE)
+    first = state if node.is_fresh else Style.MUTED("○ state unknown")
+    room = cells - text.width(first)
+    return [first + fit(line("  ", about), room, right=True), used]
+
+
+def _served(node: NodeState, status: Status, cells: int) -> list[Line]:
+    """The share that came from peers, and the sources as a bar with a legend."""
+    served = (status.totals or status.traffic).served_from
+    last_s = status.traffic.last_served_s
+    if not served.total:
         return [
-            spread(full, Style.MUTED(blobs), cells),
-            text.bar(share, cells, Style.CACHE if share < 0.95 else Style.WARN),
-            line(used, Style.MUTED(f" of {text.size(cache.limit_bytes)}")),
+            line("No client has pulled through this node yet."),
+            line(Style.MUTED("Test the container runtimes: "), "eagle-node mirror check"),
         ]
-
-    def _facts(self, cells: int, _: int) -> list[Line]:
-        """State, roles, zone and totals."""
-        if (status := self.node.status) is None:
-            return []
-        own = status.node
-        traffic = status.totals or status.traffic
-        state = Style.GOOD("● ready") if self.node.is_ready else Style.WARN("▲ not ready")
-        up = line(Style.MUTED("up "), text.span(own.uptime_s + self.node.age_s))
-        place = "/".join(filter(None, (own.zone, own.rack))) or "no zone"
-        totals = line(Style.MUTED("from peers "), text.size(traffic.peer_download_bytes))
-        totals += line(Style.MUTED("  to peers "), text.size(traffic.peer_upload_bytes))
-        if cells >= 62:
-            totals += line("  ", Style.MUTED("from registry "), text.size(traffic.registry_bytes))
-        return [
-            spread(state if self.node.is_fresh else Style.MUTED("○ state unknown"), up, cells),
-            spread(line(" ".join(own.roles)), Style.MUTED(f"{place}  {own.version}"), cells),
-            totals,
-        ]
-
-    def _transfers(self, cells: int, rows: int) -> list[Line]:
-        """The fastest transfers."""
-        active = self.node.transfers.values()
-        if not active:
-            return [Style.MUTED("No active transfers.")] if self.node.status else []
-        fastest = sorted(active, key=lambda row: -row.download_rate - row.upload_rate)[:rows]
-        lines = [transfers.summary_line(self.node, row, cells) for row in fastest]
-        if len(active) > rows > 1:
-            lines[-1] = Style.MUTED(f"and {len(active) - rows + 1} more: press 4")
-        return lines
-
-    def _events(self, _: int, rows: int) -> list[Line]:
-        if self.node.is_restricted:
-            return [Style.MUTED(text.NEEDS_ROOT)]
-        known = self.node.events
-        return [events.summary_line(known[n]) for n in range(-min(rows, len(known)), 0)]
+    share = Style.STRONG(text.percent(served.peers / served.total))
+    sizes = f": {text.size(served.peers)} of {text.size(served.total)}" if cells >= 70 else ""
+    last: Line = ()
+    if last_s is not None:
+        last = line(Style.MUTED("last pull "), text.ago(last_s + node.age_s))
+    return [
+        spread(line(share, " from peers", sizes), last, cells),
+        text.served_bar(served, cells),
+        join(text.served_legend(served, shares=cells < 60), gap="   "),
+    ]
 
 
-def _axis(marks: list[str], cells: int) -> str:
-    """Markup that spreads ``marks`` along a border; the middle ones go if they do not fit."""
-    gaps = len(marks) - 1
-    room = cells - sum(map(len, marks)) - 2 * gaps - 4
-    if room < gaps:
-        return _axis([marks[0], marks[-1]], cells) if gaps > 1 else ""
-    rules = ["─" * (room * (n + 1) // gaps - room * n // gaps) for n in range(gaps)]
-    return marks[0] + "".join(f" [$rule]{rules[n]}[/] {marks[n + 1]}" for n in range(gaps))
+def _charts(node: NodeState, cells: int, rows: int) -> list[Line]:
+    """A panel for each direction in which something has moved, side by side."""
+    history = node.history
+    if history is None or rows < _MIN_CHART_ROWS:
+        return []
+    for directions in (("in", "out"), ("in",), ("out",)):
+        each_cells = cells // len(directions)
+        charts = [_chart(node, history, each, each_cells, rows) for each in directions]
+        if all(charts):
+            return text.beside(*charts) if len(charts) > 1 else charts[0]
+    return []
+
+
+def _chart(node: NodeState, history: History, direction: str, cells: int, rows: int) -> list[Line]:
+    """The current rate and its limit above the chart, and its time and peak below it."""
+    inner = cells - BORDER_CELLS
+    samples = _samples(history, direction)[-inner * 2 :]
+    rates = [rate for rate, _ in samples]
+    if sum(rates) * history.interval_s < _MIN_CHARTED_BYTES:
+        return []
+    title = f"{direction} {node.if_fresh(f'{text.size(rates[-1])}/s')}"
+    limit = node.settings.get(_LIMITS[direction])
+    if limit and limit.value not in ("", "0"):
+        title += f", limit {_with_unit(limit)}"
+    note = f"last {text.roughly(inner * 2 * history.interval_s)}, peak {text.rate(max(rates))}"
+    area = text.area(samples, inner, rows, text.scale_top(max(rates)))
+    return panel(title, area, cells, note=note)
+
+
+def _samples(history: History, direction: str) -> list[tuple[int, Style]]:
+    """The rates, each in the style of its larger part."""
+    pairs = zip(history.served, history.to_peers, strict=True)
+    style = Style.CACHE
+    if direction == "in":
+        pairs = zip(history.from_registries, history.from_peers, strict=True)
+        style = Style.REGISTRY
+    return [(own + peers, style if own > peers else Style.PEERS) for own, peers in pairs]
+
+
+def _with_unit(row: Setting) -> str:
+    """``50 MB/s`` for the limit ``50MB``, and ``9.6 MiB/s`` for ``10066328``."""
+    is_rate = row.key in _LIMITS.values()
+    if not (is_rate or row.key == "cache-size"):
+        return row.value
+    if row.value == "0":
+        return "unlimited"
+    unit = row.value.lstrip("0123456789")
+    number = row.value.removesuffix(unit)
+    size = f"{number} {unit}" if unit else text.size(int(number))
+    return f"{size}/s" if is_rate else size
 
 
 def _setting_value(row: Setting, _: int) -> Line:
@@ -179,20 +159,22 @@ def _setting_value(row: Setting, _: int) -> Line:
         return Style.MUTED(row.value or "static roles")
     if not row.value:
         return Style.STRONG(row.default) + Style.MUTED(" (default)")
-    return Style.STRONG("unlimited" if row.value == "0" and row.scope == "node" else row.value)
+    return Style.STRONG(_with_unit(row))
 
 
 _SETTING_COLUMNS: list[Column[Setting]] = [
     Column("setting", 14, lambda row, _: row.key, lambda row: row.key, grows=1, max_cells=26),
-    Column("value", 10, _setting_value, grows=1, max_cells=24),
-    Column("scope", 7, lambda row, _: Style.MUTED(row.scope), lambda row: row.scope),
-    Column("description", 38, lambda row, _: Style.MUTED(row.help), grows=4),
+    Column("value", 12, _setting_value, grows=1, max_cells=24),
+    Column("scope", 8, lambda row, _: Style.MUTED(row.scope), lambda row: row.scope),
+    Column("description", 37, lambda row, _: Style.MUTED(row.help.partition(";")[0]), grows=4),
 ]
 
 
 class SettingsPage(TablePage[Setting]):
     """Limits and levels that can be changed while the node runs. Enter changes a row."""
 
+    TITLE = "Settings"
+    IS_DETAIL = True
     DOCUMENTS = ("settings",)
     CHANGES = ("open",)
     BINDINGS: ClassVar[list[BindingType]] = [Binding("c", "open", "Change")]
@@ -221,5 +203,5 @@ class SettingsPage(TablePage[Setting]):
 
     async def _change(self, key: str, value: str) -> str:
         changed = await self.node.api.change(key, value)
-        values = {each.key: each.value for each in changed.settings}
+        values = {each.key: _with_unit(each) for each in changed.settings if each.value}
         return f"{key} is {values.get(key) or 'the default'}"

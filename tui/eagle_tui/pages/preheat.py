@@ -78,18 +78,20 @@ def _started(job: PreheatJob, _: int) -> Line:
 
 COLUMNS: list[Column[PreheatJob]] = [
     Column("job", 5, lambda job, _: Style.MUTED(str(job.id)), lambda job: job.id, right=True),
-    Column("state", 11, lambda job, _: _marked(job.state, job.state), lambda job: job.state),
+    Column("state", 12, lambda job, _: _marked(job.state, job.state), lambda job: job.state),
     Column("image", 20, image_cell, lambda job: job.image, grows=3),
-    Column("nodes", 10, _nodes, lambda job: len(job.targets), grows=1, max_cells=24),
-    Column("progress", 16, _progress, grows=2, max_cells=44),
+    Column("nodes", 14, _nodes, lambda job: len(job.targets), grows=1, max_cells=24),
+    Column("progress", 14, _progress, grows=2, max_cells=44),
     number_column("size", 10, lambda job: job.size_bytes or None, text.size, drop=2),
-    Column("started (UTC)", 16, _started, lambda job: job.created_at, drop=1),
+    Column("started (UTC)", 17, _started, lambda job: job.created_at, drop=1),
 ]
 
 
 class PreheatPage(TablePage[PreheatJob]):
     """The jobs, and below them the nodes of the one under the cursor."""
 
+    TITLE = "Preheat jobs"
+    IS_DETAIL = True
     DOCUMENTS = ("preheat",)
     CHANGES = ("new", "cancel")
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -105,6 +107,7 @@ class PreheatPage(TablePage[PreheatJob]):
     def show(self) -> None:
         """Show all jobs, the newest first."""
         rows = sorted(self.node.jobs.values(), key=lambda job: -job.id)
+        self.query_one(Canvas).display = bool(rows)
         self.show_rows(COLUMNS, rows, text.count(len(rows), "job"))
 
     def on_virtual_table_moved(self) -> None:
@@ -120,13 +123,13 @@ class PreheatPage(TablePage[PreheatJob]):
             ("digest", job.digest or "not resolved yet"),
             ("nodes", f"{job.nodes}: {text.count(len(job.targets), 'node')}"),
             ("platform", job.platform or "that of the node that was asked"),
-            ("size", f"{text.count(job.blobs, 'blob')}, {text.size(job.size_bytes)}"),
+            ("size", text.size(job.size_bytes)),
             ("started (UTC)", job.created_at[:19].replace("T", " ")),
             ("changed (UTC)", job.updated_at[:19].replace("T", " ")),
             *([("error", job.error)] if job.error else []),
         ]
         for each in self._targets(job):
-            held = f"{each.state}, {each.blobs}/{job.blobs} blobs, {text.size(each.have_bytes)}"
+            held = f"{each.state}, {text.size(each.have_bytes)}"
             facts.append((self.node.name_of(each.node), f"{each.address}: {each.error or held}"))
         self.show_details("preheat job", facts)
 
@@ -150,7 +153,7 @@ class PreheatPage(TablePage[PreheatJob]):
             await self.node.api.cancel_preheat(job.id)
 
         if job.state in ("pending", "running"):
-            consequence = f"{job.image}\nNodes keep the blobs that they already have."
+            consequence = f"{job.image}\nNodes keep the layers that they already have."
             dialog = Confirm("Cancel this job?", consequence, yes="Cancel the job")
             self.ask(dialog, "cancel preheat job", cancel)
 
@@ -162,11 +165,11 @@ class PreheatPage(TablePage[PreheatJob]):
 
     def _targets_panel(self, cells: int, rows: int) -> list[Line]:
         if (job := self.table.current) is None:
-            return [Style.MUTED("No jobs. Press n to send an image to nodes.")]
+            return []
         states = Counter(target.state for target in job.targets).most_common()
         counted = join(_marked(state, f"{many:,} {state}") for state, many in states)
-        what = f"{text.count(job.blobs, 'blob')} each, {job.platform or 'default platform'}"
-        lines = [spread(counted, Style.MUTED(what), cells)]
+        what = f"{text.size(job.size_bytes)} each, {job.platform or 'default platform'}"
+        lines = [spread(counted, Style.MUTED(what) if cells >= 100 else (), cells)]
         if job.error:
             lines.append(_marked("failed", job.error))
         return lines + [self._target(job, each, cells) for each in self._targets(job)[:rows]]
@@ -178,7 +181,7 @@ class PreheatPage(TablePage[PreheatJob]):
         share = _share(job, target)
         _, style = _STATES.get(target.state, _UNKNOWN)
         figures = [
-            Style.MUTED(f"{target.blobs}/{job.blobs} blobs"),
+            Style.MUTED(text.size(target.have_bytes)),
             text.slim_bar(share, 16, style) if cells >= 70 else (),
             fit(line(text.percent(share)), 5, right=True),
         ]

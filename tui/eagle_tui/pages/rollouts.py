@@ -1,4 +1,4 @@
-"""The cluster's roll-outs, and below them the tree of one."""
+"""One roll-out with its tree, and the list of all."""
 
 from __future__ import annotations
 
@@ -6,29 +6,27 @@ from functools import cache
 from math import inf
 from typing import ClassVar
 
-from textual.actions import SkipAction
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import Horizontal
 from textual.content import Content
-from textual.widget import Widget
 
 from eagle_node.api.rollouts import Rollout
 from eagle_tui import rollouts, text
 from eagle_tui.app import TablePage
-from eagle_tui.node_state import STALE_S
+from eagle_tui.node_state import STALE_S, NodeState
 from eagle_tui.rollouts import MAX_UNFOLDED, Row, Tree
-from eagle_tui.text import DASH, Line, Style
+from eagle_tui.text import BORDER_CELLS, BORDER_ROWS, DASH, Line, Style, panel
 from eagle_tui.widgets import Canvas, Column, VirtualTable, number_column, set_subtitle, set_title
 
-_FRAME_ROWS = 3
-"""Two borders and the headings of a table."""
-_HEADLINE_ROWS = 6
+_FRAME_ROWS = 2
+"""The registry's row, and the border below the tree."""
 _MIN_CHART_ROWS = 8
-_TALL_ROWS = 27
+_MAX_CHART_ROWS = 20
+_TALL_ROWS = 32
 """From this height on the tree leaves room for the chart."""
-_LEGEND = "✔ done ● running ✖ failed ◌ stale ■ source ▲ bottleneck"
-_NONE = "Nothing has moved in the last half hour. Pull or preheat an image: it appears here."
+_MIN_CAUSES_CELLS = 44
+_LEGEND = "each node downloads from the one above it"
+_NONE = "Nothing has moved in the last half hour. Pull or preheat an image."
 
 
 def _progress(row: Rollout, cells: int) -> Line:
@@ -54,88 +52,110 @@ def _eta(row: Rollout) -> float:
 _COLUMNS: list[Column[Rollout]] = [
     Column("", 1, lambda row, _: rollouts.glyph(row.state), lambda row: row.state),
     Column("image", 18, _image, lambda row: row.image, grows=3, max_cells=56),
-    Column("progress", 12, _progress, rollouts.share_of, grows=2, max_cells=40, drop=1),
+    Column("progress", 12, _progress, rollouts.share_of, grows=2, max_cells=40, drop=2),
     number_column("size", 10, lambda row: row.size, text.size, drop=3),
     number_column("done", 5, lambda row: row.done, "{:,}".format),
-    number_column("running", 7, lambda row: row.running, "{:,}".format),
-    Column("failed", 6, _failed, lambda row: row.failed, right=True),
+    number_column("running", 8, lambda row: row.running, "{:,}".format, drop=1),
+    Column("failed", 7, _failed, lambda row: row.failed, right=True),
     Column("time", 11, lambda row, _: rollouts.time_of(row), _eta, right=True),
-    number_column("copies", 6, lambda row: row.origin_copies, "{:.2f}".format),
-    Column(" ", 1, lambda *_: "", drop=5),
+    number_column("registry sent", 14, lambda row: row.origin_bytes, text.size),
     Column("bottleneck", 28, _bottleneck, grows=3, drop=4),
 ]
 
 
-class RolloutsPage(TablePage[Rollout]):
-    """Enter gives the whole page to the tree of a roll-out, and Escape returns."""
+def _staleness(node: NodeState) -> str:
+    """The error and the age of the data, if the node or its tracker does not answer."""
+    error = node.errors.get("rollouts", "")
+    if node.rollouts_age_s >= STALE_S and node.rollouts:
+        return f"▲ stale, {text.span(node.rollouts_age_s)} old" + (error and f": {error}")
+    return error
 
+
+class RolloutListPage(TablePage[Rollout]):
+    """All roll-outs of the last half hour. Enter shows the tree of one."""
+
+    TITLE = "All roll-outs"
+    IS_DETAIL = True
+    DOCUMENTS = ("rollouts",)
+
+    def compose(self) -> ComposeResult:
+        """The table."""
+        yield VirtualTable[Rollout]("roll-outs", lambda row: row.id, _NONE)
+
+    def show(self) -> None:
+        """Show the running ones, then those that have ended."""
+        self.show_rows(_COLUMNS, self.node.rollouts, _staleness(self.node) or "enter: its tree")
+
+    async def action_open(self) -> None:
+        """Show the current roll-out on the page of roll-outs."""
+        self.dashboard.wanted.rollout = self.row.id
+        await self.dashboard.action_page("rollouts")
+
+
+class RolloutsPage(TablePage[Row]):
+    """The first roll-out, unless the user has chosen another.
+
+    The cursor follows the node that is the bottleneck until the user moves it.
+    """
+
+    TITLE = "Roll-outs"
     DOCUMENTS = ("rollouts",)
     BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("left,h", "step(-1)", "Newer", key_display="←", priority=True),
+        Binding("right,l", "step(1)", "Older", key_display="→", priority=True),
+        Binding("a", "app.page('list')", "All"),
         Binding("w", "app.explain", "Why slow?"),
-        Binding("f", "fold", "Fold, unfold"),
-        Binding("escape", "close", "Back to the list", show=False, key_display="esc"),
+        Binding("f", "fold", "Fold"),
     ]
-    _is_open = False
     _is_folded: bool | None = None
-    """None: as the number of hosts suggests."""
-
-    @property
-    def table(self) -> VirtualTable[Rollout]:
-        """The list of roll-outs."""
-        return self.query_one("#list", VirtualTable)
-
-    @property
-    def hosts(self) -> VirtualTable[Row]:
-        """The tree."""
-        return self.query_one("#hosts", VirtualTable)
+    """None: as the number of nodes suggests."""
+    _placed: tuple[str, str] = ("", "")
+    """The roll-out, and the key of the row on which this page has last left the cursor."""
 
     @property
     def rollout(self) -> Rollout | None:
-        """The one under the cursor. It has no hosts until they are fetched."""
-        row = self.table.current
+        """The shown one. It has no hosts until they are fetched."""
+        listed = self.node.rollouts
+        if not listed:
+            return None
+        row = listed[self._position]
         fetched = self.node.rollout
-        return fetched if row and fetched and fetched.id == row.id else row
+        return fetched if fetched and fetched.id == row.id else row
+
+    @property
+    def _position(self) -> int:
+        wanted = self.dashboard.wanted.rollout
+        return next((at for at, each in enumerate(self.node.rollouts) if each.id == wanted), 0)
 
     def compose(self) -> ComposeResult:
-        """The list; then the headline, the tree and two charts of the current roll-out."""
-        yield VirtualTable[Rollout]("roll-outs", lambda row: row.id, _NONE, id="list")
-        yield Canvas(self._headline, "roll-out", "headline")
-        yield VirtualTable[Row]("tree", lambda row: row.key, "", id="hosts")
-        with Horizontal(id="figures"):
-            yield Canvas(self._chart, "rate", "rates")
-            yield Canvas(self._causes, "hosts wait for", "causes")
-
-    def enter(self) -> None:
-        """Give the focus to the tree if it is open, else to the list."""
-        (self.hosts if self._is_open else self.table).focus()
+        """The headline and the tree in one border, and below them two charts."""
+        yield Canvas(self._headline, "roll-outs", "headline")
+        yield VirtualTable[Row]("", lambda row: row.key, "", id="hosts")
+        yield Canvas(self._figures, id="figures")
 
     def show(self) -> None:
-        """Update the list, share out the height, and draw the current roll-out."""
-        listed = self.node.rollouts
-        if self.node.is_restricted:
-            self.table.empty_text = text.NEEDS_ROOT
-        self.table.show(_COLUMNS, listed)
+        """Share out the height, and draw the roll-out."""
         rollout = self.rollout
-        if rollout is None and self._is_open:
-            self.action_close()
-            return
-        self.dashboard.wanted.rollout = rollout.id if rollout else ""
-        room = self.size.height
-        list_rows = min(len(listed) + _FRAME_ROWS, max(5, room // 4)) if rollout else room
-        _set_height(self.table, 0 if self._is_open else list_rows)
-        room -= 0 if self._is_open else list_rows
-        _set_height(self.query_one("#headline"), _HEADLINE_ROWS if rollout else 0)
-        room -= _HEADLINE_ROWS
-        tree_rows = self._show_tree(rollout, room) if rollout else 0
-        _set_height(self.hosts, tree_rows)
-        _set_height(self.query_one("#figures"), room - tree_rows if rollout else 0)
-        self._label(rollout)
-        for canvas in self.query(Canvas):
-            canvas.redraw()
+        headline = self.query_one("#headline")
+        room = self.size.height - 1 - len(self._headline(self.size.width, 0))
+        if rollout is None:
+            set_title(headline, "roll-outs")
+            self.table.show([], [])
+            self._placed = ("", "")
+        else:
+            set_title(headline, rollouts.title(rollout, self.size.width - 8))
+            self._show_tree(rollout, room)
+        self.table.styles.height = max(1, min(room, len(self.table.rows) + _FRAME_ROWS))
+        set_subtitle(self.table, Content(_staleness(self.node) or self._legend()))
+        super().show()
+
+    def check_action(self, action: str, _: tuple[object, ...]) -> bool:
+        """Hide the keys that need a roll-out, or two."""
+        return len(self.node.rollouts) >= {"step": 2, "fold": 1}.get(action, 0)
 
     def explained(self) -> tuple[str, str]:
-        """The host under the tree's cursor, or else the shown node; and the current image."""
-        row = self.hosts.current if self._is_open else None
+        """The node under the cursor, or else the shown node; and the current image."""
+        row = self.table.current
         rollout = self.rollout
         return row.host.id if row and row.host else self.node.id, rollout.image if rollout else ""
 
@@ -143,81 +163,73 @@ class RolloutsPage(TablePage[Rollout]):
         """Share out the new height."""
         self.dashboard.show()
 
-    def on_virtual_table_moved(self) -> None:
-        """Fetch the hosts of the roll-out that is now under the cursor."""
-        current = self.table.current
-        if current is not None and current.id != self.dashboard.wanted.rollout:
-            self.show()
-            self.node.poll_now()
-
     def action_open(self) -> None:
-        """Open the tree. In the tree, explain the pull of the current host."""
-        if self._is_open:
-            self.dashboard.action_explain()
-        elif self.rollout is not None:
-            self._set_open(True)
+        """Explain the pull of the current node."""
+        self.dashboard.action_explain()
 
-    def action_close(self) -> None:
-        """Return to the list. There it raises `SkipAction`, so that the key reaches the app."""
-        if not self._is_open:
-            raise SkipAction
-        self._set_open(False)
+    def action_step(self, steps: int) -> None:
+        """Show a roll-out further down the list. The first place always has the newest."""
+        listed = self.node.rollouts
+        at = min(self._position + steps, len(listed) - 1)
+        self.dashboard.wanted.rollout = listed[at].id if at > 0 else ""
+        self.node.poll_now()
+        self.show()
 
     def action_fold(self) -> None:
-        """Switch between a row for each host and a map for each zone."""
-        self._is_folded = not self._folds(self.row)
-        self.show()
-
-    def _set_open(self, is_open: bool) -> None:
-        self._is_open = is_open
-        self.show()
-        self.enter()
+        """Switch between a row for each node and a map for each zone."""
+        if rollout := self.rollout:
+            self._is_folded = not self._folds(rollout)
+            self.show()
 
     def _folds(self, rollout: Rollout) -> bool:
         return rollout.host_count > MAX_UNFOLDED if self._is_folded is None else self._is_folded
 
-    def _show_tree(self, rollout: Rollout, room: int) -> int:
-        """Returns its height: all of ``room``, unless enough is left for the chart."""
+    def _show_tree(self, rollout: Rollout, room: int) -> None:
+        table = self.table
         cells = max(40, self.size.width - 5)
         tree = Tree(rollout, cells, is_folded=self._folds(rollout))
         reserved = _MIN_CHART_ROWS if room >= _TALL_ROWS else 0
         rows = tree.rows(room - reserved - _FRAME_ROWS)
-        self.hosts.shows_cursor = self._is_open
+        placed_in, placed_on = self._placed
+        current = table.current
+        follows = placed_in != rollout.id or current is None or current.key == placed_on
         drawn = cache(lambda draw: draw())  # a frame asks for each row several times
-        self.hosts.show([Column(tree.heading, cells, lambda row, _: drawn(row.draw))], rows)
-        needed = len(rows) + _FRAME_ROWS
-        return needed if room - needed >= _MIN_CHART_ROWS else room
+        table.show([Column("", cells, lambda row, _: drawn(row.draw), heading=tree.heading)], rows)
+        nodes = [row.key for row in rows if row.host]
+        if follows and nodes:
+            marked = rollout.bottleneck.node if rollout.bottleneck else ""
+            self._placed = (rollout.id, marked if marked in nodes else nodes[0])
+            table.go_to(self._placed[1])
 
-    def _label(self, rollout: Rollout | None) -> None:
-        """Titles, and the age of the data if the node or its tracker does not answer."""
-        node = self.node
-        stale = node.errors.get("rollouts", "")
-        if node.rollouts_age_s >= STALE_S and node.rollouts:
-            stale = f"▲ stale, {text.span(node.rollouts_age_s)} old" + (stale and f": {stale}")
-        hint = "copies: sent by the origin · enter: tree" if rollout else ""
-        set_subtitle(self.table, Content(stale or hint))
-        hint = "enter: why was it slow? · " if self.size.width >= 100 else ""
-        legend = f"{hint}esc: back · {_LEGEND}" if self._is_open else _LEGEND
-        set_subtitle(self.hosts, Content(stale or legend))
-        if rollout is not None:
-            set_title(self.query_one("#headline"), rollouts.name_of(rollout, self.size.width - 8))
-            peak = text.rate(max(rollout.rates, default=0))
-            title = f"all hosts {text.rate(rollout.rate)}, origin {text.rate(rollout.origin_rate)}"
-            set_title(self.query_one("#rates"), title if rollout.state == "running" else "rate")
-            set_subtitle(self.query_one("#rates"), Content(f"since the start · peak {peak}"))
+    def _legend(self) -> str:
+        if (rollout := self.rollout) is None:
+            return ""
+        many = len(self.node.rollouts)
+        parts = [] if self._folds(rollout) else [_LEGEND]
+        return " · ".join([*parts, f"roll-out {self._position + 1} of {many}"])
 
     def _headline(self, cells: int, _: int) -> list[Line]:
-        return rollouts.headline(rollout, cells) if (rollout := self.rollout) else []
+        if (rollout := self.rollout) is None:
+            return [(), Style.MUTED(text.NEEDS_ROOT if self.node.is_restricted else _NONE)]
+        lines = rollouts.headline(rollout, cells)
+        return [*lines, ()] if self.size.height >= _TALL_ROWS else lines
 
-    def _chart(self, cells: int, rows: int) -> list[Line]:
-        return rollouts.chart(rollout, cells, rows) if (rollout := self.rollout) else []
-
-    def _causes(self, cells: int, rows: int) -> list[Line]:
-        return rollouts.causes(rollout, cells, rows) if (rollout := self.rollout) else []
-
-
-def _set_height(widget: Widget, rows: int) -> None:
-    """Hide it without any. Only a change causes a new layout."""
-    widget.display = rows > 0
-    if rows > 0:
-        widget.styles.height = rows
+    def _figures(self, cells: int, rows: int) -> list[Line]:
+        """The chart and the causes, each if it has something to show and room for it."""
+        rollout = self.rollout
+        if rollout is None or rows < _MIN_CHART_ROWS:
+            return []
+        rows = min(rows, _MAX_CHART_ROWS) - BORDER_ROWS
+        right = max(_MIN_CAUSES_CELLS, cells // 3)
+        causes = rollouts.causes(rollout, right - BORDER_CELLS, rows)
+        left = cells - right if causes and cells >= 2 * right else cells
+        inner = left - BORDER_CELLS
+        if not (chart := rollouts.chart(rollout, inner, rows - 1)):
+            return []
+        peak = Style.MUTED(f"peak {text.rate(max(rollout.rates))}")
+        chart.append(text.spread(peak, rollouts.rates(rollout), inner))
+        lines = panel("rate since the start", chart, left)
+        if left == cells:
+            return lines
+        title = "nodes wait for" if rollout.state == "running" else "nodes waited for"
+        return text.beside(lines, panel(title, causes, right, rows=rows))

@@ -48,8 +48,8 @@ def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Li
     elif row.source == "registry":
         left.insert(0, Style.REGISTRY("the registry"))
     right = [peer(each, "↑") for each in row.receivers] or [Style.MUTED("no other node")]
-    left = _cut(left or [Style.WARN("no source now")], rows)
-    right = _cut(right, rows)
+    left = text.at_most(left or [Style.WARN("no source now")], rows)
+    right = text.at_most(right, rows)
     name = node.name_of(node.id)
     name = name if 0 < len(name) <= max(9, cells - 2 * side - 15) else "this node"
     here = Style.STRONG(name) + _style(row)(f" {text.percent(_share(row))} ")
@@ -63,12 +63,6 @@ def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Li
         )
         for y, (source, receiver) in enumerate(zip_longest(left, right))
     ]
-
-
-def _cut(lines: list[Line], rows: int) -> list[Line]:
-    if len(lines) <= max(1, rows):
-        return lines
-    return [*lines[: max(0, rows - 1)], Style.MUTED(f"and {len(lines) - rows + 1} more")]
 
 
 def _branch(y: int, branches: int, first_middle_last: str) -> str:
@@ -134,15 +128,17 @@ def _columns(node: NodeState) -> list[Column[TransferStatus]]:
         number_column("size", 10, lambda row: row.size, text.size, drop=4),
         number_column("in", 12, lambda row: row.download_rate, node.rate),
         number_column("out", 12, lambda row: row.upload_rate, node.rate, drop=2),
-        Column("from", 9, _from, lambda row: len(row.sources), drop=3),
+        Column("from", 10, _from, lambda row: len(row.sources), drop=3),
         Column("to", 9, _to, lambda row: len(row.receivers), drop=5),
-        Column("ETA", 9, eta, lambda r: inf if r.eta_s is None else r.eta_s, right=True, drop=1),
+        Column("left", 9, eta, lambda r: inf if r.eta_s is None else r.eta_s, right=True, drop=1),
     ]
 
 
 class TransfersPage(SearchPage[TransferStatus]):
     """The table, and below it the peers of the blob under the cursor."""
 
+    TITLE = "Transfers"
+    IS_DETAIL = True
     DOCUMENTS = ("transfers",)
     BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy digest")]
 
@@ -159,6 +155,7 @@ class TransfersPage(SearchPage[TransferStatus]):
         subtitle = f"{len(rows):,} of {total}" if self.search else f"{_LEGEND} · {total}"
         self.show_rows(_columns(self.node), rows, subtitle)
         panel = self.query_one(Canvas)
+        panel.display = bool(rows)
         title = "peers"
         if row := self.table.current:
             image = text.image_name(row.image, max(8, panel.size.width - 13))
@@ -181,7 +178,7 @@ class TransfersPage(SearchPage[TransferStatus]):
             ("state", row.state),
             ("complete", f"{received} ({text.percent(_share(row))})"),
             ("in", f"{node.rate(row.download_rate)} from {source}"),
-            ("ETA", node.if_fresh(text.roughly(row.eta_s))),
+            ("time left", node.if_fresh(text.roughly(row.eta_s))),
             ("started", f"{text.span(row.age_s)} ago" if row.age_s else DASH),
             ("from", self._listed(row.sources) or source),
             ("to", self._listed(row.receivers) or "no other node"),
@@ -197,4 +194,4 @@ class TransfersPage(SearchPage[TransferStatus]):
 
     def _tree(self, cells: int, rows: int) -> list[Line]:
         row = self.table.current
-        return tree(self.node, row, cells, rows) if row else [Style.MUTED("No active transfers.")]
+        return tree(self.node, row, cells, rows) if row else []
