@@ -11,8 +11,11 @@ from eagle_tui.app import Dashboard
 from eagle_tui.pages import PAGES
 from eagle_tui.palette import DARK
 from eagle_tui.widgets import VirtualTable
+from textual.events import Key
+from textual.keys import _character_to_key
 from textual.pilot import Pilot
 from textual.widget import Widget
+from textual.widgets import Input
 
 from eagle_node.api.access import Access
 from eagle_node.api.client import ApiClient
@@ -46,11 +49,11 @@ class Driver:
     async def press(self, *keys: str) -> None:
         """Press keys, and wait until the screen shows what the dashboard knows."""
         for key in keys:
-            await self.pilot.press(key)
-            await self._draw()
-        for _ in range(2):  # a page that has changed its size shares out the room again
-            self.app.show()
-            await self._draw()
+            is_typed = isinstance(self.app.focused, Input) and len(key) == 1
+            self.app.post_message(_key_event(key))
+            await (self._handle_messages() if is_typed else self._draw())
+        self.app.show()
+        await self._draw()
 
     async def click(self, widget: Widget | str, offset: tuple[int, int] = (0, 0)) -> None:
         await self.pilot.click(widget, offset)
@@ -85,11 +88,20 @@ class Driver:
                 await self.poll("enter" if key == "\r" else key)
 
     async def _draw(self) -> None:
-        """Handle all messages, then draw. Textual's pilot takes a busy machine for an idle app."""
+        await self._handle_messages()
+        await self.pilot.pause(0)
+        await self._handle_messages()
+
+    async def _handle_messages(self) -> None:
+        """Textual's pilot would wait for an idle CPU, and takes a busy machine for an idle app."""
         loop: Any = asyncio.get_running_loop()
         while loop._ready:  # noqa: ASYNC110, SLF001 - no public way
             await asyncio.sleep(0)
-        await self.pilot.pause(0)
+
+
+def _key_event(key: str) -> Key:
+    """``key`` is a character, or a name such as ``ctrl+u``."""
+    return Key(_character_to_key(key), key) if len(key) == 1 else Key(key, None)
 
 
 @asynccontextmanager
