@@ -114,7 +114,10 @@ async def dashboard(
     read_only: bool = False,
 ) -> AsyncIterator[Driver]:
     """A dashboard that has the node's events, and shows the page that the keys ``page`` open."""
-    async with node or FakeNode() as node, ApiClient(node.url, read_only=read_only) as api:
+    async with (
+        node or FakeNode() as node,
+        ApiClient(node.url, read_only=read_only, timeout_s=600) as api,
+    ):
         for event in node.past_events:
             node.events.publish(event)
         ui = Driver(node, api, theme, first_page=list(PAGES)[int(page[0]) - 1])

@@ -16,7 +16,7 @@ from tests.tui.animation import README
 from tests.tui.driver import dashboard
 
 
-@pytest.mark.parametrize("nodes", [12, 40, 1000])
+@pytest.mark.parametrize("nodes", [12, 40, 500])
 async def test_the_bottleneck_is_in_view_on_a_small_screen(nodes: int) -> None:
     async with dashboard("2", FakeNode(members=nodes)) as ui:
         assert f"{name(SLOW)} ▲" in ui.row

@@ -109,7 +109,7 @@ def tabs(titles: Sequence[str], trail: Sequence[str], cells: int) -> list[tuple[
 
 def keys(bindings: Sequence[ActiveBinding], cells: int) -> list[tuple[Line, str]]:
     """The keys that work now. Where not all fit, those before the last three go."""
-    items = {}
+    items: dict[str, tuple[Line, str]] = {}
     for _, binding, _, _ in bindings:
         if binding.show and binding.action not in items:
             gap = "  " if items else " "
