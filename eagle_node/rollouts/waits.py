@@ -93,13 +93,17 @@ class Observer(Struct, frozen=True, kw_only=True):
                 return Cause.LINK
 
     def of_pull(self, pull: Pull, downloads: Mapping[str, Bottleneck]) -> Bottleneck:
-        """What a pull waits for. ``downloads`` has the waits of the running ones, by digest."""
+        """What a pull waits for. ``downloads`` has the waits of the running ones, by digest.
+
+        While its blob arrives, a faster client would not end a response sooner. So the client
+        counts only for blobs that are here, as in a roll-out.
+        """
         waits = []
         for response in pull.responses:
-            if response.is_writing:
-                waits.append(self.here(Cause.CLIENT))
-            elif response.digest is not None and response.digest in downloads:
+            if response.digest is not None and response.digest in downloads:
                 waits.append(downloads[response.digest])
+            elif response.is_writing:
+                waits.append(self.here(Cause.CLIENT))
             else:
                 waits.append(self.here(self._work()) if response.size else _PERMISSION)
         return foremost(waits) or self.here(Cause.CLIENT)
