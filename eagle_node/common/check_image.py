@@ -19,6 +19,9 @@ MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 PLACEHOLDER_REGISTRY = "mirror-check.eagle-node.invalid"
 """A registry that cannot exist (RFC 6761 6.4), for runtimes that mirror all registries."""
 
+CHECK_AGENT = "eagle-node-check"
+"""The ``User-Agent`` with which a check asks the node for other images. That is no pull."""
+
 _EMPTY_TAR = bytes(1024)
 """The end-of-archive mark (POSIX pax): two blocks of zeros."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}

@@ -18,7 +18,8 @@ from aiohttp import hdrs, web
 from msgspec import Struct, field
 
 from eagle_node.api.schema import ImagePull, ServedFrom
-from eagle_node.common.errors import EagleError
+from eagle_node.common.check_image import CHECK_AGENT
+from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
@@ -131,6 +132,11 @@ class Pulls:
         self._abort_reason = CLIENT_GONE
         """The reason that is reported for an aborted response."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no pull runs, or pauses between two requests."""
+        return not self._pulls
+
     def stop(self) -> None:
         """Report responses that are aborted from now on as caused by the shutdown."""
         self._abort_reason = NODE_STOPPED
@@ -148,11 +154,14 @@ class Pulls:
         client = _client(request)
         repository = image.repository
         reference = image.reference
+        if client[1] == CHECK_AGENT:
+            yield ResponseProgress(self._metrics, Pull("", repository, client))
+            return
         pull = self._find(client, repository, reference) or self._begin(
             client, str(image), repository
         )
         pull.known.add(reference)
-        with self._track(pull, reference) as progress:
+        with self._track(pull, reference, request) as progress:
             yield progress
             if progress.size > 0:
                 pull.manifests += 1
@@ -169,7 +178,7 @@ class Pulls:
             or self._find(client, blob.repository)
             or self._begin(client, str(blob), blob.repository)
         )
-        with self._track(pull, blob.digest) as progress:
+        with self._track(pull, blob.digest, request) as progress:
             progress.note_blob(blob.digest)
             yield progress
             if progress.size > 0:
@@ -185,7 +194,7 @@ class Pulls:
         repository = Repository("", name)
         pull = self._find(client, repository) or self._begin(client, name, repository)
         pull.is_model = True
-        with self._track(pull, request.path) as progress:
+        with self._track(pull, request.path, request) as progress:
             yield progress
 
     def _find(
@@ -208,13 +217,16 @@ class Pulls:
         return pull
 
     @contextmanager
-    def _track(self, pull: Pull, reference: str) -> Iterator[ResponseProgress]:
+    def _track(
+        self, pull: Pull, reference: str, request: web.BaseRequest
+    ) -> Iterator[ResponseProgress]:
         progress = ResponseProgress(self._metrics, pull)
         pull.responses.append(progress)
         try:
             yield progress
         except EagleError as error:
-            progress.error = str(error)
+            if not _is_challenge(error, request):
+                progress.error = str(error)
             raise
         except (ConnectionError, TimeoutError, asyncio.CancelledError):
             progress.error = self._abort_reason
@@ -282,6 +294,13 @@ def pull_summary(pull: ImagePull) -> str:
         return f"pulled {pull.image} for {client}: {amount}"
     failed = f"pull failed: {pull.image} for {client}: {pull.error}"
     return f"{failed}; {amount}" if sent.total else failed
+
+
+def _is_challenge(error: EagleError, request: web.BaseRequest) -> bool:
+    """Whether a registry asks for a login. Each pull of a private image begins with that."""
+    is_anonymous = hdrs.AUTHORIZATION not in request.headers
+    is_of_registry = request.path.startswith("/v2/")
+    return isinstance(error, Denied) and error.status == 401 and is_anonymous and is_of_registry
 
 
 def _client(request: web.BaseRequest) -> tuple[str, str]:

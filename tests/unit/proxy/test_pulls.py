@@ -12,7 +12,8 @@ from aiohttp import web
 
 from eagle_node.api.schema import ImagePull
 from eagle_node.cli.run import JsonLines
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.check_image import CHECK_AGENT
+from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
@@ -32,7 +33,7 @@ BY_DIGEST = manifest_path(digest_of(MANIFEST))
 CONFIG_PATH, LAYER_PATH = blob_path(digest_of(CONFIG)), blob_path(digest_of(LAYER))
 IMAGE = ImageReference(Repository(NAME, "team/app"), Tag("1.2"))
 BLOB = BlobRef(IMAGE.repository, digest_of(LAYER))
-REQUEST: Any = SimpleNamespace(remote="127.0.0.1", headers={})
+REQUEST: Any = SimpleNamespace(remote="127.0.0.1", headers={}, path="/v2/")
 
 
 async def registry(request: web.Request) -> web.StreamResponse:
@@ -105,6 +106,26 @@ async def test_a_failed_pull_is_reported_with_its_reason(caplog: pytest.LogCaptu
     with suppress(Unavailable), pulls.manifest(REQUEST, IMAGE):
         raise Unavailable("down")
     assert await until(lambda: caplog.messages) == [f"pull failed: {IMAGE} for 127.0.0.1: down"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "is_failure"),
+    [
+        ({"User-Agent": CHECK_AGENT}, 404, False),
+        ({}, 401, False),
+        ({"Authorization": "Basic x"}, 401, True),
+        ({}, 404, True),
+    ],
+)
+async def test_a_check_is_no_pull_and_a_challenge_is_no_failure(
+    headers: dict[str, str], status: int, is_failure: bool
+) -> None:
+    pulls, reported = new_pulls()
+    request: Any = SimpleNamespace(remote="127.0.0.1", headers=headers, path="/v2/")
+    with suppress(Denied), pulls.manifest(request, IMAGE):
+        raise Denied("refused", status=status, code="DENIED")
+    pulls.close()
+    assert [each.error for each in reported] == ["refused"] * is_failure
 
 
 async def test_lazy_reads_are_not_reported_as_pulls() -> None:
