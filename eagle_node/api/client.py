@@ -173,13 +173,20 @@ class ApiClient:
         platform: str = "",
         include: Sequence[str] = (),
         token: str = "",
+        login: str = "",
     ) -> PreheatJob:
         """Start a job that brings ``image`` to ``nodes``; returns before the job ends.
 
-        An empty ``platform`` means that of the node. ``include`` and ``token`` are for a model.
+        An empty ``platform`` means that of the node. ``include`` and ``token`` are for a model,
+        ``login`` is the ``Authorization`` for an image.
         """
         request = schema.PreheatRequest(
-            image=image, nodes=nodes, platform=platform, include=tuple(include), token=token
+            image=image,
+            nodes=nodes,
+            platform=platform,
+            include=tuple(include),
+            token=token,
+            login=login,
         )
         return await self._post("/v1/preheat", request, PreheatJob)
 

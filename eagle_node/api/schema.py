@@ -25,6 +25,10 @@ def about(text: str) -> Meta:
     return Meta(description=text)
 
 
+SHARED_SETTINGS = "config"
+"""The key of the cluster's setting whose value is the revision of ``config set --cluster``."""
+
+
 class Setting(Struct, frozen=True, kw_only=True):
     """A setting. Node settings have the names of their options."""
 
@@ -419,6 +423,9 @@ class PreheatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         tuple[str, ...], about("Of a model: only the files that match one of these patterns.")
     ] = ()
     token: Annotated[str, about("Of a model: the hub's token. It is never stored.")] = ""
+    login: Annotated[
+        str, about("Of an image: `Authorization` for its registry. It is never stored.")
+    ] = ""
 
 
 class PreheatTarget(Struct, frozen=True, kw_only=True):

@@ -12,10 +12,11 @@ import json
 import logging
 import resource
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from time import thread_time
+from typing import Any
 
 from aiohttp import web
 from yarl import URL
@@ -28,9 +29,11 @@ from eagle_node.app.health import NetworkMonitor, watch_fitness
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
-from eagle_node.app.reload import Reloader
+from eagle_node.app.reload import Reloader, alone, is_removed
+from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.common import yamux
 from eagle_node.common.budget import free_garbage
+from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.listener import Preface
@@ -91,23 +94,43 @@ async def run_node(
     ``load`` reads the configuration again. Raises `StartError` or `UsageError` if the node cannot
     start. While it runs, ``ports.json`` in the data directory lists its ports.
 
-    A clone that takes a new id is built again with the same listeners; ``ready`` is called again.
+    A clone that takes a new id is built again with the same listeners, and so is a node for some
+    changes of its configuration; ``ready`` is called again. If it cannot start with such a change,
+    it goes on without it.
     """
     with lock_data_dir(config.data_dir):
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
-        for is_first in (True, False):
+        loaded = config
+        config = alone(config) if is_removed(config) else config
+        former: Config | None = None
+        refusal = ""
+        may_replace_id = True
+        while True:
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
                 parts = Parts(config, stack, listeners)
-                reloader = Reloader(parts, load)
-                clones = CloneWatch(parts, may_replace=is_first)
-                await _start(parts, reloader, clones)
-                ready(reloader, parts.listeners)
-                await _work(parts, until=clones.until_replaced)
-                config = reloader.applied()
-                listeners = {name: each.dup() for name, each in parts.listeners.items()}
+                reloader = Reloader(parts, load, loaded, refusal)
+                clones = CloneWatch(parts, may_replace=may_replace_id)
+                try:
+                    await _start(parts, reloader, clones)
+                except (StartError, UsageError) as error:
+                    if former is None:
+                        raise
+                    refusal = f"configuration not reloaded: {error}"
+                    log.error("%s; the node continues as before", refusal)
+                    config = loaded = former
+                    former = None
+                else:
+                    ready(reloader, parts.listeners)
+                    await _work(parts, clones.until_replaced, reloader.until_rebuild)
+                    may_replace_id &= not clones.has_replaced
+                    refusal = ""
+                    loaded = reloader.loaded
+                    former = reloader.applied()
+                    config = reloader.next_config()
+                listeners = _kept_listeners(parts, config)
 
 
 async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
@@ -120,13 +143,24 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     parts.stack.enter_context(_short_collections())
 
 
-async def _work(parts: Parts, *, until: Callable[[], Awaitable[None]]) -> None:
-    """Run the node's tasks until ``until`` returns."""
+def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:
+    """Duplicates of the listeners that have the same address in ``config``."""
+    old = parts.config
+    has_moved = {
+        "models": old.models_listen != config.models_listen,
+        "metrics": old.metrics_listen != config.metrics_listen,
+    }
+    return {name: each.dup() for name, each in parts.listeners.items() if not has_moved.get(name)}
+
+
+async def _work(parts: Parts, *ends: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run the node's tasks until one of ``ends`` returns."""
     try:
         async with asyncio.TaskGroup() as tasks:
             running = [tasks.create_task(work(), name=name) for name, work in parts.work.items()]
-            await until()
-            for each in running:
+            waiting = [tasks.create_task(end()) for end in ends]
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            for each in (*running, *waiting):
                 each.cancel()
     except asyncio.CancelledError:
         # Python 3.11.2 (Debian 12) lets timeouts end in CancelledError while a task counts as
@@ -159,7 +193,13 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
     keeper = start_keeper(parts)
-    control = NodeControl(parts, preheater, reports, reloader, clones, network, rollouts, keeper)
+    shared = None
+    if own.cluster is not None and parts.key_file is not None:
+        shared = SettingsSync(config, own.node_id, own.cluster, reloader.follow_cluster)
+        parts.work["cluster settings"] = shared.run
+    control = NodeControl(
+        parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared
+    )
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control)
     if config.webhook_listen is not None:
@@ -339,7 +379,7 @@ async def start_proxy(
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)
     model_files = FileSender(parts.models, parts.manager, mismatches, pulls, on_file)
-    await parts.open(
+    proxy = await parts.open(
         Proxy(
             parts.config,
             parts.listeners["proxy"],
@@ -358,6 +398,7 @@ async def start_proxy(
             mirror_listener=parts.listeners.get("mirror"),
         )
     )
+    parts.is_proxy_idle = proxy.is_idle
 
 
 async def _prefetch(
@@ -430,3 +471,4 @@ def _short_collections() -> Iterator[None]:
         yield
     finally:
         gc.callbacks.remove(pace)
+        gc.unfreeze()

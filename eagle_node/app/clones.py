@@ -33,6 +33,7 @@ class CloneWatch:
     def __init__(self, parts: Parts, *, may_replace: bool) -> None:
         self._parts = parts
         self._may_replace = may_replace
+        self.has_replaced = False
         self._own_addresses: set[Address] = set()
         """All that this node has had. To a tracker, a node that moves back looks like two."""
         self._original: Address | None = None
@@ -62,6 +63,7 @@ class CloneWatch:
                 except StartError as error:
                     self._remedy = f"repair the disk, so that this node can take a new id: {error}"
             await asyncio.sleep(_POLL_S)
+        self.has_replaced = True
         log.warning("%s; this node starts again with a new id", self._describe(original))
 
     def problems(self) -> Iterator[Finding]:

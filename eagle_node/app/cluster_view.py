@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from eagle_node.api import schema
 from eagle_node.api.events import EventLog
 from eagle_node.api.schema import Event
+from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.cluster.lease_store import VIP, LeaseStatus
 from eagle_node.cluster.raft.messages import LeaseRecord
@@ -15,12 +16,16 @@ from eagle_node.cluster.swim.messages import MAX_MEMBERS, Member, MemberState, N
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.config.config import Config
+from eagle_node.config.shared import CHUNK_PREFIX, from_chunks
 
 
 class ClusterReport:
     """This node's view of its cluster."""
 
-    def __init__(self, config: Config, cluster: Cluster, events: EventLog) -> None:
+    def __init__(
+        self, config: Config, cluster: Cluster, events: EventLog, shared: SettingsSync | None
+    ) -> None:
+        self._shared = shared
         self._config = config
         self._cluster = cluster
         self._events = events
@@ -47,7 +52,7 @@ class ClusterReport:
             leases=tuple(map(self._lease, state.leases)),
             settings=tuple(
                 schema.Setting(key=key, value=value, scope="cluster", changeable=True, help="")
-                for key, value in sorted(state.settings.items())
+                for key, value in sorted(_shown_settings(state).items())
             ),
             vip=None if vip is None else schema.VipStatus(address=str(vip), holder=vip_holder),
         )
@@ -55,10 +60,12 @@ class ClusterReport:
     def _member(self, member: Member, state: LeaseStatus) -> schema.MemberStatus:
         meta = member.meta
         changed_at = self._changed_at.get(member.node_id)
+        is_removed = self._shared is not None and member.node_id in self._shared.own.removed
+        has_left = is_removed and not member.state.live
         return schema.MemberStatus(
             id=member.node_id,
             address=member.address.host,
-            state=member.state.name.lower(),
+            state="left" if has_left else member.state.name.lower(),
             roles=meta.roles,
             zone=meta.zone,
             rack=meta.rack,
@@ -123,6 +130,13 @@ class ClusterReport:
             return "nobody"
         member = self._cluster.member(node_id)
         return f"{member.meta.name} ({node_id[:8]})" if member and member.meta.name else node_id[:8]
+
+
+def _shown_settings(state: LeaseStatus) -> dict[str, str]:
+    """The shared settings may name private images, so only their revision is shown."""
+    shown = {key: text for key, text in state.settings.items() if not key.startswith(CHUNK_PREFIX)}
+    shared = from_chunks(state.settings)
+    return shown | ({schema.SHARED_SETTINGS: shared.revision} if shared.version else {})
 
 
 def _shown(meta: NodeMetadata) -> tuple[object, ...]:

@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,7 @@ from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.app.problems import Problems
 from eagle_node.app.reload import Reloader
+from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cluster.lease_store import ROLE_COUNTS
@@ -37,11 +39,11 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.metrics import total
 from eagle_node.common.tasks import monotonic
-from eagle_node.common.text import format_exact_size, format_size, parse_size
+from eagle_node.common.text import format_exact_size, format_size
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import OPTIONS
 from eagle_node.config.load import disk_bytes
-from eagle_node.config.values import did_you_mean, parse_disk_size
+from eagle_node.config.values import did_you_mean, parse_cache_size, parse_rate
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.keeper import Keeper
 from eagle_node.rollouts.service import RolloutService
@@ -75,6 +77,7 @@ class NodeControl:
         network: NetworkMonitor,
         rollouts: RolloutService,
         keeper: Keeper,
+        shared: SettingsSync | None,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -89,7 +92,7 @@ class NodeControl:
         if own.cluster is not None:
             from eagle_node.app.cluster_view import ClusterReport
 
-            self._cluster = ClusterReport(config, own.cluster, parts.events)
+            self._cluster = ClusterReport(config, own.cluster, parts.events, shared)
         self._problems = Problems(
             data_dir=config.data_dir,
             host=lambda: own.host,
@@ -100,7 +103,8 @@ class NodeControl:
             failed_pulls=reports.failed,
             trust=parts.trust,
             key_file=parts.key_file,
-            configuration=reloader.problems,
+            listeners=parts.listeners,
+            configuration=lambda: chain(reloader.problems(), shared.problems() if shared else ()),
             clones=clones.problems,
             incompatible=(parts.seeder_client.incompatible, parts.tracker.incompatible),
             network=network,
@@ -386,9 +390,9 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
     try:
         match key:
             case "upload-limit" | "download-limit":
-                parts.traffic.change(**{key.removesuffix("-limit"): parse_size(value)})
+                parts.traffic.change(**{key.removesuffix("-limit"): parse_rate(value)})
             case "cache-size":
-                size = parse_disk_size(value)
+                size = parse_cache_size(value)
                 parts.cache.resize(await asyncio.to_thread(disk_bytes, size, parts.config.data_dir))
             case "log-level":
                 if value not in _LEVELS:

@@ -16,13 +16,16 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from eagle_node.common import net, ticks
-from eagle_node.common.errors import StartError
+from eagle_node.common.errors import Finding, StartError, warning
 from eagle_node.common.files import set_aside, write_atomically
-from eagle_node.common.net import Address, is_loopback, parse_ip
+from eagle_node.common.net import Address, is_loopback, is_of_this_host, parse_ip
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
+from eagle_node.config.shared import settings_files
 
 log = logging.getLogger(__name__)
+LATE_LISTENERS = ("proxy", "models", "metrics", "webhook")
+"""Their address may come after the node's start, as that of Docker's bridge does."""
 PORT_NAMES = (
     "proxy",
     "api",
@@ -43,6 +46,13 @@ ON_PEER_PORT = ("seeder", "tracker", "gossip", "raft")
 """These keys have the peer port if the node runs that service, else 0."""
 
 
+def check_late_address(name: str, host: str) -> Iterator[Finding]:
+    """A warning while the host lacks the address of one of `LATE_LISTENERS`."""
+    if parse_ip(host) and not is_of_this_host(host):
+        text = f"{name}-listen waits for {host}, which is not an address of this host yet"
+        yield warning("address", text, f"start what makes it, or correct {name}-listen")
+
+
 def node_id(data_dir: Path, host: str) -> NodeId:
     """The id in the data directory. If it is missing or damaged, a new one is made for ``host``.
 
@@ -59,6 +69,23 @@ def node_id(data_dir: Path, host: str) -> NodeId:
     except OSError as error:
         raise StartError(f"cannot read {path}: {error.strerror}") from error
     return replace_node_id(data_dir, host)
+
+
+def stored_node_id(data_dir: Path) -> NodeId | None:
+    """The id in the data directory; None if there is none, or it cannot be read."""
+    try:
+        return NodeId((data_dir / "node-id").read_text("ascii", "replace").strip()[:32])
+    except OSError:
+        return None
+
+
+def forget_membership(data_dir: Path) -> None:
+    """Delete the node's id, votes and the cluster's settings: it starts as a new member.
+
+    Raises `OSError`.
+    """
+    for path in (*settings_files(data_dir), *data_dir.glob("raft.sqlite*"), data_dir / "node-id"):
+        path.unlink(missing_ok=True)
 
 
 def replace_node_id(data_dir: Path, host: str) -> NodeId:

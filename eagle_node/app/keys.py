@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
@@ -15,6 +16,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
+from eagle_node.config.shared import read_settings
 from eagle_node.download.own_node import OwnNode
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile, KeyRing, format_keys
@@ -72,13 +74,15 @@ class KeyService:
         keys = format_keys(self._file.keys).encode()
         own = self._own
         name = self._config.cluster
+        data_dir = self._config.data_dir
+        welcome = Welcome(keys=keys, cluster=name, settings=read_settings(data_dir).text())
         if own.cluster is None:
             seeders = tuple(map(str, own.seeders()))
-            return Welcome(keys=keys, cluster=name, seeder=seeders, tracker=tuple(own.trackers()))
+            return replace(welcome, seeder=seeders, tracker=tuple(own.trackers()))
         members = own.cluster.members()
         chosen = dict.fromkeys([own.node_id, *rendezvous(name, members)])
         addresses = [str(members[node].address) for node in chosen if node in members]
-        return Welcome(keys=keys, cluster=name, join=tuple(addresses[:_MAX_JOIN_ADDRESSES]))
+        return replace(welcome, join=tuple(addresses[:_MAX_JOIN_ADDRESSES]))
 
     async def _list_holders(self, _: web.Request) -> web.Response:
         """The members, also those that were gone within the last day, and the trackers' nodes."""

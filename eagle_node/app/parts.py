@@ -15,7 +15,7 @@ from aiohttp import ClientSession
 from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
 from eagle_node.api.routes import SOCKET_FILE
-from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
+from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.dial import DialPolicy
@@ -98,6 +98,7 @@ class Parts:
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
         self.images = KnownImages()
+        self.is_proxy_idle: Callable[[], bool] = lambda: True
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
@@ -109,6 +110,10 @@ class Parts:
     def runs(self, role: Role) -> bool:
         """Whether the node holds ``role``, or may be given it."""
         return role in self.config.roles | self.config.elected
+
+    def is_idle(self) -> bool:
+        """Whether no client and no other node waits for this one."""
+        return self.is_proxy_idle() and not (self.downloads.running() or self.traffic.uploads)
 
     async def open_all(self) -> None:
         """Raises `StartError` or `UsageError`."""
@@ -338,7 +343,8 @@ class Parts:
 
     def _listen(self, name: str, address: Address, flag: str) -> None:
         if name not in self.listeners:
-            self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
+            listener = listen_tcp(address, flag=flag, may_come_later=name in LATE_LISTENERS)
+            self.listeners[name] = self.stack.enter_context(listener)
         self.ports[name] = bound_address(self.listeners[name]).port
 
     def _listen_for_owner(self) -> socket.socket | None:

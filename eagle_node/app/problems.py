@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,7 +12,7 @@ from msgspec.structs import asdict
 
 from eagle_node.api import schema
 from eagle_node.app.health import NetworkMonitor
-from eagle_node.app.identity import missing_family
+from eagle_node.app.identity import LATE_LISTENERS, check_late_address, missing_family
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import (
@@ -21,7 +22,7 @@ from eagle_node.common.errors import (
     warning,
 )
 from eagle_node.common.files import read_findings
-from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
+from eagle_node.common.net import bound_address, interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.wire import IncompatibleNodes
 from eagle_node.hub.names import is_model
@@ -57,6 +58,8 @@ class Problems(Struct, frozen=True, kw_only=True):
     configuration: Callable[[], Iterator[Finding]]
     clones: Callable[[], Iterator[Finding]]
     incompatible: Sequence[IncompatibleNodes] = ()
+    listeners: Mapping[str, socket.socket] = {}
+    """By the name of their port."""
     network: NetworkMonitor | None = None
     keeper: Keeper | None = None
     mirror_check_file: Path | None = None
@@ -115,13 +118,14 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.external_files is not None:
             yield from self.external_files.problems()
         for image, why in self.failed_pulls().items():
-            remedy = self._image_remedy(image, why, "--docker-config")
+            remedy = self._image_remedy(image, why, "give its client a login for it")
             yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
         yield from self._check_kept()
         if self.mirror_check_file is not None:
             for each in read_findings(self.mirror_check_file):
                 if each.level is not Level.OK:
                     yield warning(each.subject, each.text, each.remedy)
+        yield from self._check_listeners()
         yield from self.configuration()
         if self.key_file is not None and self.key_file.error:
             remedy = "restore the file from another host before this node restarts"
@@ -129,14 +133,21 @@ class Problems(Struct, frozen=True, kw_only=True):
         if no_key := self.trust.finding():
             yield no_key
 
+    def _check_listeners(self) -> Iterator[Finding]:
+        for name in LATE_LISTENERS:
+            if name in self.listeners:
+                yield from check_late_address(name, bound_address(self.listeners[name]).host)
+
     def _check_kept(self) -> Iterator[Finding]:
         for each in self.keeper.states() if self.keeper else ():
             if each.error:
                 login = "token-file" if is_model(each.name) else "--preheat-docker-config"
-                remedy = self._image_remedy(each.name, each.error, login)
+                remedy = self._image_remedy(
+                    each.name, each.error, f"give the node a login ({login})"
+                )
                 yield warning("keep", f"{each.name} cannot be kept: {each.error}", remedy)
 
-    def _image_remedy(self, image: str, why: str, login_flag: str) -> str:
+    def _image_remedy(self, image: str, why: str, login: str) -> str:
         if remedy := remedy_for(why):
             return remedy
         if why == self.cache.problem or why.startswith("the cache "):
@@ -144,10 +155,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         failing = {each.registry for each in self.upstream.health.failures()}
         if image.partition("/")[0] in failing:
             return _CHECK_REGISTRY
-        return (
-            "correct the image's name or tag, or give the node the credentials for it "
-            f"({login_flag})"
-        )
+        return f"correct the image's name or tag, or {login}"
 
     def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
         """Check that this node and the others can reach each other's advertised addresses."""

@@ -1,45 +1,109 @@
-"""Reads the configuration again while the node runs (SIGHUP, ``systemctl reload``)."""
+"""Applies a changed configuration while the node runs: after SIGHUP, or a change in the cluster.
+
+Some options change at once. For others the node is built again, in the same process and with the
+same listeners, at a moment when no pull runs. The rest needs a restart.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+import random
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from eagle_node.api.server import read_token
+from eagle_node.app.identity import stored_node_id
 from eagle_node.app.parts import Parts
 from eagle_node.common.errors import Finding, NoSpace, UsageError, warning
+from eagle_node.common.tasks import monotonic
 from eagle_node.config.config import OPTIONS, Config
+from eagle_node.config.shared import SHARED_OPTIONS, read_settings
+from eagle_node.config.values import Role
+from eagle_node.preheat.keeper import checked_name
+from eagle_node.registry.endpoints import Endpoints
 
 log = logging.getLogger(__name__)
 RELOADABLE = ("upload-limit", "download-limit", "cache-size", "cache-reserve", "log-level")
-"""The options that change without a restart. Key file and API token are read again as well."""
+"""The options that change at once. Key file and API token are read again as well."""
+REBUILT = (
+    *(name for name in SHARED_OPTIONS if name not in RELOADABLE),
+    *("models-listen", "metrics-listen"),
+)
+"""The options that change when no pull runs."""
+_SPREAD_PER_MEMBER_S = 1.0
+"""All nodes learn of a change at once. They are built again one after the other, on average."""
+_MAX_SPREAD_S = 120.0
+_POLL_S = 0.2
+_MAX_SILENT_WAIT_S = 300.0
+"""A longer wait for a moment without pulls is reported."""
+
+
+def check_usable(config: Config) -> None:
+    """Raise `UsageError` for the registries and kept names that a starting node would refuse."""
+    Endpoints(config)
+    for entry in config.keep:
+        checked_name(entry, config)
+
+
+def is_removed(config: Config) -> bool:
+    """Whether the cluster has removed the node of ``config``. It blocks."""
+    removed = read_settings(config.data_dir).removed if config.cluster_key_file else ()
+    return bool(removed) and stored_node_id(config.data_dir) in removed
+
+
+def alone(config: Config) -> Config:
+    """``config`` for a node that was removed: it serves its own host, and looks for no other."""
+    return replace(config, in_cluster=False, roles=frozenset(Role), elected=frozenset())
 
 
 class Reloader:
     """Applies changes of the configuration, and remembers those that need a restart.
 
-    ``load`` reads the configuration. It blocks, and raises `UsageError`.
+    ``load`` reads the configuration. It blocks, and raises `UsageError`. ``loaded`` is its latest
+    result, and ``error`` says why a later one is not in use.
     """
 
-    def __init__(self, parts: Parts, load: Callable[[], Config]) -> None:
+    def __init__(
+        self, parts: Parts, load: Callable[[], Config], loaded: Config, error: str = ""
+    ) -> None:
         self._parts = parts
         self._load = load
-        self._loaded = parts.config
-        self._error = ""
+        self.loaded = loaded
+        self._error = error
+        self._has_just_refused = bool(error)
+        self._is_removed = is_removed(loaded)
+        self._has_reloaded = asyncio.Event()
+        self._one_reload = asyncio.Lock()
+        self._waits_since: float | None = None
 
     async def reload(self) -> str:
         """Reload; returns the result in one line. An invalid configuration changes nothing.
 
         A setting that was changed through the API stays, unless the file changes it too.
         """
+        async with self._one_reload:
+            try:
+                return await self._reload()
+            finally:
+                self._has_reloaded.set()
+
+    async def follow_cluster(self) -> None:
+        """The cluster's settings were read. Reload, unless the node has just refused them."""
+        if self._has_just_refused:
+            self._has_just_refused = False
+        else:
+            await self.reload()
+
+    async def _reload(self) -> str:
         parts = self._parts
         if parts.key_file is not None:
             await parts.key_file.reload()
+        self._is_removed = await asyncio.to_thread(is_removed, parts.config)
         try:
             config = await asyncio.to_thread(self._load)
-            changed = [name for name in _differences(self._loaded, config) if name in RELOADABLE]
+            check_usable(config)
+            changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
             token_file = parts.config.api_token_file
             token = await asyncio.to_thread(read_token, token_file) if token_file else None
             self._apply(config, changed)
@@ -49,24 +113,54 @@ class Reloader:
             return self._error
         parts.api_token = token
         self._error = ""
-        self._loaded = config
+        self.loaded = config
         result = f"configuration reloaded: applied {', '.join(changed) or 'no change'}"
+        if waiting := self._waiting():
+            result += f"; {waiting} will change when no pull runs"
         if pending := self._pending():
             result += f"; a restart is needed for {pending}"
         log.log(logging.WARNING if pending else logging.INFO, "%s", result)
         return result
 
+    async def until_rebuild(self) -> None:
+        """Return when the node is to be built again with `next_config`, and is idle."""
+        cluster = self._parts.own.cluster
+        while True:
+            await self._has_reloaded.wait()
+            self._has_reloaded.clear()
+            if cluster is not None and self._waiting():
+                spread_s = _SPREAD_PER_MEMBER_S * (len(cluster.members()) - 1)
+                await asyncio.sleep(random.uniform(0, min(spread_s, _MAX_SPREAD_S)))
+            self._waits_since = monotonic()
+            while self._is_rebuild_due():
+                if self._parts.is_idle():
+                    log.info("the node starts again to apply %s", self._waiting() or "its removal")
+                    return
+                await asyncio.sleep(_POLL_S)
+
     def applied(self) -> Config:
         """The configuration of the start, with the changes that reloads have applied."""
-        fields = (name.replace("-", "_") for name in RELOADABLE)
-        return replace(self._parts.config, **{name: getattr(self._loaded, name) for name in fields})
+        return self._with(RELOADABLE)
+
+    def next_config(self) -> Config:
+        """The same with the changes that wait for the node to be built again."""
+        config = self._with((*RELOADABLE, *REBUILT, "other-registries"))
+        return alone(config) if self._is_removed else config
 
     def problems(self) -> Iterator[Finding]:
         """How the running node differs from its configuration at the last reload."""
+        if self._is_removed:
+            text = "this host was removed from its cluster; its node serves this host alone"
+            remedy = "eagle-node uninstall, or join again with a line of eagle-node token"
+            yield warning("cluster", text, remedy)
         if self._error:
             yield warning("configuration", self._error, "correct it, and reload again")
         if pending := self._pending():
             text = f"a restart is needed for {pending}"
+            yield warning("configuration", text, "systemctl restart eagle-node")
+        is_late = self._waits_since and monotonic() - self._waits_since > _MAX_SILENT_WAIT_S
+        if is_late and (waiting := self._waiting()):
+            text = f"{waiting} will change when no pull runs, but this node is always busy"
             yield warning("configuration", text, "systemctl restart eagle-node")
 
     def _apply(self, config: Config, changed: list[str]) -> None:
@@ -82,12 +176,23 @@ class Reloader:
         if "log-level" in changed:
             logging.root.setLevel(config.log_level.upper())
 
+    def _with(self, names: Iterable[str]) -> Config:
+        fields = (name.replace("-", "_") for name in names)
+        return replace(self._parts.config, **{name: getattr(self.loaded, name) for name in fields})
+
+    def _is_rebuild_due(self) -> bool:
+        return bool(self._waiting()) or (self._is_removed and self._parts.config.in_cluster)
+
+    def _waiting(self) -> str:
+        names = differences(self._parts.config, self.loaded)
+        return ", ".join(name for name in names if name in REBUILT)
+
     def _pending(self) -> str:
-        names = _differences(self._parts.config, self._loaded)
-        return ", ".join(name for name in names if name not in RELOADABLE)
+        names = differences(self._parts.config, self.loaded)
+        return ", ".join(name for name in names if name not in (*RELOADABLE, *REBUILT))
 
 
-def _differences(old: Config, new: Config) -> list[str]:
+def differences(old: Config, new: Config) -> list[str]:
     """The names of the options that differ."""
     fields = {name: name.replace("-", "_") for name in OPTIONS}
     names = [name for name, field in fields.items() if getattr(old, field) != getattr(new, field)]

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from eagle_node import __version__, build_version
 from eagle_node.cli.help_texts import DAILY_COMMANDS, EXIT_CODES, OPTIONS_MARK, TEXTS
 from eagle_node.common.errors import UsageError
-from eagle_node.common.text import parse_size
+from eagle_node.common.text import parse_duration, parse_size
 from eagle_node.config.config import (
     ADVANCED,
     COMMON,
@@ -32,6 +32,11 @@ TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
 _HELP_ALL = "--help-all"
 _DEFAULT_WEB = "127.0.0.1:14380"
+_OF_SYSTEMD = {
+    **dict.fromkeys(("log", "logs"), "journalctl -u eagle-node"),
+    **{verb: f"systemctl {verb} eagle-node" for verb in ("start", "stop", "restart", "reload")},
+}
+"""Commands that other programs have."""
 _MAX_LISTED_CHOICES = 5
 """Up to this many choices are listed in full after a wrong one."""
 
@@ -128,6 +133,8 @@ class Parser(argparse.ArgumentParser):
         known = list(action.choices or ())
         if known and value not in known:
             hint = did_you_mean(str(value), known) if len(known) > _MAX_LISTED_CHOICES else ""
+            if action.dest == "command" and value in _OF_SYSTEMD:
+                hint = f"; for the service, run: {_OF_SYSTEMD[value]}"
             hint = hint or f"; write one of {', '.join(known)}"
             raise argparse.ArgumentError(action, f"{value!r} is unknown{hint}")
 
@@ -220,9 +227,13 @@ def _run(parser: Parser) -> None:
 
 def _add_set_up(parser: Parser) -> None:
     """The options that ``init`` and ``join`` share."""
-    parser.add_switch("--mirror", "Configure the container runtimes, restart and test them")
+    switch = argparse.BooleanOptionalAction
+    help_text = "Configure the container runtimes, restart and test them"
+    parser.add_argument("--mirror", action=switch, help=help_text)
     help_text = "As --mirror, and for this private registry too; repeatable"
     parser.add("--registry", "NAME", help_text, action="append", dest="registries")
+    help_text = "Docker uses the node for these too, and cannot pull while it is down (default: no)"
+    parser.add_argument("--https-proxy", action=switch, help=help_text)
     parser.add_switch("--yes", "Restart the runtimes without asking")
     _add_config(parser, str(SERVICE_FILE))
     group = parser.add_argument_group("written to the configuration")
@@ -230,23 +241,69 @@ def _add_set_up(parser: Parser) -> None:
         _add_option(group, OPTIONS[name])
 
 
-def _init(parser: Parser) -> None:
-    seconds = _between(float, 1, 366 * 86400, "a time for a token; write 1 to 31622400 seconds")
-    help_text = "How long the token is valid (default: 86400, a day)"
-    parser.add("--ttl", "SECONDS", help_text, type=seconds, default=86400)
+def _add_ttl(parser: Parser) -> None:
+    seconds = _between(parse_duration, 1, 366 * 86400, "a time for a token; write 1s to 366d")
+    help_text = "How long the token is valid, like 10m or 7d (default: 1d)"
+    parser.add("--ttl", "DURATION", help_text, type=seconds, default=86400)
     parser.add_json()
+
+
+def _init(parser: Parser) -> None:
+    _add_ttl(parser)
     _add_set_up(parser)
+
+
+def _token(parser: Parser) -> None:
+    _add_ttl(parser)
+    _add_config(parser, str(SERVICE_FILE))
+
+
+def _leave(parser: Parser) -> None:
+    parser.add_switch("--yes", "Restart Docker if needed, even if that stops its containers")
+    _add_config(parser, str(SERVICE_FILE))
+
+
+def _uninstall(parser: Parser) -> None:
+    parser.add_switch("--keep-data", "Keep the key, the configuration and the cache")
+    _leave(parser)
+
+
+def _remove(parser: Parser) -> None:
+    parser.add("exclude", "HOST", "Name, IP address or id of a host", nargs="+")
+    parser.add_switch("--force", "Also leave behind the hosts that do not answer")
+    parser.add_json()
+    _add_config(parser)
+
+
+def _config(parser: Parser) -> None:
+    parser.set_defaults(config=None, key=None, all=False, cluster=False, json=False)
+    actions = parser.add_commands(required=False)
+    actions["show"].add("key", "KEY", "Only this option", nargs="?")
+    actions["show"].add_switch("--all", "Also the options that are not set")
+    actions["show"].add_switch("--cluster", "Only what the cluster sets")
+    actions["show"].add_json()
+    actions["set"].add("key", "KEY", "An option, like cache-size", nargs="?")
+    actions["set"].add("values", "VALUE", "Its value, as for the flag", nargs="*")
+    help_text = "Replace all that config set has set by the options of this TOML file"
+    actions["set"].add("--from", "FILE", help_text, dest="source")
+    actions["unset"].add("key", "KEY", "An option, like cache-size")
+    actions["unset"].add("values", "NAME", "Only this entry of its list", nargs="*")
+    for name, action in actions.items():
+        if name in ("set", "unset"):
+            action.add_switch("--cluster", "For all hosts, also those that join later")
+        _add_config(action, str(SERVICE_FILE))
 
 
 def _join(parser: Parser) -> None:
     parser.add("address", "ADDRESS", "Any running node of the cluster, as HOST or HOST:PORT")
-    parser.add("token", "TOKEN", "The token that init has printed; - reads standard input")
+    parser.add("token", "TOKEN", "What init or token has printed; - reads standard input")
     parser.add_switch("--force", "Replace this host's key if it is that of another cluster")
     _add_set_up(parser)
 
 
 def _doctor(parser: Parser) -> None:
-    parser.usage = "%(prog)s [--json] [--no-runtimes] [--config FILE] [OPTION ...]"
+    parser.usage = "%(prog)s [--all] [--json] [--no-runtimes] [OPTION ...]"
+    parser.add_switch("--all", "Also list the checks that have passed")
     parser.add_json()
     parser.add_switch("--no-runtimes", "Do not test container runtimes with a pull")
     _add_config(parser)
@@ -257,7 +314,7 @@ def _doctor(parser: Parser) -> None:
 def _add_watch(parser: Parser) -> None:
     parser.add_switch("--json", "Print JSON; with --watch one line each time")
     help_text = "Repeat until Ctrl-C (default: every second)"
-    interval = _between(float, 0.1, 3600, "an interval; write 0.1 to 3600 seconds")
+    interval = _between(parse_duration, 0.1, 3600, "an interval; write 0.1 to 3600 seconds")
     parser.add("--watch", "SECONDS", help_text, nargs="?", type=interval, const=1.0)
 
 
@@ -438,7 +495,7 @@ def _mirror(parser: Parser) -> None:
 
 def _kubernetes(parser: Parser) -> None:
     actions = parser.add_commands()
-    seconds = _between(float, 1, 86400, "a time; write 1 to 86400 seconds")
+    seconds = _between(parse_duration, 1, 86400, "a time; write 1 to 86400 seconds")
     for name in ("prepare", "agent"):
         actions[name].add("--state-dir", "DIR", "Directory that the node reads", required=True)
         actions[name].add("--host", "NAME", "Read the labels of this Node object")
@@ -474,6 +531,11 @@ def _help(parser: Parser) -> None:
 COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
     "init": ("join.init", _init),
     "join": ("join.join", _join),
+    "token": ("join.token", _token),
+    "config": ("settings.config", _config),
+    "remove": ("rotate.rotate", _remove),
+    "leave": ("leave.leave", _leave),
+    "uninstall": ("leave.uninstall", _uninstall),
     "run": ("run.run", _run),
     "status": ("status.show_status", _status),
     "tui": ("status.dashboard", _tui),

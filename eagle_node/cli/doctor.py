@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import logging
 import os
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -58,13 +59,14 @@ from eagle_node.runtimes.system_files import (
 )
 
 _TIMEOUT_S = 10.0
+_NO_CONNECTION = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, TimeoutError)
 _START = "start it: eagle-node run, or systemctl start eagle-node"
 _MAX_SKEW_S = 60.0
 """Tokens and certificates are commonly allowed a minute; the Date header counts whole seconds."""
 
 
 def doctor(arguments: argparse.Namespace) -> Exit:
-    """Print the findings, which replace the log; FAILURE when something does not work."""
+    """Print the problems and a count; FAILURE when something does not work."""
     file = service_file(arguments.config, os.environ)
     config = load(given_options(arguments), file=file, environment=os.environ)
     logging.getLogger("eagle_node").addHandler(logging.NullHandler())
@@ -73,7 +75,27 @@ def doctor(arguments: argparse.Namespace) -> Exit:
     check_all = _check_as_other_user if _is_of_another_user(config) else _check_all
     findings += asyncio.run(check_all(config, runtimes=runtimes))
     findings += check_hub_endpoint(config, os.environ)
-    return report(findings, as_json=arguments.json)
+    if arguments.json:
+        return report(findings, as_json=True)
+    shown = [
+        x for x in findings if arguments.all or x.level is not Level.OK or x.subject == "access"
+    ]
+    code = report(shown, as_json=False) if shown else Exit.OK
+    print(_count(findings, has_all=arguments.all))
+    return code
+
+
+def _count(findings: Sequence[Finding], *, has_all: bool) -> str:
+    """``1 error, 2 warnings; 14 checks passed``."""
+    levels = Counter(each.level for each in findings if each.subject != "access")
+    words = {Level.ERROR: "error", Level.WARNING: "warning"}
+    counts = [
+        f"{levels[level]} {word}{'s' if levels[level] > 1 else ''}"
+        for level, word in words.items()
+        if levels[level]
+    ]
+    hint = "" if has_all else " (--all lists them)"
+    return f"{', '.join(counts) or 'no problems'}; {levels[Level.OK]} checks passed{hint}"
 
 
 async def _check_all(config: Config, *, runtimes: bool) -> list[Finding]:
@@ -147,19 +169,44 @@ async def check_registries(config: Config, *, skipped: Sequence[str] = ()) -> li
     return [finding for findings in found for finding in findings]
 
 
-async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Finding]:
-    subject = f"registry {endpoint.name}"
+async def unreachable_registries(config: Config, names: Sequence[str]) -> dict[str, str]:
+    """Why these registries take no connection, by name. One that has mirrors is not asked.
+
+    A failed handshake proves that the name is right: the runtimes may know the registry's CA.
+    """
+    found = {}
+    config = replace(config, registry_timeout=_TIMEOUT_S, only_configured_registries=False)
+    async with Transport(config, Metrics(), RateLimit(0), DialPolicy()) as transport:
+        for name in names:
+            if transport.endpoints.mirrors_of(name):
+                continue
+            try:
+                await _ping(transport.endpoints.of(name), transport)
+            except Unavailable as failure:
+                is_handshake = isinstance(failure.__cause__, aiohttp.ClientSSLError)
+                if isinstance(failure.__cause__, _NO_CONNECTION) and not is_handshake:
+                    found[name] = str(failure).partition(": ")[2].partition("; ")[0]
+    return found
+
+
+async def _ping(endpoint: RegistryEndpoint, transport: Transport) -> tuple[int, str]:
+    """Status and ``Date`` of the answer at ``/v2/``. Raises `Unavailable`."""
     url = endpoint.url("/v2/")
     request = RegistryRequest(
         endpoint=endpoint, method="GET", url=url, follow=False, named_by=NamedBy.THIS_HOST
     )
+    with translated(request.name, _TIMEOUT_S):
+        async with asyncio.timeout(_TIMEOUT_S + 1), transport.send(request) as reply:
+            return reply.status, reply.headers.get("Date", "")
+
+
+async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Finding]:
+    subject = f"registry {endpoint.name}"
+    url = endpoint.url("/v2/")
     proxy = transport.endpoints.proxy_to(url, endpoint)
     where = str(url.origin()) if proxy is None else f"{url.origin()} through proxy {proxy}"
     try:
-        with translated(request.name, _TIMEOUT_S):
-            async with asyncio.timeout(_TIMEOUT_S + 1), transport.send(request) as reply:
-                status = reply.status
-                date = reply.headers.get("Date", "")
+        status, date = await _ping(endpoint, transport)
     except Unavailable as failure:
         return _unreachable(endpoint, where, failure)
     if status >= 500 or status == 404:
@@ -315,7 +362,10 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
     for member in status.cluster.members:
         if member.state in ("suspect", "dead"):
             text = f"{member.name or member.id} at {member.address} is {member.state}"
-            remedy = "start it, or open the peer port (TCP and UDP) in both directions"
+            remedy = (
+                "start it, or open the peer port (TCP and UDP) in both directions; if it is gone "
+                f"for good: eagle-node remove {member.name or member.id}"
+            )
             yield warning("cluster", text, remedy)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from eagle_node.app.identity import ON_PEER_PORT
+from eagle_node.app.identity import LATE_LISTENERS, ON_PEER_PORT, check_late_address
 from eagle_node.cli.node_api import RunningNode
 from eagle_node.cli.service import has_service, is_closed_to_service
 from eagle_node.common.errors import EagleError, Finding, error, ok, warning
@@ -105,7 +105,9 @@ def _check_free_ports(config: Config) -> list[Finding]:
     free = []
     nodes: dict[int, list[str]] = {}
     for name, flag, address in _listeners(config):
-        if not (reason := _bind_error(address, with_udp=name == "peer")):
+        if name in LATE_LISTENERS and (late := list(check_late_address(name, address.host))):
+            findings += late
+        elif not (reason := _bind_error(address, with_udp=name == "peer")):
             free.append(f"{address.port} ({name})")
         elif (pid := _process_at(address)) and _node_flags(pid):
             nodes.setdefault(pid, []).append(f"{address.port} ({name})")

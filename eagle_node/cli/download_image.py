@@ -269,6 +269,8 @@ class Fetcher:
             async with self._session.request(method, url, params=query, headers=headers) as reply:
                 if reply.status not in accepted:
                     text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
+                    if reply.status == 401 and "ns" in query:
+                        text += f"; check the name, and log in: docker login {query['ns']}"
                     raise Unavailable(text) if reply.status >= 500 else EagleError(text)
                 yield reply
         except aiohttp.ClientConnectorError as error:

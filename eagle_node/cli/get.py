@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -29,6 +30,7 @@ from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
 from eagle_node.hub.names import HubReference, is_model, model_digest, parse_model
+from eagle_node.registry.credentials import login_of_caller
 from eagle_node.registry.images import parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName, ImageReference
 
@@ -57,6 +59,9 @@ def get(arguments: argparse.Namespace) -> Exit:
         wanted, out = _file(arguments)
     else:
         wanted, out = _image_or_blob(arguments)
+        if authorization is None:
+            registry = parse_image(arguments.what, default_registry=DOCKER_HUB).registry
+            authorization = asyncio.run(login_of_caller(registry, os.environ))
     proxy = proxy_url(arguments)
     work = _GetCommand(arguments, out).run(wanted, proxy, authorization)
     return asyncio.run(until_signal(work, on_sigterm=Exit.INTERRUPTED))

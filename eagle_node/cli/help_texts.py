@@ -23,6 +23,7 @@ exit codes:
   0    success
   1    failure: the message says what failed and what to do
   2    wrong arguments, environment variables or configuration file
+  3    a runtime's restart is left to do: the output names it
   130  interrupted (Ctrl-C)
 """
 
@@ -37,25 +38,76 @@ Try it: eagle-node demo. Help for a command: eagle-node help COMMAND.
 """,
     "init": """Start a cluster on this host
 Make the cluster key, write the configuration, start the service, and print the
-line that joins other hosts. On a host that has a key, it keeps the key and
-prints a new line: any host of the cluster can do that.
-
-The token in the line is a secret. It admits any number of hosts until it
-expires or the key is rotated.
+line that joins other hosts. A host that has a key keeps it.
 [options]
 examples:
   eagle-node init --mirror
   eagle-node init --registry registry.example --zone eu-1 --yes
-  eagle-node init --ttl 600 --json | jq -r .command
 """,
     "join": """Add this host to a cluster
-Verify the cluster at ADDRESS with the token, get its key, write the
-configuration and start the service. If the cluster cannot be verified or
-refuses, nothing is changed. eagle-node init prints the whole line.
+Verify the cluster at ADDRESS with the token, get its key and settings, start
+the service, and set up the runtimes as on the other hosts. If the cluster
+refuses, nothing is changed. eagle-node token prints the whole line.
 [options]
 examples:
   eagle-node join 10.0.0.1 eagle1-… --mirror
   eagle-node join 10.0.0.1 - --registry registry.example --yes
+""",
+    "token": """Print the line that joins another host
+Print the line that joins other hosts, on any host of the cluster. Its token is
+a secret: it admits any number of hosts until it expires or the key is rotated.
+[options]
+examples:
+  eagle-node token
+  eagle-node token --ttl 10m --json | jq -r .command
+""",
+    "config": """Show, check and set options, for one host or for all
+Show, check and set options. The cluster's settings hold on every host, unless
+config.toml or a file in conf.d beside it has the same option.
+[options]
+examples:
+  eagle-node config show
+  eagle-node config set --cluster cache-size 100GB
+  eagle-node config set zone eu-1
+""",
+    "config show": """Show each value and where it is set
+Show each value and where it is set, as TOML. Passwords are masked.
+""",
+    "config check": """Check the files before a restart
+Check the configuration as a starting node does. An error names file and line.
+""",
+    "config set": """Set an option
+Check a value, save it, and tell the node. For keep, names are added to the
+list. For registry, the keys of its table follow its name; an empty value
+removes a key. With --cluster, the certificates of a ca-file go to all hosts.
+[options]
+examples:
+  eagle-node config set models-listen 172.17.0.1
+  eagle-node config set --cluster upload-limit 50MB
+  eagle-node config set --cluster keep ghcr.io/team/app:1.2
+  eagle-node config set --cluster registry registry.example ca-file=ca.pem
+  eagle-node config set --cluster registry docker.io mirror=https://hub.example
+  eagle-node config set --cluster registry ghcr.io include=team/* include=ci/*
+  eagle-node config set --cluster --from cluster.toml
+""",
+    "config unset": """Take back what config set has set
+Take back what config set has set: an option, or entries of its list.
+""",
+    "remove": """Remove another host from the cluster
+Remove hosts from the cluster, whether they run or not. All others get a new
+cluster key, without a restart, so all join tokens end. A removed node that runs
+goes on serving its own host.
+[options]
+examples:
+  eagle-node remove host-3
+""",
+    "leave": """Take this host out of its cluster
+Restore the runtimes, tell the cluster, stop the node and delete its key. The
+cache stays. If a copy of the key may exist, use eagle-node remove too.
+""",
+    "uninstall": """Take back all changes to this host
+Leave the cluster, restore the runtimes and the trusted CAs, and delete the
+cache and the files that init, join and config have written.
 """,
     "run": """Run a node
 Run a node until it is stopped (SIGTERM or Ctrl-C). Container runtimes pull
@@ -68,7 +120,7 @@ A flag overrides the variable, and the variable overrides the file. Repeatable
 options are lists in the file, and separated by spaces in the variable.
 
 Sizes: 50MB is 50,000,000 bytes; 50M and 50MiB are 52,428,800 bytes. Rates are
-sizes per second. Times are in seconds.
+sizes per second. Times are seconds, or like 500ms, 5m, 1h30m and 7d.
 
 examples:
   eagle-node run --join 10.0.0.1 --zone eu-1
@@ -115,8 +167,8 @@ examples:
 """,
     "doctor": """Find problems of a node and their solutions
 Check this host and its node: ports, clock, disk, limits, certificates, keys,
-container runtimes, and the connections to registries and other nodes. Each
-problem is shown with its solution. Nothing is changed.
+container runtimes, and the connections to registries and other nodes. It shows
+each problem with its solution, then a count. Nothing is changed.
 
 Doctor takes the options of eagle-node run (see eagle-node help run). The
 configuration file of the service is found automatically.
@@ -169,8 +221,8 @@ registry of this host's images and logins whose pulls bypass the node.
 """,
     "get": """Download an image, a model or a file through the node
 Download an image, a blob, a model or a file (HTTPS) through this host's node,
-from other nodes if they have it. All data is verified. Interrupted downloads
-resume when you run the command again; files get their final name when complete.
+from other nodes if they have it, with your docker or podman login. All data is
+verified. Run an interrupted command again, and its download resumes.
 
 Without --digest, a file is pinned to the digest of its first download (trust on
 first use). If the file changes later, the download fails until you accept the
@@ -198,7 +250,7 @@ To send an image to nodes: eagle-node preheat.
     "preheat": """Send an image or a model to nodes before they pull it
 Send an image or a model to nodes, and wait until all of them have it.
 The node runs the job: it continues after Ctrl-C and when the node restarts.
-A gated model needs HF_TOKEN, or the token of hf auth login.
+It uses your docker or podman login, and for a model HF_TOKEN or hf auth login.
 [options]
 examples:
   eagle-node preheat ghcr.io/team/app:1.2
@@ -230,7 +282,7 @@ registries again for tags and permissions.
 [options]
 examples:
   eagle-node keys rotate
-  eagle-node keys rotate --exclude host-3     Remove a host from the cluster
+  eagle-node keys rotate --force     Leave behind the hosts that are down
 """,
     "keys generate": """Create a file with a new key
 Create a file with a new random key. Existing files are not replaced.

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
+import re
 import sys
 from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, PreheatJob, PreheatTarget
-from eagle_node.cli.node_api import api_client
+from eagle_node.cli.node_api import api_client, config_or_defaults
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -133,6 +136,7 @@ async def _start(arguments: argparse.Namespace) -> Exit:
             platform=arguments.platform,
             include=arguments.include or (),
             token=_token_for(arguments.image),
+            login=await _login_for(arguments),
         )
         job = await _accepted(request)
         try:
@@ -150,6 +154,20 @@ def _token_for(name: str) -> str:
     from eagle_node.cli.download_model import hub_token
 
     return hub_token() if is_model(name) else ""
+
+
+async def _login_for(arguments: argparse.Namespace) -> str:
+    """The caller's login for the image's registry. The node reports a malformed name."""
+    from eagle_node.registry.credentials import login_of_caller
+    from eagle_node.registry.images import parse_image
+
+    if is_model(arguments.image):
+        return ""
+    default = config_or_defaults(arguments).default_registry
+    with suppress(EagleError):
+        registry = parse_image(arguments.image, default_registry=default).registry
+        return await login_of_caller(registry, os.environ)
+    return ""
 
 
 async def _follow(
@@ -202,6 +220,8 @@ def _print_job(job: PreheatJob, names: Mapping[str, str], *, as_json: bool) -> N
     if job.targets:
         line += f", on {_done(job)} nodes ({job.blobs} blobs, {format_size(job.size_bytes)})"
     print(f"{line}: {job.error}" if job.error else line)
+    if re.search(r"\b401\b", job.error) and not is_model(job.image):
+        print(f"check the name, and log in: docker login {job.image.partition('/')[0]}")
     if job.state not in _ENDED:
         print("the job continues; to see its progress: eagle-node preheat --list")
     for target in job.targets:

@@ -1,36 +1,39 @@
-"""``init`` makes the first host of a cluster, ``join`` each further one.
+"""``init`` makes the first host of a cluster, ``join`` each further one; ``token`` invites them.
 
-Both decide everything before they write anything, and write only what differs. If one is
-interrupted, the same command does what is left.
+``init`` and ``join`` decide and ask everything before they write anything, and write only what
+differs. If one is interrupted, the same command does what is left.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import errno
 import os
 import shlex
 import sys
 import time
-import tomllib
 from collections.abc import Mapping
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from eagle_node.api.schema import Status
-from eagle_node.app.identity import advertised_host
+from eagle_node.app.identity import advertised_host, forget_membership, stored_node_id
+from eagle_node.app.reload import is_removed
 from eagle_node.cli import service
 from eagle_node.cli.arguments import given_options
+from eagle_node.cli.mirror import RuntimeSetUp, installed_set_up, prepare_set_up, set_up
 from eagle_node.cli.node_api import own_client, running_node
 from eagle_node.cli.output import Exit, print_json
+from eagle_node.cli.settings import INIT_FILE, ConfigFiles, change_shared, write_error
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import write_atomically
 from eagle_node.common.net import Address, parse_address
-from eagle_node.config.config import OPTIONS, Config
-from eagle_node.config.edit import Value, with_options
-from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE, load, parse_value, read_file
-from eagle_node.config.values import parse_registry_name
+from eagle_node.config.config import Config
+from eagle_node.config.load import SERVICE_FILE, parse_value
+from eagle_node.config.shared import SharedSettings, parse_settings, read_settings, write_settings
+from eagle_node.config.values import PEER_PORT, parse_registry_name
 from eagle_node.security.cluster_key import (
     KeyRing,
     format_keys,
@@ -39,9 +42,9 @@ from eagle_node.security.cluster_key import (
     parse_keys,
     replace_key_file,
 )
-from eagle_node.security.join import JoinToken, request_join
+from eagle_node.security.join import JoinToken, Welcome, request_join
 
-_KEY_FILE = Path("keys", "cluster.key")
+KEY_FILE = Path("keys", "cluster.key")
 """Beside the configuration. The node owns the directory, so that it can replace the file."""
 _JOINED_S = 30.0
 """Time for a started node to find its cluster."""
@@ -51,126 +54,218 @@ def init(arguments: argparse.Namespace) -> Exit:
     """Give this host a cluster key unless it has one, start its node, and print the join line."""
     host = _Host(arguments)
     keys = host.keys() or new_key()
-    is_static = host.config.role is not None or host.config.seeder or host.config.tracker
+    config = host.config
+    is_static = config.role is not None or config.seeder or config.tracker
     with redirect_stdout(sys.stderr if arguments.json else sys.stdout):
-        host.install(keys, {} if is_static else {"role": "auto"})
+        _require_member(config)
+        host.plan({} if is_static else {"role": "auto"})
+        runtimes = host.choose_runtimes(read_settings(config.data_dir), follows_cluster=False)
+        host.install(keys)
         host.start()
         try:
-            code = host.set_up_runtimes()
+            code = host.set_up_runtimes(runtimes)
+            if runtimes is not None:
+                asyncio.run(change_shared(host.config, lambda old: _with_set_up(old, runtimes)))
         except EagleError as error:  # the cluster works, so the other hosts may join
             print(f"eagle-node: {error}", file=sys.stderr)
             code = Exit.FAILURE
-    token = JoinToken.issue(keys, int(time.time() + arguments.ttl))
-    address = host.address()
-    words = ["eagle-node", "join", address, token.text]
-    if arguments.mirror:
-        words.append("--mirror")
-    words += [word for name in host.registries for word in ("--registry", name)]
-    if arguments.json:
-        document = {"address": address, "token": token.text, "expires_at": token.expires_at}
-        print_json({**document, "command": shlex.join(words)})
-    else:
-        print(f"\nRun this on each other host. It is a secret, and valid until {token.expiry}:\n")
-        print(f"  {shlex.join(words)}")
+    _print_invitation(arguments, host.files, keys, runtimes)
     return code
 
 
+def token(arguments: argparse.Namespace) -> None:
+    """Print a line that joins other hosts. Raises `UsageError` if this host has no key."""
+    files = ConfigFiles(arguments.config)
+    config = files.load()
+    path = config.cluster_key_file
+    if path is not None and not os.access(path, os.R_OK) and os.geteuid() != 0:
+        raise UsageError(f"cannot read {path}; run this as root")
+    if path is None or not path.exists():
+        raise UsageError(
+            "this host is in no cluster; run this on a host that is, or start one: eagle-node init"
+        )
+    _require_member(config)
+    _print_invitation(arguments, files, load_key_file(path), None)
+
+
 def join(arguments: argparse.Namespace) -> Exit:
-    """Get the cluster key from a member, and start this host's node with it.
+    """Get the cluster's key and settings from a member, and start this host's node with them.
 
     Raises `EagleError` if the host has the key of another cluster, unless ``--force`` is given.
     """
-    port = int(OPTIONS["peer-port"].default)
     address = parse_value(
-        lambda text: parse_address(text, default_port=port), arguments.address, "ADDRESS"
+        lambda text: parse_address(text, default_port=PEER_PORT), arguments.address, "ADDRESS"
     )
-    token = JoinToken.parse(
-        sys.stdin.readline().strip() if arguments.token == "-" else arguments.token
-    )
+    text = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token
+    invitation = JoinToken.parse(text)
     host = _Host(arguments)
     own = host.keys()
-    welcome = asyncio.run(request_join(address, token))
+    welcome = asyncio.run(request_join(address, invitation))
     keys = parse_keys(welcome.keys.decode("ascii", "replace"), source=f"the answer of {address}")
+    settings = parse_settings(welcome.settings)
+    was_removed = stored_node_id(host.config.data_dir) in settings.removed
     is_member = own is not None and any(each in keys.ring() for each in own.ring())
-    if own is not None and not is_member and not arguments.force:
+    if own is not None and not (is_member or was_removed or arguments.force):
         raise EagleError(
             f"this host belongs to another cluster, or has missed a rotation: it has key "
             f"{own.key_id()}, {address} has {keys.key_id()}; to replace it, add --force"
         )
-    options: dict[str, Value] = {}
-    if welcome.cluster != host.config.cluster:
-        options["cluster"] = welcome.cluster
-    named = {"join": welcome.join, "seeder": welcome.seeder, "tracker": welcome.tracker}
-    if own is not None and not is_member:  # no node of the former cluster stays
-        options |= {name: () for name in named if host.has_option(name)}
-    if not (is_member and host.names_other_nodes):
-        options |= {name: texts for name, texts in named.items() if texts}
-    host.install(keys, options)
+    host.files.shared = settings
+    host.plan(host.options_for(welcome, has_other_key=own is not None and not is_member))
+    runtimes = host.choose_runtimes(settings, follows_cluster=True)
+    is_new = was_removed or not is_member
+    host.install(keys, settings if is_new else None)
     if host.start() and host.config.in_cluster:
         alive = asyncio.run(_until_joined(host.config))
         print(f"joined the cluster {welcome.cluster}: {alive} nodes")
-    return host.set_up_runtimes()
+    try:
+        return host.set_up_runtimes(runtimes)
+    except EagleError as error:
+        raise EagleError(
+            f"this host has joined, but its runtimes are not set up: {error}; then run this again"
+        ) from error
+
+
+def _require_member(config: Config) -> None:
+    if is_removed(config):
+        raise UsageError(
+            "this host was removed from its cluster; join again with a line of eagle-node token, "
+            "or end that first: eagle-node leave"
+        )
+
+
+def _with_set_up(settings: SharedSettings, runtimes: RuntimeSetUp) -> SharedSettings:
+    """The cluster's settings, with which other hosts are set up as this one is."""
+    registries = tuple(dict.fromkeys((*settings.registries, *runtimes.registries)))
+    chosen = runtimes.has_https_proxy
+    has_proxy = settings.has_https_proxy if chosen is None else chosen
+    return settings.changed(has_mirror=True, registries=registries, has_https_proxy=has_proxy)
+
+
+def _print_invitation(
+    arguments: argparse.Namespace, files: ConfigFiles, keys: KeyRing, runtimes: RuntimeSetUp | None
+) -> None:
+    config = files.load()
+    settings = read_settings(config.data_dir)
+    if runtimes is None and not settings.has_mirror and files.path == SERVICE_FILE:
+        runtimes = installed_set_up()  # by mirror install, or by release 0.2.0
+    if runtimes is not None:
+        settings = _with_set_up(settings, runtimes)
+    invitation = JoinToken.issue(keys, int(time.time() + arguments.ttl))
+    address = _own_address(config)
+    words = ["eagle-node", "join", address, invitation.text]
+    if settings.has_mirror and not settings.registries:
+        words.append("--mirror")
+    words += [word for name in settings.registries for word in ("--registry", name)]
+    if settings.has_https_proxy:
+        words.append("--https-proxy")
+    if arguments.json:
+        head = {"address": address, "token": invitation.text, "expires_at": invitation.expires_at}
+        print_json({**head, "command": shlex.join(words)})
+        return
+    if arguments.command == "init":
+        print()
+    print(f"Run this on each other host. It is a secret, and valid until {invitation.expiry}:\n")
+    print(f"  {shlex.join(words)}")
+
+
+def _own_address(config: Config) -> str:
+    """Where other hosts reach this node's peer port; the default port is left out."""
+    host = advertised_host(config)
+    port = config.peer_port
+    if running := running_node(config.data_dir):
+        port = running.ports.get("peer", port)
+    return host if port == PEER_PORT else str(Address(host, port))
 
 
 class _Host:
-    """This host's configuration file, key file and service. Methods raise `EagleError`."""
+    """This host's configuration, key file and service. Methods raise `EagleError`."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._path = Path(arguments.config or os.environ.get(FILE_VARIABLE) or SERVICE_FILE)
-        self._old_text = read_file(self._path) if os.path.lexists(self._path) else ""
         self._has_changed = False
-        self.registries = [
+        self._registries = tuple(
             parse_value(parse_registry_name, text, "--registry")
             for text in arguments.registries or ()
-        ]
+        )
+        if arguments.mirror is False and (self._registries or arguments.https_proxy):
+            raise UsageError("--no-mirror excludes --registry and --https-proxy")
+        self.files = ConfigFiles(arguments.config)
         given = given_options(arguments)
-        self._load(self._old_text, given)  # an error names the flag, or the line of the old file
+        self.files.load(given)  # an error names the flag, or the line of a file
         flags = {name: texts[-1] for name, texts in given.items()}
         if "data-dir" in flags:
             flags["data-dir"] = os.path.abspath(flags["data-dir"])
-        self._text = with_options(self._old_text, flags)
-        self.config = self._load(self._text)
-
-    @property
-    def names_other_nodes(self) -> bool:
-        """Whether the configuration has addresses or names of other nodes."""
-        return any(str(each) != "mdns" for each in (*self.config.join, *self.config.seeder))
-
-    def has_option(self, name: str) -> bool:
-        """Whether the configuration file sets this option."""
-        return name in tomllib.loads(self._text)
+        self.files.plan(INIT_FILE, flags)
+        self.config = self.files.load()
 
     def keys(self) -> KeyRing | None:
         """The keys that this host has."""
         path = self._key_path()
         return load_key_file(path) if os.path.lexists(path) else None
 
-    def install(self, keys: KeyRing, options: Mapping[str, Value]) -> None:
-        """Write ``keys`` and ``options`` where they differ.
+    def options_for(self, welcome: Welcome, *, has_other_key: bool) -> dict[str, object]:
+        """The options with which the node finds the cluster of ``welcome``."""
+        config = self.config
+        options: dict[str, object] = {}
+        if welcome.cluster != config.cluster:
+            options["cluster"] = welcome.cluster
+        named = {"join": welcome.join, "seeder": welcome.seeder, "tracker": welcome.tracker}
+        if has_other_key:  # no node of the former cluster stays
+            is_set = {name for layer in self.files.layers() for name in layer.values}
+            options |= {name: () for name in named if name in is_set}
+        names_others = any(str(each) != "mdns" for each in (*config.join, *config.seeder))
+        if has_other_key or self.keys() is None or not names_others:
+            options |= {name: texts for name, texts in named.items() if texts}
+        return options
+
+    def plan(self, options: Mapping[str, object]) -> None:
+        """`install` is to write these options, and the name of the key file."""
+        self.files.plan(INIT_FILE, options)
+        if self.config.cluster_key_file is None:
+            self.files.plan(INIT_FILE, {"cluster-key-file": str(self._key_path())})
+        self.config = self.files.load()
+
+    def choose_runtimes(
+        self, settings: SharedSettings, *, follows_cluster: bool
+    ) -> RuntimeSetUp | None:
+        """What `set_up_runtimes` is to do, checked and asked for. None: nothing."""
+        arguments = self._arguments
+        is_wanted = arguments.mirror or self._registries or arguments.https_proxy
+        is_inherited = follows_cluster and settings.has_mirror and arguments.mirror is None
+        if not (is_wanted or is_inherited):
+            return None
+        wanted = RuntimeSetUp(
+            registries=tuple(dict.fromkeys((*settings.registries, *self._registries))),
+            has_https_proxy=arguments.https_proxy,
+        )
+        added = [name for name in self._registries if name not in settings.registries]
+        has_proxy = prepare_set_up(self.config, wanted, added, may_ask=not arguments.yes)
+        return replace(wanted, has_https_proxy=has_proxy)
+
+    def install(self, keys: KeyRing, settings: SharedSettings | None = None) -> None:
+        """Write what differs. With ``settings`` the node becomes a new member, which has them.
 
         A first key is written before the configuration that names it. Another key is written last,
         because a host that has it counts as a member and keeps its addresses.
         """
         key_path = self._key_path()
-        text = with_options(self._text, options)
-        if self.config.cluster_key_file is None:
-            text = with_options(text, {"cluster-key-file": str(key_path)})
-        self.config = self._load(text)
         own = self.keys()
-        self._has_changed = keys != own or text != self._old_text
+        self._has_changed = keys != own or self.files.has_changes or settings is not None
         if not self._has_changed:
             print(f"this host is set up already, with key {keys.key_id()}")
             return
-        if self._is_service():
+        if self.files.is_of_service:
             service.require_restart()
         try:
             if own is None:
+                self._write_settings(settings)
                 self._create_key_file(keys)
-            if text != self._old_text:
-                self._write_config(text)
+            self.files.write()
+            if own is not None:
+                self._write_settings(settings)
         except OSError as error:
-            raise UsageError(_write_error(error)) from error
+            raise write_error(error) from error
         if own is not None and keys != own:
             replace_key_file(key_path, keys)
         if keys != own:
@@ -178,35 +273,24 @@ class _Host:
 
     def start(self) -> bool:
         """Start the service, or say how to start the node. Returns whether it runs already."""
-        if self._is_service():
+        if self.files.is_of_service:
             service.start_service(restart=self._has_changed or not self._runs_with_key())
             print(f"{service.UNIT}: enabled and running")
             return True
         is_running = running_node(self.config.data_dir) is not None
         if is_running and not self._has_changed:
             return True
-        command = shlex.join(["eagle-node", "run", "--config", str(self._path)])
+        command = shlex.join(["eagle-node", "run", "--config", str(self.files.path)])
         print(f"{'restart' if is_running else 'start'} the node of this host: {command}")
         return False
 
-    def set_up_runtimes(self) -> Exit:
-        """Configure, restart and check the container runtimes, if the user has asked for it."""
-        if not (self._arguments.mirror or self.registries):
+    def set_up_runtimes(self, wanted: RuntimeSetUp | None) -> Exit:
+        """Configure, restart and check the container runtimes."""
+        if wanted is not None:
+            return set_up(self.config, wanted, assume_yes=self._arguments.yes)
+        if self._arguments.mirror is None and installed_set_up() is None:
             print("to let the container runtimes pull through the node, add --mirror")
-            return Exit.OK
-        from eagle_node.cli.mirror import set_up
-
-        is_sure = self._arguments.yes
-        return set_up(config=self.config, registries=self.registries, assume_yes=is_sure)
-
-    def address(self) -> str:
-        """Where other hosts reach this node's peer port; the default port is left out."""
-        host = advertised_host(self.config)
-        port = self.config.peer_port
-        if running := running_node(self.config.data_dir):
-            port = running.ports.get("peer", port)
-        is_default = port == int(OPTIONS["peer-port"].default)
-        return host if is_default else str(Address(host, port))
+        return Exit.OK
 
     def _runs_with_key(self) -> bool:
         """False after an earlier run that wrote the files, and was interrupted."""
@@ -214,43 +298,26 @@ class _Host:
             return bool(asyncio.run(_status(self.config)).node.key_id)
         return False
 
-    def _load(self, text: str, flags: Mapping[str, list[str]] | None = None) -> Config:
-        """The service does not see this shell's variables, so they do not count."""
-        environment = {"XDG_DATA_HOME": os.environ.get("XDG_DATA_HOME", "")}
-        return load(flags or {}, file=str(self._path), environment=environment, text=text)
-
     def _key_path(self) -> Path:
-        return self.config.cluster_key_file or self._path.absolute().parent / _KEY_FILE
+        return self.config.cluster_key_file or self.files.path.absolute().parent / KEY_FILE
 
-    def _is_service(self) -> bool:
-        return self._path == SERVICE_FILE and service.has_service()
+    def _write_settings(self, settings: SharedSettings | None) -> None:
+        """Raises `OSError`."""
+        if settings is not None:
+            forget_membership(self.config.data_dir)
+        if settings is not None and settings.version:
+            write_settings(self.config.data_dir, settings)
 
     def _create_key_file(self, keys: KeyRing) -> None:
         """The file has its directory's owner from the start. Raises `OSError`."""
         path = self._key_path()
         directory = path.parent
-        if directory.name == _KEY_FILE.parent.name or not directory.exists():
+        if directory.name == KEY_FILE.parent.name or not directory.exists():
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             service.give_to_service(directory)
         content = format_keys(keys).encode()
         write_atomically(path, content, mode=0o600, owner=directory.stat(), is_durable=True)
         service.give_to_service(path)
-
-    def _write_config(self, text: str) -> None:
-        """Raises `OSError`."""
-        template = self._path if self._old_text else None
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(self._path.resolve(), text.encode(), template=template, is_durable=True)
-        print(f"{self._path}: {'changed' if self._old_text else 'created'}")
-
-
-def _write_error(error: OSError) -> str:
-    remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
-    remedy = remedies.get(error.errno or 0, "run this as root")
-    return (
-        f"cannot write {error.filename}: {error.strerror}; {remedy}, or name another place with "
-        "--config FILE"
-    )
 
 
 async def _status(config: Config) -> Status:

@@ -8,6 +8,7 @@ import difflib
 import os
 import re
 import sys
+import textwrap
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -28,8 +29,16 @@ from eagle_node.config.values import (
     parse_registry_name,
     parse_registry_url,
 )
-from eagle_node.runtimes import docker, https_proxy, mirrors, ports, services, system_files
-from eagle_node.runtimes.check import check, check_node
+from eagle_node.runtimes import (
+    docker,
+    https_proxy,
+    mirrors,
+    ports,
+    registries_conf,
+    services,
+    system_files,
+)
+from eagle_node.runtimes.check import check, check_node, docker_info
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
@@ -50,6 +59,13 @@ from eagle_node.runtimes.system_files import (
 
 _SETTING = re.compile(r"""(.[ \t-]*["']?([\w.-]+)["']?[ \t]*[:=][ \t]*)[^\s{\[]""")
 """A key with a value in a diff of TOML, YAML or JSON."""
+_NODE = "eagle-node"
+"""The node's own unit. The user's command is about the node, so its restart needs no question."""
+_PROXY_PRICE = (
+    "Docker has no mirrors for {names}. It can use the node as its HTTPS proxy instead, at a "
+    "price: while the node is down, Docker cannot pull from or log in to any registry but "
+    "docker.io, and it must be restarted now. Without that, Docker pulls these images directly."
+)
 _SETTLE_S = 10.0
 """Time for a runtime to apply a reload, or to start CRI: systemctl does not wait for these."""
 
@@ -70,8 +86,7 @@ def mirror(arguments: argparse.Namespace) -> Exit:
         raise UsageError(f"no container runtime is installed in {files.root}; {remedy}")
     backup, _ = system_files.read_backup(files)
     if arguments.action in ("install", "uninstall"):
-        _change(arguments, _plan(arguments, files, runtimes, backup))
-        return Exit.OK
+        return _change(arguments, _plan(arguments, files, runtimes, backup))
     wanted = _wanted(arguments, runtimes, backup)
     if arguments.action == "check":
         findings = asyncio.run(check(files, runtimes, wanted, os.environ))
@@ -80,35 +95,145 @@ def mirror(arguments: argparse.Namespace) -> Exit:
     return Exit.OK
 
 
-def set_up(*, config: Config, registries: Sequence[str], assume_yes: bool) -> Exit:
+class RuntimeSetUp(Struct, frozen=True, kw_only=True):
+    """What ``init`` and ``join`` do to the container runtimes."""
+
+    registries: tuple[str, ...] = ()
+    """They are mirrored in addition to each runtime's defaults."""
+    has_https_proxy: bool | None = None
+    """Whether Docker gets the HTTPS proxy for them; None: nobody has chosen."""
+
+
+def prepare_set_up(
+    config: Config, wanted: RuntimeSetUp, added: Sequence[str], *, may_ask: bool
+) -> bool | None:
+    """Check that `set_up` can work, and return the choice of the HTTPS proxy. It changes nothing.
+
+    The registries ``added`` must answer. Without a choice, the question is asked on a terminal.
+    Raises `UsageError` or `MirrorError`.
+    """
+    from eagle_node.cli.doctor import unreachable_registries
+
+    files = HostFiles()
+    runtimes = mirrors.installed_runtimes(files)
+    backup, _ = system_files.read_backup(files)
+    planned = Mirror(registries=wanted.registries, keeps_defaults=True)
+    upstreams = mirrors.install(files, runtimes, planned, backup).upstreams if runtimes else []
+    elsewhere = [each.name for each in upstreams if each.url or each.mirrors]
+    names = [name for name in added if name not in elsewhere]
+    for name, why in asyncio.run(unreachable_registries(config, names)).items():
+        raise UsageError(
+            f"--registry {name}: {why}; nothing was changed. Check the name; behind a proxy, run "
+            "first: eagle-node config set https-proxy URL"
+        )
+    proxied = list(filter(https_proxy.needs_proxy, wanted.registries))
+    if wanted.has_https_proxy and not proxied:
+        raise UsageError("--https-proxy needs a --registry other than docker.io and localhost")
+    installed = docker.installed_proxy(files)
+    if wanted.has_https_proxy is False and installed is not None:
+        raise UsageError(
+            "--no-https-proxy: Docker has the node as its HTTPS proxy; remove that first: "
+            "eagle-node mirror uninstall --runtime docker --restart"
+        )
+    if wanted.has_https_proxy is not None or Runtime.DOCKER not in runtimes or not proxied:
+        return wanted.has_https_proxy
+    if installed is not None or not (may_ask and _has_terminal()):
+        return None
+    _tell(textwrap.fill(_PROXY_PRICE.format(names=", ".join(proxied)), 80, break_on_hyphens=False))
+    return _ask("Make the node Docker's HTTPS proxy?")
+
+
+def set_up(config: Config, wanted: RuntimeSetUp, *, assume_yes: bool) -> Exit:
     """Configure all runtimes of this host for the node of ``config``, restart and check them.
 
-    ``registries`` are mirrored in addition to each runtime's defaults. Docker gets the HTTPS proxy
-    for them, for which the node must run. Restarts need ``assume_yes``, or a yes on the terminal.
-    Without that, their commands are printed and nothing is checked.
+    For Docker's HTTPS proxy the node must run. Each restart needs ``assume_yes``, or a yes on the
+    terminal. If one is left, the last line has its command, and nothing is checked.
 
     Returns FAILURE if the check finds an error. Raises `UsageError` or `MirrorError` with nothing
     changed, and `EagleError` if a restart fails.
     """
-    names = [parse_value(parse_registry_name, text, "--registry") for text in registries]
     files = HostFiles()
     if not (runtimes := mirrors.installed_runtimes(files)):
         print("no container runtime is installed; after you install one: eagle-node mirror install")
         return Exit.OK
     backup, _ = system_files.read_backup(files)
-    url = _proxy_url(config)
-    wanted = Mirror(url=url, registries=tuple(dict.fromkeys(names)), keeps_defaults=True)
-    if Runtime.DOCKER in runtimes and any(map(https_proxy.needs_proxy, names)):
-        operation = _plan_https_proxy(files, runtimes, backup, wanted, config)
+    mirror = Mirror(url=_proxy_url(config), registries=wanted.registries, keeps_defaults=True)
+    has_proxy = wanted.has_https_proxy or docker.installed_proxy(files) is not None
+    needs_proxy = any(map(https_proxy.needs_proxy, wanted.registries))
+    if Runtime.DOCKER in runtimes and has_proxy and needs_proxy:
+        operation = _plan_https_proxy(files, runtimes, backup, mirror, config)
     else:
-        operation = _plan_install(files, runtimes, backup, wanted)
+        operation = _plan_install(files, runtimes, backup, mirror)
     _apply(operation)
     _print_changes(operation, _notes(operation), dry_run=False)
     if left := _activate(operation, restarts=True, assume_yes=assume_yes):
         _print_commands(left)
-        print("then, to test it: eagle-node mirror check")
-        return Exit.OK
-    return report(_check_settled(files, runtimes, wanted), as_json=False)
+        commands = "; ".join(each.command for each in left.values())
+        print(f"left to do: {commands}; eagle-node mirror check")
+        return _exit_code(left)
+    return report(_check_settled(files, runtimes, mirror), as_json=False)
+
+
+def installed_set_up() -> RuntimeSetUp | None:
+    """What ``mirror install`` has done to this host, as far as it can be read; None: nothing."""
+    files = HostFiles()
+    names: list[str] = []
+    try:
+        backup, _ = system_files.read_backup(files)
+        for runtime, url in {(x.runtime, x.url) for x in backup.values() if x.runtime}:
+            names += mirrors.show(files, runtime, Mirror(url=url)).registries
+    except MirrorError:
+        return None
+    defaults = (ALL_OTHERS, *registries_conf.WELL_KNOWN)
+    added = {name for name in names if name not in defaults and not {"/", "*"} & set(name)}
+    return RuntimeSetUp(registries=tuple(sorted(added))) if names else None
+
+
+def uses_node(config: Config) -> bool:
+    """Whether ``mirror install`` has led this host's runtimes to the node of ``config``."""
+    with suppress(UsageError, MirrorError):
+        backup, _ = system_files.read_backup(HostFiles())
+        return any(each.url == _proxy_url(config) for each in backup.values())
+    return False
+
+
+def take_back(*, assume_yes: bool) -> list[str]:
+    """Restore the files of all runtimes, and restart those that cannot pull without the node.
+
+    A restart that stops containers needs ``assume_yes``, or a yes on the terminal. Returns the
+    commands of those that were refused. Raises `EagleError`.
+    """
+    files = HostFiles()
+    backup, _ = system_files.read_backup(files)
+    recorded = [each.runtime for each in backup.values() if each.runtime]
+    runtimes = list(dict.fromkeys([*mirrors.installed_runtimes(files), *recorded]))
+    operation = _plan_uninstall(files, runtimes, backup)
+    _apply(operation)
+    if operation.plan.needed or operation.ca_changes:
+        _print_changes(operation, operation.plan.notes, dry_run=False)
+    activations = _activate(operation, restarts=False, assume_yes=False)
+    if not services.has_systemd():
+        _print_commands({name: each for name, each in activations.items() if name != _NODE})
+        return []
+    refused = []
+    for each in services.add_pending([]):
+        is_reload = each.activation.verb == "reload"
+        had_proxy = each.unit == Runtime.DOCKER or each.unit in operation.plan.restarts
+        if not (is_reload or had_proxy):
+            continue  # it finds the node's port closed, and goes to the registry
+        if is_reload or assume_yes or _stops_no_container(each) or _is_confirmed(each):
+            _tell(each.activation.command)
+            services.activate(each)
+        else:
+            refused.append(f"{each.activation.command} ({services.cost_of(each)})")
+    return refused
+
+
+def _stops_no_container(pending: services.Pending) -> bool:
+    if system_files.RESTARTS[Runtime.DOCKER].cost not in services.cost_of(pending):
+        return True
+    info = asyncio.run(docker_info(os.environ))
+    return bool(info.get("LiveRestoreEnabled")) or info.get("ContainersRunning") == 0
 
 
 def _check_settled(files: HostFiles, runtimes: Sequence[Runtime], wanted: Mirror) -> list[Finding]:
@@ -297,7 +422,7 @@ def _plan(
     return _plan_https_proxy(files, runtimes, backup, wanted, config)
 
 
-def _change(arguments: argparse.Namespace, operation: _Operation) -> None:
+def _change(arguments: argparse.Namespace, operation: _Operation) -> Exit:
     """Apply and report ``install`` or ``uninstall``."""
     plan = operation.plan
     dry_run = arguments.dry_run
@@ -309,6 +434,7 @@ def _change(arguments: argparse.Namespace, operation: _Operation) -> None:
     left = plan.activations
     if not dry_run:
         left = _activate(operation, restarts=arguments.restart, assume_yes=arguments.yes)
+    code = _exit_code(left) if arguments.restart and not dry_run else Exit.OK
     if arguments.json:
         changes = [_change_document(change) for change in plan.needed]
         for path, kind in operation.ca_changes.items():
@@ -316,10 +442,16 @@ def _change(arguments: argparse.Namespace, operation: _Operation) -> None:
         commands = {name: str(activation) for name, activation in left.items()}
         head = {"action": arguments.action, "dry_run": dry_run, "runtimes": operation.runtimes}
         print_json({**head, "changes": changes, "notes": notes, "activations": commands})
-        return
+        return code
     _print_commands(left)
     if operation.mirror and (plan.needed or operation.ca_changes) and not dry_run:
         print("to test it: eagle-node mirror check")
+    return code
+
+
+def _exit_code(left: Mapping[str, Activation]) -> Exit:
+    """Without systemd, restarts are always left to the user."""
+    return Exit.INCOMPLETE if left and services.has_systemd() else Exit.OK
 
 
 def _apply(operation: _Operation) -> None:
@@ -381,22 +513,30 @@ def _activate(operation: _Operation, *, restarts: bool, assume_yes: bool) -> dic
     pending = services.add_pending(plan.activations.values())
     if not restarts:
         return plan.activations
-    if pending and not (assume_yes or _is_confirmed(pending)):
-        return {each.unit: each.activation for each in pending}
-    for each in pending:
+    chosen = [each for each in pending if assume_yes or each.unit == _NODE or _is_confirmed(each)]
+    for each in chosen:
         _tell(each.activation.command)
         services.activate(each)
-    return {}
+    left = {each.unit: each.activation for each in services.add_pending([])}
+    if left and not _has_terminal():
+        _tell("no runtime is restarted: there is no terminal to ask on, and no --yes")
+    return left
 
 
-def _is_confirmed(pending: Sequence[services.Pending]) -> bool:
-    """Ask whether to restart. Without a terminal the answer is no."""
-    if not (sys.stdin and sys.stdin.isatty()):
-        _tell("nothing is restarted: there is no terminal to ask on, and no --yes")
+def _is_confirmed(pending: services.Pending) -> bool:
+    """Ask whether to restart or reload one service."""
+    if not _has_terminal():
         return False
-    for each in pending:
-        _tell(f"{each.unit} needs a {each.activation.verb}: {services.cost_of(each)}")
-    _tell("Do that now? [y/N] ", end="")
+    _tell(f"{pending.unit} needs a {pending.activation.verb}: {services.cost_of(pending)}")
+    return _ask("Do that now?")
+
+
+def _has_terminal() -> bool:
+    return bool(sys.stdin and sys.stdin.isatty())
+
+
+def _ask(question: str) -> bool:
+    _tell(f"{question} [y/N] ", end="")
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 

@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import pwd
+import signal
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -35,7 +36,7 @@ def api_client(arguments: argparse.Namespace, *, read_only: bool = False) -> Api
 
     Raises `UsageError`.
     """
-    config = _config_or_defaults(arguments)
+    config = config_or_defaults(arguments)
     named = arguments.api_token_file or os.environ.get(TOKEN_VARIABLE)
     token_file = Path(named) if named else None
     text = arguments.api or os.environ.get(API_VARIABLE)
@@ -126,7 +127,7 @@ def proxy_url(arguments: argparse.Namespace) -> str:
     """
     if text := arguments.proxy or os.environ.get(PROXY_VARIABLE):
         return parse_value(parse_http_url, text, "--proxy")
-    config = _config_or_defaults(arguments)
+    config = config_or_defaults(arguments)
     address = proxy_addresses(config)[0]
     if user := _other_user_at(address, config):
         raise Unavailable(
@@ -145,7 +146,7 @@ def proxy_addresses(config: Config) -> list[Address]:
     return [address]
 
 
-def _config_or_defaults(arguments: argparse.Namespace) -> Config:
+def config_or_defaults(arguments: argparse.Namespace) -> Config:
     """A node keeps running while its file is broken, and ``status`` must be able to say so."""
     try:
         return own_config(arguments)
@@ -185,6 +186,23 @@ def running_node(data_dir: Path) -> RunningNode | None:
             pid = lock.read(32).strip()
             return RunningNode(pid=int(pid) if pid.isdigit() else None, ports=read_ports(data_dir))
     return None
+
+
+def signal_node(data_dir: Path, number: signal.Signals) -> bool:
+    """Send a signal to the node that runs on ``data_dir``; returns whether it was sent.
+
+    The id in the lock file is not trusted: the process must have that file open.
+    """
+    running = running_node(data_dir)
+    if running is None or running.pid is None:
+        return False
+    lock = str((data_dir / "lock").resolve())
+    if not any(target == lock for _, target in open_files(running.pid)):
+        return False
+    with suppress(OSError):
+        os.kill(running.pid, number)
+        return True
+    return False
 
 
 def read_ports(data_dir: Path) -> dict[str, int]:

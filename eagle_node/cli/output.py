@@ -26,6 +26,8 @@ class Exit(enum.IntEnum):
     OK = 0
     FAILURE = 1
     USAGE = 2
+    INCOMPLETE = 3
+    """A restart is left to do; the output names it."""
     INTERRUPTED = 130
     """128 + SIGINT, as shells have it."""
 

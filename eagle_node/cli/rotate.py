@@ -1,6 +1,7 @@
-"""``keys rotate``: leads all nodes through the steps of `security.rotation`.
+"""``keys rotate`` and ``remove``: lead all nodes through the steps of `security.rotation`.
 
-The command reads this host's key file, and calls the nodes as a member of the cluster.
+The commands read this host's key file, and call the nodes as a member of the cluster. A host is
+removed by a rotation that leaves it out.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ import msgspec
 from aiohttp import ClientError, ClientSession, TCPConnector
 from msgspec import Struct
 
-from eagle_node.cli.node_api import local_address, own_config, running_node
+from eagle_node.app.identity import stored_node_id
+from eagle_node.cli.node_api import local_address, own_client, own_config, running_node
 from eagle_node.cli.output import Exit, print_json
+from eagle_node.cli.settings import change_shared, until_shared
 from eagle_node.common import json
-from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
+from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.text import printable
+from eagle_node.config.config import Config
+from eagle_node.config.shared import SharedSettings, read_settings
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key
 from eagle_node.security.rotation import NODES_PATH, STEP_PATH, KeyHolder, Step, StepRequest
@@ -32,6 +37,10 @@ _MAX_PARALLEL = 256
 _MAX_ANSWER = 32 << 20
 _SETTLE_S = 2.0
 """Time between two steps, in which nodes replace their connections."""
+_DISMISS_S = 15.0
+_LEAVE_S = 10.0
+"""These two together are well below `EXCLUSIVE_S`, after which another rotation may begin."""
+_EXCLUDED = "it is excluded"
 _WAIT = "Run this again in a minute."
 
 
@@ -48,6 +57,18 @@ class Straggler(Struct, frozen=True, kw_only=True):
     reason: str
 
 
+async def record_removal(config: Config, node_ids: Sequence[str]) -> None:
+    """Tell the cluster that these nodes are gone for good. Raises `EagleError`.
+
+    One that runs then leaves, and serves its own host alone.
+    """
+
+    def add(settings: SharedSettings) -> SharedSettings:
+        return settings.changed(removed=tuple(dict.fromkeys((*settings.removed, *node_ids))))
+
+    await change_shared(config, add)
+
+
 def rotate(arguments: argparse.Namespace) -> Exit:
     """Rotate the key. FAILURE if a node has not followed, unless the user has allowed that.
 
@@ -62,6 +83,7 @@ def rotate(arguments: argparse.Namespace) -> Exit:
         raise NoAnswer(f"no node runs on {config.data_dir}")
     own = local_address(config.listen_address(running.ports["peer"]))
     rotation = _Rotation(
+        config,
         old,
         own,
         excluded=arguments.exclude or (),
@@ -82,6 +104,7 @@ class _Rotation:
 
     def __init__(
         self,
+        config: Config,
         old: KeyRing,
         own: Address,
         *,
@@ -89,6 +112,10 @@ class _Rotation:
         is_forced: bool,
         progress: TextIO,
     ) -> None:
+        self._config = config
+        self._gone: Sequence[str] = ()
+        """The ids of the nodes that have left or were removed earlier."""
+        self._removed: list[KeyHolder] = []
         self._old = old
         self._new = new_key()
         self._own = own
@@ -107,6 +134,10 @@ class _Rotation:
 
     async def run(self) -> None:
         """Take the steps. Raises `Unavailable` or `UsageError` if nothing has been changed."""
+        if self._config.in_cluster:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(until_shared(self._config), _SETTLE_S)
+        self._gone = read_settings(self._config.data_dir).removed
         tls = self._identity.ssl_context(server=False)
         connector = TCPConnector(ssl=tls, limit=0, force_close=True)
         async with new_session(connector) as session:
@@ -116,6 +147,7 @@ class _Rotation:
             if not await self._spread(session):
                 await self._take(session, Step.CANCEL)
                 return
+            await self._dismiss()
             new = self._new.primary
             self._identity.use(KeyRing(primary=new, others=(self._old.primary, *self._old.others)))
             self._is_in_use = True
@@ -131,6 +163,7 @@ class _Rotation:
         while await self._take(session, Step.ACCEPT):
             await asyncio.sleep(_SETTLE_S)
             known = {each.id for each in self._nodes} | {each.id for each in self._stragglers}
+            known.update(self._gone)
             added = []
             with suppress(Unavailable):
                 added = [each for each in await self._list_nodes(session) if each.id not in known]
@@ -138,6 +171,21 @@ class _Rotation:
             if not added:
                 return True
         return False
+
+    async def _dismiss(self) -> None:
+        """Let the excluded nodes hand their roles over while their key still counts."""
+        node_ids = [each.id for each in self._removed]
+        if not (node_ids and self._config.in_cluster):
+            return
+        with suppress(EagleError, TimeoutError):  # the new key excludes them in any case
+            async with asyncio.timeout(_DISMISS_S):
+                await record_removal(self._config, node_ids)
+            async with asyncio.timeout(_LEAVE_S), own_client(self._config) as api:
+                while True:
+                    members = (await api.members()).members
+                    if not any(each.id in node_ids and each.state == "alive" for each in members):
+                        return
+                    await asyncio.sleep(0.2)
 
     async def _list_nodes(self, session: ClientSession) -> list[KeyHolder]:
         try:
@@ -147,19 +195,27 @@ class _Rotation:
 
     def _check_excluded(self, nodes: list[KeyHolder]) -> None:
         for text in self._excluded:
-            if not any(text in _names(each) for each in nodes):
+            named = [each for each in nodes if text in _names(each)]
+            if not named:
                 remedy = "eagle-node status lists names and addresses"
-                raise UsageError(f"--exclude: the cluster has no node {text!r}; {remedy}")
+                raise UsageError(f"the cluster has no host {text!r}; {remedy}")
+            present = [each for each in named if each.id not in self._gone]
+            if len(present) > 1:
+                listed = ", ".join(map(_described, present[:5]))
+                raise UsageError(f"several hosts are called {text!r}: {listed}; write an id")
+            if any(each.id == stored_node_id(self._config.data_dir) for each in named):
+                raise UsageError(f"{text} is this host; run this on another, or: eagle-node leave")
 
     def _admit(self, nodes: list[KeyHolder]) -> None:
         """Add those that are not excluded. Each is named before it is sent the new key."""
         for each in sorted(nodes, key=lambda each: each.name):
-            if _names(each).isdisjoint(self._excluded):
+            if not _names(each).isdisjoint(self._excluded):
+                self._removed.append(each)
+                self._stragglers.append(_straggler(each, _EXCLUDED))
+            elif each.id not in self._gone:
                 print(f"{_described(each)} gets the new key", file=self._progress, flush=True)
                 self._nodes.append(each)
                 self._recipients.append(each)
-            else:
-                self._stragglers.append(_straggler(each, "it is excluded"))
 
     async def _take(self, session: ClientSession, step: Step) -> bool:
         """Have all nodes take a step. Returns whether the next one may begin."""
@@ -195,6 +251,7 @@ class _Rotation:
             nodes = {"sent_to": sent_to, "followed": followed, "not_followed": stragglers}
             print_json(head | nodes)
             return
+        stragglers = [each for each in stragglers if each.reason != _EXCLUDED]
         for each in stragglers:
             print(f"{each.name} ({each.address}) has not followed: {each.reason}")
         count = f"{len(self._nodes)} {'node' if len(self._nodes) == 1 else 'nodes'}"
@@ -207,6 +264,8 @@ class _Rotation:
             )
             if stragglers:
                 print("A node that was left behind needs: eagle-node join --force ADDRESS TOKEN")
+            for node in self._removed:
+                print(f"{_described(node)} is removed; there, run: eagle-node uninstall")
         elif self._is_in_use:
             print(f"key {key_id} is in use on {count}, but the old one is still accepted. {again}")
         else:
@@ -214,7 +273,7 @@ class _Rotation:
 
 
 def _names(node: KeyHolder) -> set[str]:
-    return {node.name, node.id, node.address.host}
+    return {node.name, node.id, node.id[:8], node.address.host}
 
 
 def _described(node: KeyHolder) -> str:

@@ -14,6 +14,7 @@ from eagle_node.config.load import SERVICE_FILE
 from eagle_node.security.cluster_key import SERVICE_USER
 
 UNIT = "eagle-node.service"
+_SOCKET_UNIT = "eagle-node.socket"
 
 
 def has_service() -> bool:
@@ -43,6 +44,22 @@ def start_service(*, restart: bool) -> None:
                 f"systemctl {action} {UNIT} failed: {' '.join(result.stderr.split()[:40])}; the "
                 f"node's own words: journalctl -u {UNIT} -n 20"
             )
+
+
+def stop_service() -> None:
+    """Stop and disable the service and its socket unit. Raises `EagleError`."""
+    _systemctl("disable", "--now", _SOCKET_UNIT)  # it may not be installed
+    if (result := _systemctl("disable", "--now")).returncode:
+        raise EagleError(
+            f"systemctl disable --now {UNIT} failed: {' '.join(result.stderr.split())}"
+        )
+
+
+def let_service_read(path: Path) -> None:
+    """As `give_to_service`, but only the file's group changes."""
+    user = _user_of(path)
+    if user is not None and os.geteuid() == 0:
+        os.chown(path, -1, user.pw_gid)
 
 
 def give_to_service(path: Path) -> None:

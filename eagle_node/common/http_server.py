@@ -149,12 +149,17 @@ class Connections:
         """A complete request has arrived."""
         self._idle.pop(key, None)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is being answered."""
+        return len(self._claims) <= len(self._idle)
+
     async def wait_idle(self) -> None:
         """Return once no request is being answered.
 
         Waits `_IDLE_AFTER_S` for a further request: a client may open one connection per range.
         """
-        while len(self._claims) > len(self._idle):
+        while not self.is_idle:
             self._all_idle.clear()
             await self._all_idle.wait()
             await asyncio.sleep(_IDLE_AFTER_S)

@@ -39,6 +39,9 @@ _LOOPBACK_NAMES = (
 )
 _MAX_ERROR_LENGTH = 300
 
+_IP_FREEBIND = 15
+"""ip(7); it holds for IPv6 too."""
+
 
 class Address(Struct, frozen=True):
     """Host (a name or an IP literal, without brackets) and TCP or UDP port."""
@@ -151,8 +154,11 @@ def _has_ipv6() -> bool:
     return True
 
 
-def listen_tcp(address: Address, *, flag: str) -> socket.socket:
-    """Open a TCP listener. `StartError` suggests changing ``flag``."""
+def listen_tcp(address: Address, *, flag: str, may_come_later: bool = False) -> socket.socket:
+    """Open a TCP listener. `StartError` suggests changing ``flag``.
+
+    With ``may_come_later`` the host need not have the address: connections come once it has.
+    """
     try:
         family, where = bind_address(address, socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
@@ -162,6 +168,8 @@ def listen_tcp(address: Address, *, flag: str) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address.host != "::"))
+        if may_come_later:
+            listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         listener.bind(where)
         listener.listen(1024)
         listener.setblocking(False)

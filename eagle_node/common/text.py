@@ -127,6 +127,21 @@ def parse_size(text: str) -> int:
     return int(Fraction(number) * base ** _UNITS[unit.lower()])
 
 
+_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_NUMBER = r"[0-9]{1,15}(?:\.[0-9]{1,9})?"
+_DURATION_PART = re.compile(rf"({_NUMBER})(ms|s|m|h|d)")
+
+
+def parse_duration(text: str) -> float:
+    """Parse seconds, or numbers with units like ``1h30m``; `ValueError` lists the forms."""
+    if re.fullmatch(_NUMBER, text):
+        return float(text)
+    parts = _DURATION_PART.findall(text[:80])
+    if not parts or "".join(number + unit for number, unit in parts) != text:
+        raise ValueError(f"{text[:80]!r} is not a duration; write it like 30s, 5m, 1h30m or 7d")
+    return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+
+
 def format_size(count: float) -> str:
     """A rounded size in binary units: ``1.5 GiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):

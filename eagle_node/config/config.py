@@ -294,7 +294,7 @@ class Config:
         values.PORT, "With --transport bittorrent: a seeder's gRPC service", default="14306"
     )
     cache_size: int = option(
-        values.DISK_SIZE,
+        values.CACHE_SIZE,
         "Maximum cache size, including running downloads; N% of the file system; 0 = unlimited",
         default="20GiB",
     )
@@ -324,7 +324,7 @@ class Config:
         default="0",
     )
     scrub_rate: int = option(
-        values.SIZE,
+        values.RATE,
         "Read rate of the background check that finds damage in cached blobs; 0 = off",
         default="1MiB",
     )
@@ -347,10 +347,10 @@ class Config:
         example='["/srv/huggingface/hub", "/usr/share/ollama/.ollama/models"]',
     )
     upload_limit: int = option(
-        values.SIZE, "Maximum upload rate to other hosts; 0 = unlimited", default="0"
+        values.RATE, "Maximum upload rate to other hosts; 0 = unlimited", default="0"
     )
     download_limit: int = option(
-        values.SIZE, "Maximum download rate from other hosts; 0 = unlimited", default="0"
+        values.RATE, "Maximum download rate from other hosts; 0 = unlimited", default="0"
     )
     blob_store: str = option(
         values.BLOB_STORE_URL,
@@ -427,7 +427,7 @@ class Config:
         default="true",
     )
     containerd_verify_rate: int = option(
-        values.SIZE,
+        values.RATE,
         "Read rate for verifying blobs in containerd's content store and in --model-cache; "
         "0 = unlimited",
         default="100MiB",

@@ -20,7 +20,8 @@ variable: `upload-limit = "50MB"`, `--upload-limit 50MB`, `EAGLE_NODE_UPLOAD_LIM
 wins over a variable, and a variable over the file.
 
 Sizes are like `50MB` (powers of 1000), `50M` or `50MiB` (powers of 1024). Rates are sizes per
-second. Times are seconds. Port 0 is any free port. A key that is commented out is an example; the
+second. Times are seconds, or like `500ms`, `5m`, `1h30m` and `7d`.
+Port 0 is any free port. A key that is commented out is an example; the
 others show their defaults.
 """
 _DEPRECATED = """\

@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from msgspec import Struct
 
 from eagle_node.common.net import Address, is_host_local, is_loopback, parse_address, parse_ip
-from eagle_node.common.text import parse_size
+from eagle_node.common.text import format_exact_size, parse_duration, parse_size
 
 HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
@@ -35,6 +35,13 @@ MIRROR_ADDRESS = Address("127.0.0.1", 32)
 IANA has not assigned the port. It is below 53, 80 and 443, to which hosts with rootless containers
 lower ``ip_unprivileged_port_start``.
 """
+_MIN_BARE_BYTES = 100_000
+"""Who writes a smaller cache or rate without a unit has forgotten the unit."""
+_MIN_CACHE_BYTES = 1_000_000
+_MIN_RATE = 1000
+_MAX_COUNT = 1_000_000
+_MIN_SECONDS = 0.001
+_MAX_SECONDS = 10 * 366 * 86400
 _MAX_NAME_LENGTH = 253
 """RFC 1035 section 2.3.4, without the root label."""
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")
@@ -256,6 +263,8 @@ def count(*, minimum: int) -> ValueType:
     def parse(text: str) -> int:
         if not text.isdecimal() or len(text) > 9 or int(text) < minimum:
             raise ValueError(f"{text!r} is not a whole number of at least {minimum}")
+        if int(text) > _MAX_COUNT:
+            raise ValueError(f"{text} is too many; write at most {_MAX_COUNT}")
         return int(text)
 
     return ValueType("N", parse, (int,), "a whole number")
@@ -295,10 +304,35 @@ def _parse_port(text: str) -> int:
     return int(text)
 
 
+def _parse_amount(text: str, *, minimum: int = 1, unit: str = "GB") -> int:
+    """Bytes: 0, or at least ``minimum``. ``unit`` is the one that a bare number probably lacks."""
+    size = parse_size(text)
+    if not re.search("[1-9]", text):
+        return 0
+    number = text.strip()
+    if size < _MIN_BARE_BYTES and number[-1].isdigit():
+        raise ValueError(f"{number} what? Write a unit, like {number}{unit}")
+    if size < minimum:
+        raise ValueError(f"{number} is too little; write at least {format_exact_size(minimum)}")
+    return size
+
+
+def parse_rate(text: str) -> int:
+    """Bytes per second; 0 is no limit. Raises `ValueError`, also for an absurd rate."""
+    return _parse_amount(text, minimum=_MIN_RATE, unit="MB")
+
+
+def parse_cache_size(text: str) -> int | Percentage:
+    """As `parse_disk_size`, but too small a cache is refused too."""
+    if text.endswith("%"):
+        return parse_disk_size(text)
+    return _parse_amount(text, minimum=_MIN_CACHE_BYTES)
+
+
 def parse_disk_size(text: str) -> int | Percentage:
     """Bytes, or a share of a file system like ``15%``. Raises `ValueError`."""
     if not text.endswith("%"):
-        return parse_size(text)
+        return _parse_amount(text)
     number = text.removesuffix("%").strip()
     if not re.fullmatch(r"[0-9]{1,3}(?:\.[0-9]{1,6})?", number) or Fraction(number) > 100:
         raise ValueError(f"{text[:80]!r} is not a percentage; write 0% to 100%, like 15% or 2.5%")
@@ -306,13 +340,14 @@ def parse_disk_size(text: str) -> int | Percentage:
 
 
 def _parse_seconds(text: str) -> float:
-    if not re.fullmatch(r"\d{1,15}(?:\.\d{1,9})?", text) or float(text) == 0:
-        raise ValueError(f"{text!r} is not a duration; write seconds above 0, like 30 or 2.5")
-    return float(text)
+    seconds = parse_duration(text)
+    if not _MIN_SECONDS <= seconds <= _MAX_SECONDS:
+        raise ValueError(f"{text!r} is not a duration from 1ms to ten years")
+    return seconds
 
 
 def _parse_seconds_or_zero(text: str) -> float:
-    return 0.0 if text.strip() in ("0", "0.0") else _parse_seconds(text)
+    return 0.0 if parse_duration(text) == 0 else _parse_seconds(text)
 
 
 def _parse_boolean(text: str) -> bool:
@@ -594,10 +629,12 @@ TEXT = ValueType("LABEL", _parse_text, unset="")
 NODE_SELECTION = ValueType("WHICH", _parse_text)
 NAME = ValueType("NAME", _parse_name, unset="")
 PORT = ValueType("PORT", _parse_port, (int,), "a whole number")
-SIZE = ValueType("SIZE", parse_size, (str, int), 'a size like "50MB" or 50000000')
+SIZE = ValueType("SIZE", _parse_amount, (str, int), 'a size like "50MB" or 50000000')
 DISK_SIZE = ValueType("SIZE|N%", parse_disk_size, SIZE.toml, SIZE.forms)
-SECONDS = ValueType("SECONDS", _parse_seconds, (int, float), "a number of seconds")
-SECONDS_OR_ZERO = ValueType("SECONDS", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
+CACHE_SIZE = ValueType("SIZE|N%", parse_cache_size, SIZE.toml, SIZE.forms)
+RATE = ValueType("SIZE", parse_rate, SIZE.toml, SIZE.forms)
+SECONDS = ValueType("DURATION", _parse_seconds, (int, float, str), 'a duration like 30 or "5m"')
+SECONDS_OR_ZERO = ValueType("DURATION", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
 SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
 REGEX = ValueType("REGEX", _parse_regex)
 ROLES = ValueType("auto|LIST", _parse_roles)

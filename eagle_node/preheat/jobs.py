@@ -119,6 +119,10 @@ def _check_options(request: PreheatRequest) -> None:
         raise UsageError("include: it is for models, hf://ORG/NAME, and so is a token")
     if not (request.token.isascii() and request.token.isprintable()):
         raise UsageError("the hub's token has characters that no token has")
+    if request.login and is_model(request.image):
+        raise UsageError("login: it is for images; a model takes a token")
+    if not (request.login.isascii() and request.login.isprintable()):
+        raise UsageError("the login has characters that no header has")
 
 
 class JobStore(TableStore):
@@ -287,6 +291,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         platform = "" if is_model(image) else parse_platform(request.platform)
         if request.token:
             credentials = ClientCredentials(f"Bearer {request.token}")
+        elif request.login:
+            credentials = ClientCredentials(request.login)
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)

@@ -109,7 +109,7 @@ class Keeper:
         self._labels_error = ""
         self._download_lock = asyncio.Lock()
         """One blob at a time, so that the pulls of clients get most of the link."""
-        names = [_checked_name(entry, config) for entry in config.keep]
+        names = [checked_name(entry, config) for entry in config.keep]
         self._items = [
             _Item(entry, name, known_blobs(name))
             for entry, name in zip(config.keep, names, strict=True)
@@ -245,7 +245,8 @@ class Keeper:
         return _Resolved(named, credentials)
 
 
-def _checked_name(entry: KeepEntry, config: Config) -> str:
+def checked_name(entry: KeepEntry, config: Config) -> str:
+    """The full name of an entry. Raises `UsageError` if the entry is malformed."""
     try:
         name = full_name(entry.name, default_registry=config.default_registry)
     except BadName as error:

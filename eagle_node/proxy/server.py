@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
@@ -74,6 +75,7 @@ from eagle_node.registry.names import (
 log = logging.getLogger(__name__)
 _CLIENT_GONE = 499
 """nginx's status for a request whose client closed the connection."""
+_HUB_PATH = re.compile(r"/api/(models|datasets|spaces|whoami-v2)\b|(/[^/?]+){1,3}/resolve/")
 _BACKLOG = 1024
 _CONNECT = b"CONNECT "
 _MAX_HEAD_SIZE = 16 << 10
@@ -171,6 +173,10 @@ class Proxy:
     async def __aexit__(self, *_: object) -> None:
         await self._resources.aclose()
 
+    def is_idle(self) -> bool:
+        """Whether the proxy could stop now without harm to a client."""
+        return self._connections.is_idle and self._pulls.is_idle
+
     async def _stop_listening(self, listening: list[asyncio.Server]) -> None:
         """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
 
@@ -207,7 +213,10 @@ class Proxy:
             status = response.status
             return response
         except EagleError as error:
-            render = self._hub.render if _is_below(request.path, self._hub.path) else oci_error
+            is_hub_client = _is_below(request.path, self._hub.path) or _lacks_hub_path(
+                request.raw_path
+            )
+            render = self._hub.render if is_hub_client else oci_error
             response = _error_response(request, render(error), request_id.get())
             status = response.status
             log.info("%s %s: %d %s", request.method, request.path, status, error)
@@ -230,6 +239,10 @@ class Proxy:
         path = request.raw_path.partition("?")[0]
         is_models_only = cast(_Protocol, request.protocol).is_models_only
         is_for_hub = _is_below(path, self._hub.path)
+        if cast(_Protocol, request.protocol).intercepted is None and _lacks_hub_path(path):
+            right = f"{request.scheme}://{request.host[:200]}{self._hub.path}"
+            why = f"the hub's URL lacks {self._hub.path}: write HF_ENDPOINT={right}"
+            raise BadName(why, code="UNSUPPORTED", status=400)
         if is_models_only and not is_for_hub:
             raise Denied("this port serves only /hf (--models-listen)", status=403, code="DENIED")
         if method == hdrs.METH_CONNECT:
@@ -471,6 +484,11 @@ class _Protocol(HttpProtocol):
 
 def _is_below(path: str, top: str) -> bool:
     return path == top or path.startswith(f"{top}/")
+
+
+def _lacks_hub_path(path: str) -> bool:
+    """Whether ``path`` is one of a hub, but begins at the node's root."""
+    return bool(_HUB_PATH.match(path)) and not path.startswith(("/v2/", "/hf/", "/eagle/"))
 
 
 def _error_response(

@@ -6,8 +6,9 @@ import asyncio
 import base64
 import fnmatch
 import logging
+import os
 import re
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -339,6 +340,48 @@ def credentials_in(paths: Iterable[Path], registry: str) -> Credentials:
         if login is not None and login.authorization:
             return ClientCredentials(login.authorization)
     return NODE_CREDENTIALS
+
+
+def docker_login_files(environment: Mapping[str, str]) -> list[Path]:
+    """Where ``docker login`` of this user writes, then that of the user who has called sudo."""
+    own, *others = (home / ".docker" for home in _homes(environment))
+    return [
+        Path(each, "config.json") for each in (environment.get("DOCKER_CONFIG") or own, *others)
+    ]
+
+
+def podman_login_files(environment: Mapping[str, str]) -> list[Path]:
+    """The same for podman and skopeo, in their order (containers-auth.json(5))."""
+    paths = []
+    if file := environment.get("REGISTRY_AUTH_FILE"):
+        paths.append(Path(file))
+    if directory := environment.get("XDG_RUNTIME_DIR"):
+        paths.append(Path(directory, "containers/auth.json"))
+    paths.append(Path(f"/run/containers/{os.geteuid()}/auth.json"))
+    return paths + [home / ".config/containers/auth.json" for home in _homes(environment)]
+
+
+def _homes(environment: Mapping[str, str]) -> list[Path]:
+    users = dict.fromkeys(["", environment.get("SUDO_USER", "")])
+    return [Path(os.path.expanduser(f"~{user}")) for user in users]
+
+
+async def login_of_caller(registry: str, environment: Mapping[str, str]) -> str:
+    """The ``Authorization`` of the login that this process's user has; empty if there is none.
+
+    A broken file or credential helper is logged and skipped: the image may be public.
+    """
+    for path in (*docker_login_files(environment), *podman_login_files(environment)):
+        if not os.access(path, os.R_OK):
+            continue
+        try:
+            login = await DockerCredentials(path).get(registry)
+        except Unavailable as error:
+            log.warning("the logins of %s are not used: %s", path, error)
+            continue
+        if login is not None and login.authorization:
+            return login.authorization
+    return ""
 
 
 class CredentialForwarding(Struct, kw_only=True):

@@ -28,7 +28,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import Any
 
-from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
+from eagle_node.common.check_image import CHECK_AGENT, PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.net import error_text, is_host_local, new_session
 from eagle_node.runtimes import (
@@ -237,7 +237,10 @@ class _RuntimeCheck:
                 continue
             remedy = f"{self._install} --registry {name}"
             if runtime is Runtime.DOCKER and name != docker.HUB:
-                remedy = f"{self._install} --https-proxy --registry {name} --restart"
+                remedy = (
+                    "only if Docker may be unable to pull while the node is down: "
+                    f"{self._install} --https-proxy --registry {name} --restart"
+                )
             yield warning(runtime, f"images of {name} bypass the node", remedy)
 
     async def _check_daemon(self) -> list[Finding]:
@@ -424,19 +427,11 @@ def _login_files(runtime: Runtime, environment: Mapping[str, str]) -> list[Path]
     """Where this user, the user of sudo and the kubelet keep logins (containers-auth.json(5))."""
     if runtime not in (Runtime.DOCKER, Runtime.PODMAN, Runtime.BUILDKIT):
         return [Path("/var/lib/kubelet/config.json")]
-    homes = [Path.home(), Path(os.path.expanduser(f"~{environment.get('SUDO_USER', '')}"))]
-    if runtime is not Runtime.PODMAN:
-        paths = [home / ".docker/config.json" for home in homes]
-        if directory := environment.get("DOCKER_CONFIG"):
-            paths.append(Path(directory, "config.json"))
-        return paths
-    paths = [home / ".config/containers/auth.json" for home in homes]
-    paths.append(Path(f"/run/containers/{os.geteuid()}/auth.json"))
-    if directory := environment.get("XDG_RUNTIME_DIR"):
-        paths.append(Path(directory, "containers/auth.json"))
-    if file := environment.get("REGISTRY_AUTH_FILE"):
-        paths.append(Path(file))
-    return paths
+    from eagle_node.registry.credentials import docker_login_files, podman_login_files
+
+    if runtime is Runtime.PODMAN:
+        return podman_login_files(environment)
+    return docker_login_files(environment)
 
 
 def image_per_registry(names: Iterable[str]) -> dict[str, str]:
@@ -461,14 +456,14 @@ async def check_upstream(
     from eagle_node.registry.responses import MANIFESTS
 
     repository, _, tag = image.rpartition(":")
-    accept = {"Accept": ", ".join(MANIFESTS)}
+    headers = {"Accept": ", ".join(MANIFESTS), "User-Agent": CHECK_AGENT}
     path = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}"
     message = ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
-        status, _ = await _request("HEAD", path, headers=accept)
+        status, _ = await _request("HEAD", path, headers=headers)
         if status not in (200, 401, 404):
-            status, body = await _request("GET", path, headers=accept)
+            status, body = await _request("GET", path, headers=headers)
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
     except (NotRunning, ValueError, AttributeError) as failure:

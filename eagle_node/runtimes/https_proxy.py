@@ -152,7 +152,7 @@ class Installation:
                 )
             )
             if found.remedy:
-                raise MirrorError(f"nothing was changed: {found.text}; {found.remedy}")
+                raise MirrorError(f"no runtime was changed: {found.text}; {found.remedy}")
 
     def trust(self) -> None:
         """Save the CA, let Docker trust it, and verify that the node intercepts with it.

@@ -150,7 +150,7 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
     if {each.runtime for each in backup.values()} <= {None, *_sharing_files(chosen)}:
         # No other runtime is left that needs the node's tables.
         recorded = [path for path, each in backup.items() if each.runtime is None]
-        owners |= dict.fromkeys([node_tables.CONFIG, *recorded])
+        owners |= dict.fromkeys([node_tables.CONFIG, node_tables.TABLES, *recorded])
     plan.forgotten.extend(path for path in owners if path in backup)
     for path, owner in owners.items():
         if (current := files.read(path)) is not None:
@@ -207,7 +207,7 @@ def _without_mirror(files: HostFiles, path: str, current: bytes, backup: Backup)
     if path == docker.CONFIG:
         return docker.original(files, backup)
     left = toml_blocks.original(files, path)
-    if left != current and not path.endswith(".yaml"):
+    if left != current and not path.endswith(".yaml") and path != node_tables.CONFIG:
         toml_blocks.parse(left, path)
     return left
 

@@ -35,6 +35,8 @@ from eagle_node.runtimes.toml_blocks import Document, quoted, strings
 
 CONFIG = "/etc/eagle-node/config.toml"
 """The configuration of the node that is a service of this host."""
+TABLES = "/etc/eagle-node/conf.d/20-runtimes.toml"
+"""Its drop-in for the runtimes' settings. Release 0.2.0 has put them into `CONFIG`."""
 _HUB = ("docker.io", "registry-1.docker.io", "index.docker.io")
 """Aliases of Docker Hub."""
 
@@ -188,8 +190,11 @@ def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPl
             pem = b"\n".join(files.read(path) or b"" for path in each.ca_files)
             plan.changes.append(Change(_bundle(each), None, files.read(_bundle(each)), None, pem))
     base = toml_blocks.original(files, CONFIG)
-    theirs = _tables(base)
-    earlier = _tables(files.read(CONFIG))
+    theirs: dict[str, Document] = {}
+    earlier: dict[str, Document] = {}
+    for path in (CONFIG, *files.glob(f"{posixpath.dirname(TABLES)}/[!.]*.toml")):
+        theirs |= _tables(toml_blocks.original(files, path), path)
+        earlier |= _tables(files.read(path), path)
     merged = _merged(upstreams)
     new = {each.name: _table_of(each) for each in merged if _table_of(each)}
     if ALL_OTHER_REGISTRIES in new:  # as in containerd, it is not for those that have a file
@@ -208,16 +213,17 @@ def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPl
         return plan
     for each in merged:
         plan.notes.extend(_mirror_notes(each, theirs.get(each.name), earlier.get(each.name)))
-    after = base
+    after = toml_blocks.original(files, TABLES)
     if wanted:
-        after = toml_blocks.appended(base, [line for lines in wanted.values() for line in lines])
+        after = toml_blocks.appended(after, [line for lines in wanted.values() for line in lines])
         try:
-            parse_toml(after.decode(), Path(CONFIG))
+            parse_toml(after.decode(), Path(TABLES))
         except UsageError as error:
             raise MirrorError(
                 f"the node cannot use the runtimes' registry settings: {error}"
             ) from error
-    plan.changes.append(toml_blocks.change(files, CONFIG, None, after))
+    plan.changes.append(toml_blocks.change(files, TABLES, None, after))
+    plan.changes.append(toml_blocks.change(files, CONFIG, None, base))
     return plan
 
 
@@ -258,8 +264,8 @@ def _bundle(upstream: RuntimeRegistry) -> str:
     return f"/etc/eagle-node/ca/{upstream.name}.pem"
 
 
-def _tables(content: bytes | None) -> dict[str, Document]:
-    """The ``[[registry]]`` tables of the node's file, by name."""
-    found = toml_blocks.parse(content, CONFIG).get("registry")
+def _tables(content: bytes | None, path: str) -> dict[str, Document]:
+    """The ``[[registry]]`` tables in one of the node's files, by name."""
+    found = toml_blocks.parse(content, path).get("registry")
     tables = found if isinstance(found, list) else []
     return {str(table.get("name")): table for table in tables if isinstance(table, dict)}

@@ -44,7 +44,7 @@ from eagle_node.security.certificates import NodeIdentity, authority_of
 from eagle_node.security.cluster_key import KeyRing
 
 log = logging.getLogger(__name__)
-NEW_TOKEN = "eagle-node init on a host of the cluster prints a new one"
+NEW_TOKEN = "eagle-node token on a host of the cluster prints a new one"
 _PREFIX = "eagle1-"
 _EXPIRY_BYTES = 4
 _SIGNED_BYTES = _EXPIRY_BYTES + 33
@@ -53,6 +53,7 @@ _CRC_BYTES = 4
 _JOIN_BYTES = 1 << 20
 """What a join costs until its token is read: a TLS context, and the buffers of asyncio."""
 _TIMEOUT_S = 10.0
+_RETRY_PAUSES_S = (0.5, 1.0, 2.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,6 +141,8 @@ class Welcome(Struct, frozen=True, kw_only=True, tag=True):
     seeder: tuple[str, ...] = ()
     """With ``tracker``: for a cluster with static roles, instead of ``join``."""
     tracker: tuple[str, ...] = ()
+    settings: str = ""
+    """The cluster's settings (`config.shared`)."""
 
     def __repr__(self) -> str:
         return f"Welcome(cluster={self.cluster!r})"
@@ -155,7 +158,21 @@ _REPLY: Any = Welcome | Refusal
 
 
 async def request_join(address: Address, token: JoinToken) -> Welcome:
-    """Ask the member at ``address`` for the key. Raises `Unavailable` with the way out."""
+    """Ask the member at ``address`` for the key. Raises `Unavailable` with the way out.
+
+    A member's port closes for a moment when it applies new settings, so it is asked again.
+    """
+    for pause_s in _RETRY_PAUSES_S:
+        try:
+            return await _request_join(address, token)
+        except Unavailable as error:
+            if not isinstance(error.__cause__, ConnectionError):
+                raise
+        await asyncio.sleep(pause_s)
+    return await _request_join(address, token)
+
+
+async def _request_join(address: Address, token: JoinToken) -> Welcome:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
@@ -179,7 +196,7 @@ async def request_join(address: Address, token: JoinToken) -> Welcome:
     except (OSError, ValueError) as error:
         raise Unavailable(
             f"no node with a cluster key answers at {address} ({error_text(error)}); use the "
-            "address that eagle-node init has printed, and start the node there"
+            "address that eagle-node token prints, and start the node there"
         ) from error
     if isinstance(reply, Refusal):
         raise Unavailable(f"{address} refuses: {reply.reason}")

@@ -94,7 +94,8 @@ async def test_a_healthy_node_is_status_0_and_is_recognised_by_its_ports(tmp_pat
     async with scripted_site(tmp_path, "--cache-reserve", "0") as here:
         node = await here.node("a", program=("env", *EAGLE_NODE))  # with its own command line
         doctor, data, pid = (*DOCTOR, *here.flags), str(tmp_path / "a/data"), node.process.pid
-        shown = (await run([*doctor, "--data-dir", data])).stdout
+        shown = (await run([*doctor, "--data-dir", data, "--all"])).stdout
+        brief = (await run([*doctor, "--data-dir", data])).stdout
         document = json.loads((await run([*doctor, "--data-dir", data, "--json"])).stdout)
         with pytest.raises(CommandFailed, match="status 1") as caught:
             await run([*doctor, "--data-dir", f"{tmp_path}/b", "--api-listen", node.api_url[7:]])
@@ -103,6 +104,8 @@ async def test_a_healthy_node_is_status_0_and_is_recognised_by_its_ports(tmp_pat
     assert f"the node (process {pid}) listens on" in shown
     assert "is ready; roles: peer, proxy, seeder, tracker" in shown
     assert f"{here.registry.url} answers" in shown
+    assert "✓" not in brief
+    assert f"; {shown.count('✓')} checks passed" in brief.splitlines()[-1]
     assert document["ok"] is True
     assert set(document["findings"][0]) == {"level", "subject", "text", "remedy"}
 

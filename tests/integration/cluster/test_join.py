@@ -1,4 +1,4 @@
-"""``init``, ``join`` and ``keys rotate`` with real nodes."""
+"""The commands that make, change and end a membership, with real nodes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import json
 import signal
 import stat
+import tomllib
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,13 +28,17 @@ from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, replace_key_file
 from eagle_node.security.join import JoinToken
 from tests.support import MIB, http, write
+from tests.support.certificates import issue
 from tests.support.fleet import until_converged
+from tests.support.images import push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
 from tests.support.origin import NAME, Origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_blob
+from tests.support.registry import docker_registry, free_port
 from tests.support.site import Site, scripted_site
+from tests.support.waiting import until_value
 
 
 @dataclass
@@ -47,7 +52,8 @@ class Hosts:
         if not path.exists():
             write(
                 path,
-                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n',
+                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n'
+                f"peer-port = {free_port()}\n",
             )
         return path
 
@@ -59,7 +65,12 @@ class Hosts:
 
     def files(self, name: str) -> dict[Path, bytes]:
         """Configuration and key."""
-        return {p: p.read_bytes() for p in (self.config(name), self.key_file(name)) if p.exists()}
+        paths = [
+            self.config(name),
+            self.key_file(name),
+            *self.config(name).parent.glob("conf.d/*.toml"),
+        ]
+        return {path: path.read_bytes() for path in paths if path.exists()}
 
     async def run(self, name: str, *words: str) -> str:
         return (await run([*EAGLE_NODE, *words, "--config", str(self.config(name))])).stdout
@@ -75,11 +86,12 @@ class Hosts:
 
     async def start(self, name: str, *flags: str) -> Node:
         config = f"--config={self.config(name)}"
-        return await self.site.node(name, config, UNMEASURED, PATIENT, *flags)
+        port = f"--peer-port={tomllib.loads(self.config(name).read_text())['peer-port']}"
+        return await self.site.node(name, config, port, UNMEASURED, PATIENT, *flags)
 
     async def invitation(self, name: str) -> tuple[str, str]:
         """Address and token of a running host."""
-        printed = json.loads(await self.run(name, "init", "--json"))
+        printed = json.loads(await self.run(name, "token", "--ttl=1h", "--json"))
         return printed["address"], printed["token"]
 
     async def cluster(self, *names: str, flags: tuple[str, ...] = ()) -> list[Node]:
@@ -107,7 +119,7 @@ async def test_one_command_on_each_host_makes_a_cluster_with_a_key(hosts: Hosts)
     nodes = await hosts.cluster("a", "b")
     assert hosts.keys("a") == hosts.keys("b")
     assert stat.S_IMODE(hosts.key_file("b").stat().st_mode) == 0o600
-    assert "# Mine." in hosts.config("b").read_text()
+    assert "cluster-key-file" not in hosts.config("b").read_text()
     digest = hosts.site.registry.add_random(MIB)
     await asyncio.gather(
         *(pull_blob(n, digest, headers={"Authorization": "Basic x"}) for n in nodes)
@@ -144,18 +156,124 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
         ((f"127.0.0.1:{keyless.port('peer')}", token), "no node with a cluster key answers"),
         (("http://a b", token), "ADDRESS"),
         ((address, token, "--advertise", "nowhere"), "--advertise"),
+        ((address, token, "--registry", "registry.exmaple"), "nothing was changed. Check the name"),
     ]:
         assert text in await hosts.refused("b", "join", *words)
     await hosts.run("b", "init")
     assert "belongs to another cluster" in await hosts.refused("b", "join", address, token)
     former = 'seeder = ["192.0.2.1"]\ntracker = ["http://192.0.2.1"]\n'
     write(hosts.config("b"), former + hosts.config("b").read_text())
-    (blocker := hosts.config("b").with_name(".config.toml.part")).mkdir()
+    (blocker := hosts.config("b").parent / "conf.d/.10-init.toml.part").mkdir()
     assert "cannot write" in await hosts.refused("b", "join", address, token, "--force")
     blocker.rmdir()
     await hosts.run("b", "join", address, token, "--force")
     assert hosts.keys("b") == hosts.keys("a")
-    assert "192.0.2.1" not in hosts.config("b").read_text()
+    assert "192.0.2.1" not in await hosts.run("b", "config", "show")
+
+
+async def settings_of(node: Node) -> dict[str, str]:
+    return {each["key"]: each["value"] for each in (await node.api("/v1/settings"))["settings"]}
+
+
+async def test_a_setting_of_the_cluster_reaches_all_hosts_and_those_that_join_later(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    """A host's own value wins. A new registry comes with its CA, and needs no restart."""
+    first, second = await hosts.cluster("a", "b")
+    await hosts.run("b", "config", "set", "upload-limit", "7MB")
+    tls = issue(tmp_path / "tls")
+    origin = await hosts.site.enter(docker_registry(tmp_path / "private", tls=tls))
+    image = random_image(tmp_path / "image", [MIB])
+    await push(image, origin, "secret/app")
+    shared = f"""
+        cache-size = "3GB"
+        upload-limit = "5MB"
+        keep = ["private.example/secret/app"]
+        registry = [{{name = "private.example", url = "{origin.url}", ca-file = "{tls.authority}"}}]
+    """
+    source = write(tmp_path / "cluster.toml", shared)
+    printed = await hosts.run("b", "config", "set", "--cluster", f"--from={source}")
+    assert "on this host, upload-limit is set by" in printed
+    assert "belongs to each host" in await hosts.refused(
+        "a", "config", "set", "--cluster", "zone", "z"
+    )
+    await hosts.run("c", "join", *await hosts.invitation("b"))
+    tls.authority.unlink()
+    third = await hosts.start("c")
+    assert (await settings_of(third))["cache-size"] == "3GB"
+    for node, limit in ((first, "5MB"), (second, "7MB"), (third, "5MB")):
+        status = await node.until_status(
+            lambda status: [x["state"] for x in status["kept"]] == ["kept"], timeout=120
+        )
+        assert "secret" not in json.dumps(status["cluster"])
+        settings = await settings_of(node)
+        assert (settings["cache-size"], settings["upload-limit"]) == ("3GB", limit)
+    await hosts.run("c", "config", "unset", "--cluster", "upload-limit")
+    await until_value(lambda: settings_of(first), lambda found: found["upload-limit"] == "0")
+    for node in (first, second, third):
+        await node.until_status(lambda status: status["problems"] == [])
+        assert "Traceback" not in node.log()
+
+
+async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts: Hosts) -> None:
+    (node,) = await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+    before = (await node.status())["cluster"]["settings"]
+    await node.terminate()
+    for path in node.directory.glob("data/raft.sqlite*"):
+        path.unlink()
+    await node.start()
+    await node.until_status(lambda status: status["cluster"]["settings"] == before != [])
+
+
+async def test_a_node_that_cannot_start_with_a_change_goes_on_without_it(hosts: Hosts) -> None:
+    """A listener whose address is not there yet is waited for."""
+    (node,) = await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "models-listen", f"127.0.0.1:{node.port('api')}")
+    await node.until_status(lambda status: "not reloaded: cannot listen" in str(status["problems"]))
+    await hosts.run("a", "config", "set", "models-listen", "192.0.2.77")
+    status = await node.until_status(
+        lambda status: "waits for 192.0.2.77" in str(status["problems"])
+    )
+    assert "not reloaded" not in str(status["problems"])
+    await pull_blob(node, hosts.site.registry.add_random(MIB))
+
+
+async def test_a_host_that_joins_is_set_up_as_the_first_was(hosts: Hosts) -> None:
+    """Any host prints the line that ``init`` has printed."""
+    registry = hosts.site.registry.url.removeprefix("http://")
+    await hosts.run("a", "init", "--registry", registry)
+    await hosts.start("a")
+    await hosts.run("b", "join", *await hosts.invitation("a"), "--no-mirror")
+    for name, command in (("a", "init"), ("b", "token")):
+        assert (await hosts.run(name, command)).split()[-2:] == ["--registry", registry]
+
+
+def states(status: dict[str, Any]) -> list[tuple[str, str]]:
+    return sorted((each["name"], each["state"]) for each in status["cluster"]["members"])
+
+
+async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: Hosts) -> None:
+    first, second, removed, leaving = await hosts.cluster("a", "b", "c", "d")
+    assert "is this host" in await hosts.refused("a", "remove", "a")
+    assert "has left its cluster" in await hosts.run("d", "leave")
+    assert await leaving.process.wait() == 0
+    assert not hosts.key_file("d").exists()
+    assert "is removed" in await hosts.run("a", "remove", "c")
+    assert hosts.keys("a") == hosts.keys("b") != hosts.keys("c")
+    expected = [("a", "alive"), ("b", "alive"), ("c", "left"), ("d", "left")]
+    for node in (first, second):
+        await node.until_status(lambda x: states(x) == expected and not x["problems"], timeout=90)
+    status = await removed.until_status(lambda status: states(status) == [("c", "alive")])
+    assert ["was removed" in each["text"] for each in status["problems"]] == [True]
+    await pull_blob(removed, hosts.site.registry.add_random(MIB))
+    await hosts.run("c", "join", *await hosts.invitation("b"))
+    await removed.restart()
+    await first.until_status(lambda status: ("c", "alive") in states(status))
+    await hosts.run("c", "uninstall")
+    left = {each.name for each in hosts.config("c").parent.glob("*")} - {"node.log"}
+    assert left == {"config.toml", "data"}
+    assert not (removed.directory / "data" / "cache").exists()
 
 
 @pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])

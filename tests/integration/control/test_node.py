@@ -54,7 +54,7 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
         with refused(409, "pinned"):
             await api.act(kept, "evict")
         with refused(409, "pinned"):
-            await api.change("cache-size", "1")
+            await api.change("cache-size", str(sizes[0] - 1))
         await api.change("cache-size", str(sizes[0]))
         await until_value(api.blobs, lambda page: [blob.digest for blob in page.blobs] == [kept])
         with refused(404):

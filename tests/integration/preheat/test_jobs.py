@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 from collections.abc import AsyncIterator
 from functools import partial
@@ -14,14 +15,14 @@ from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
 from tests.integration.tracker.support import tracker
-from tests.support import http
+from tests.support import http, write
 from tests.support.fleet import fleet
 from tests.support.images import Image, many_layers_image
 from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_image
-from tests.support.registry import Registry, free_port
+from tests.support.registry import USER, Registry, free_port
 from tests.support.site import Site, site
 from tests.support.waiting import until, until_value
 
@@ -81,6 +82,19 @@ async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
 
 
 @pytest.mark.slow
+async def test_preheat_and_get_use_the_callers_login(tmp_path: Path, image: Image) -> None:
+    login = {"auths": {NAME: {"username": USER.user, "password": USER.password}}}
+    logged_in = {"DOCKER_CONFIG": str(write(tmp_path / "me/config.json", json.dumps(login)).parent)}
+    async with site(tmp_path, *cluster_key(tmp_path / "key"), image=image, auth=USER) as here:
+        node = await here.node("a")
+        get = [*EAGLE_NODE, "get", IMAGE, "--format=cache", f"--proxy={node.proxy_url}"]
+        for argv in (get, command(node, IMAGE)):
+            with pytest.raises(CommandFailed, match=f"docker login {NAME}"):
+                await run(argv)
+            await run(argv, env=logged_in)
+        assert USER.password not in node.log() + json.dumps(await node.api("/v1/preheat"))
+
+
 async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], image: Image) -> None:
     """A cancelled job does not. Ctrl-C ends the command, not the job."""
     node, log = await here.node("a", *SLOW), here.directory / "log"

@@ -68,8 +68,8 @@ async def test_the_next_parent_continues_after_the_verified_pieces(
 
 
 async def test_a_client_that_has_a_piece_gets_the_rest_from_the_registry(tmp_path: Path) -> None:
-    """Its parent stalls within a segment. The seeder's limit lets nothing pass, and it dies."""
-    async with seeded(tmp_path, SIZE, "--upload-limit=1", "--source-timeout=1") as (here, digest):
+    """Its parent stalls within a segment. The seeder's limit lets no piece pass, and it dies."""
+    async with seeded(tmp_path, SIZE, "--upload-limit=1kB", "--source-timeout=1") as (here, digest):
         data = here.origin.content(digest)
         async with (
             planned_parent(here, digest, failing(data, "stalls")),

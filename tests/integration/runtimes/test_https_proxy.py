@@ -26,11 +26,12 @@ from tests.support.registry import USER, Registry, docker_registry
 
 SET_UP = """
 import sys
-from eagle_node.cli.mirror import set_up
+from eagle_node.cli.mirror import RuntimeSetUp, set_up
 from eagle_node.config.load import load
 flags = {"data-dir": [sys.argv[1]], "proxy-listen": ["127.0.0.1:0"]}
 config = load(flags, file=None, environment={})
-sys.exit(set_up(config=config, registries=sys.argv[2:], assume_yes=True))
+wanted = RuntimeSetUp(registries=tuple(sys.argv[2:]), has_https_proxy=True)
+sys.exit(set_up(config, wanted, assume_yes=True))
 """
 
 
@@ -120,7 +121,8 @@ async def test_one_command_shares_private_images_and_one_takes_it_back(
         output = await machine.failing("check", *site.flags)
     for registry in (name, "r.test"):
         remedy = f"eagle-node mirror install --runtime docker --https-proxy --registry {registry}"
-        assert f"! docker images of {registry} bypass the node → {remedy}" in output
+        price = "only if Docker may be unable to pull while the node is down"
+        assert f"! docker images of {registry} bypass the node → {price}: {remedy}" in output
 
 
 async def test_an_install_that_would_break_pulls_changes_nothing(

@@ -59,7 +59,7 @@ def test_the_first_help_is_one_screen_with_ten_commands(cli: Cli) -> None:
 def test_help_of_run_has_the_common_options_and_on_request_all(cli: Cli) -> None:
     """A new option must be put into `COMMON` or `ADVANCED`."""
     first, complete = (
-        re.findall(r"^  --([a-z0-9-]+) ", cli(f"run {flag}"), re.M)
+        re.findall(r"^  --([a-z0-9-]+) (?![0-9])", cli(f"run {flag}"), re.M)
         for flag in ("--help", "--help-all")
     )
     assert first == ["config", "help-all", *(option.name for option in COMMON)]
@@ -81,6 +81,9 @@ def test_a_deprecated_option_works_and_is_named() -> None:
         ("rn", "'rn' is unknown; did you mean run?"),
         ("run --upload-limt=5", "--upload-limt=5; did you mean --upload-limit? See eagle-node run"),
         ("run --upload-limit", "expected one argument"),
+        ("logs", "journalctl -u eagle-node"),
+        ("restart", "systemctl restart eagle-node"),
+        ("token --ttl 1y", "write 1s to 366d"),
         ("run extra", "unknown argument extra"),
         ("run --upload-limit 5Q", "--upload-limit: '5Q' is not a size; write it like"),
         ("run --config /nonexistent.toml", "cannot read configuration file /nonexistent"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,7 +17,9 @@ from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import FILE_VARIABLE, load, parse_toml, service_file
+from eagle_node.config.shared import SharedSettings, write_settings
 from eagle_node.config.values import KeepEntry, RegistryConfig, Role
+from tests.support import write
 
 PATH = Path("/etc/node.toml")
 TABLE = "[[registry]]\nname = 'a'\nurl = 'http://a'\n"
@@ -51,11 +54,14 @@ def test_no_options_give_the_defaults_with_all_four_roles() -> None:
 
 
 def test_flag_wins_over_environment_over_file_over_default(file: Path) -> None:
-    file.write_text("cache-size = 1\nupload-limit = 1\ndownload-limit = 1\n")
+    file.write_text("cache-size = '1MB'\nupload-limit = '1MB'\ndownload-limit = '1MB'\n")
     config = loaded(
-        "cache-size=4 cache-size=3", file, EAGLE_NODE_CACHE_SIZE="2", EAGLE_NODE_UPLOAD_LIMIT="2"
+        "cache-size=4MB cache-size=3MB",
+        file,
+        EAGLE_NODE_CACHE_SIZE="2MB",
+        EAGLE_NODE_UPLOAD_LIMIT="2MB",
     )
-    assert (config.cache_size, config.upload_limit, config.download_limit) == (3, 2, 1)
+    assert (config.cache_size, config.upload_limit, config.download_limit) == (3e6, 2e6, 1e6)
     assert config.cache_reserve == 1 << 30
 
 
@@ -190,11 +196,13 @@ def test_the_file_has_toml_types_or_the_texts_of_flags(
 
 def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
     files = "ca-file = 'ca.pem'\nclient-cert-file = '/node.pem'\nclient-key-file = '/node.key'\n"
-    text = f"{TABLE}{files}proxy = 'proxy:3128'\nplain-http-storage = true\n{TABLE}"
+    text = f"{TABLE}{files}proxy = 'proxy:3128'\nplain-http-storage = true\n"
+    text += TABLE.replace("'a'", "'b'")
     plain = RegistryConfig(name="a", url="http://a")
     full = replace(plain, ca_file=Path("/etc/ca.pem"), proxy="http://proxy:3128")
     full = replace(full, client_cert_file=Path("/node.pem"), client_key_file=Path("/node.key"))
-    assert parse_toml(text, PATH) == {"registry": (replace(full, plain_http_storage=True), plain)}
+    tables = (replace(full, plain_http_storage=True), replace(plain, name="b"))
+    assert parse_toml(text, PATH) == {"registry": tables}
 
 
 @pytest.mark.parametrize(
@@ -203,6 +211,13 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
         ("\nupload-limt = 5", "node.toml:2: upload-limt: unknown key; did you mean upload-limit?"),
         ("upload_limit = 5", "did you mean upload-limit?"),
         ("[cache]\nsize = 5", "node.toml:1: cache: unknown key; did you mean cache-size?"),
+        (
+            f"{TABLE}zone = 'z'",
+            "node.toml:4: [[registry]] zone: this option is not a key of the table",
+        ),
+        ("[[keep]]\nname = 'a'\nrack = 'r'", "move the line above the first table"),
+        (f"{TABLE}[[registry]]\nname = 'b'\nurl = 'b'", "node.toml:6: [[registry]] url"),
+        ("\ncache-size = 50", "node.toml:2: cache-size: 50 what? Write a unit, like 50GB"),
         ("qqq = 1", "node.toml:1: qqq: unknown key"),
         ("rack = 7", "node.toml:1: rack: 7 is not a string"),
         *((f"{name}-port = 0", "replaced by peer-port") for name in ("gossip", "raft", "tracker")),
@@ -232,7 +247,7 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
         ("[[registry]]\nname = 1", "node.toml:2: [[registry]] name: 1 is not a string"),
         (
             "[[registry]]\nname = 'a'\nurl = 'a'",
-            "node.toml:1: registry a: 'a' is not a base URL; write https://host[:port]",
+            "node.toml:3: [[registry]] url: 'a' is not a base URL; write https://host[:port]",
         ),
         (
             TABLE + "client-cert-file = 'x'",
@@ -277,7 +292,8 @@ def test_any_toml_value_is_parsed_or_refused_with_its_key(name: str, value: obje
 
 def test_keep_takes_names_and_tables(tmp_path: Path) -> None:
     text = 'keep = ["a", {name = "b", selector = {gpu = "yes"}, docker-config = "login.json"}]'
-    config = load({}, file=str(tmp_path / "config.toml"), environment={}, text=text)
+    path = tmp_path / "config.toml"
+    config = load({}, file=str(path), environment={}, texts={path: text})
     selector = frozenset({("gpu", "yes")})
     table = KeepEntry(name="b", selector=selector, docker_config=(tmp_path / "login.json",))
     assert config.keep == (KeepEntry(name="a"), table)
@@ -293,5 +309,77 @@ def test_keep_takes_names_and_tables(tmp_path: Path) -> None:
     ],
 )
 def test_a_wrong_entry_of_keep_is_named(table: str, message: str) -> None:
-    with pytest.raises(UsageError, match=f"config.toml:1: keep.*{message}"):
-        load({}, file="config.toml", environment={}, text=f"keep = [{{{table}}}]")
+    with pytest.raises(UsageError, match=f"node.toml:1: keep.*{message}"):
+        parse_toml(f"keep = [{{{table}}}]", PATH)
+
+
+def test_drop_ins_override_the_file_in_the_order_of_their_names(file: Path) -> None:
+    write(file, "zone = 'file'\nrack = 'file'\nname = 'file'\n")
+    for name, text in {
+        "20-b.toml": "zone = 'b'",
+        "10-a.toml": "zone = 'a'\nrack = 'a'\ndata-dir = 'data'",
+        "30-c.toml.bak": "zone = 'c'",
+        ".40-d.toml": "not TOML",
+    }.items():
+        write(file.parent / "conf.d" / name, text)
+    config = loaded(file=file)
+    assert (config.zone, config.rack, config.name) == ("b", "a", "file")
+    assert config.data_dir == file.parent / "conf.d" / "data"
+    write(file.parent / "conf.d/50-e.toml", "\nzoen = 'e'")
+    assert "conf.d/50-e.toml:2: zoen" in refusal(lambda: loaded(file=file))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="chown needs root")
+def test_drop_ins_of_another_user_are_refused(file: Path) -> None:
+    write(file, "")
+    os.chown(write(file.parent / "conf.d/a.toml", "").parent, 4242, 4242)
+    assert "belongs to another user" in refusal(lambda: loaded(file=file))
+
+
+def with_cluster(file: Path, text: str, options: dict[str, object], flags: str = "") -> Config:
+    write(file, f"data-dir = 'data'\ncluster-key-file = 'key'\n{text}")
+    write_settings(file.parent / "data", SharedSettings().changed(options=options))
+    return loaded(flags, file)
+
+
+def test_the_clusters_settings_count_where_the_host_sets_nothing(file: Path) -> None:
+    options: dict[str, object] = {"cache-size": "5GB", "upload-limit": "5MB", "keep": ["a", "b"]}
+    config = with_cluster(file, "upload-limit = '1MB'\nkeep = ['b', 'c']", options)
+    assert (config.cache_size, config.upload_limit) == (5e9, 1e6)
+    assert [each.name for each in config.keep] == ["a", "b", "c"]
+    assert with_cluster(file, "keep = []", options).keep == ()
+    write(file, "data-dir = 'data'")
+    assert loaded(file=file).cache_size == Config().cache_size, "without a key they do not count"
+
+
+def test_the_tables_of_a_registry_are_merged_key_by_key(file: Path) -> None:
+    shared = [{"name": "a", "url": "http://shared", "include": ["team/*"]}, {"name": "b"}]
+    own = "[[registry]]\nname = 'a'\nca-file = '/ca.pem'"
+    first, second = with_cluster(file, own, {"registry": shared}).registry
+    assert (first.url, first.include, first.ca_file) == (
+        "http://shared",
+        ("team/*",),
+        Path("/ca.pem"),
+    )
+    assert second.name == "b"
+    first, _ = with_cluster(file, own, {"registry": shared}, "registry=a=http://flag").registry
+    assert (first.url, first.include, first.ca_file) == ("http://flag", ("team/*",), None)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"api-listen": "0.0.0.0"},
+        {"docker-config": "/root/.docker/config.json"},
+        {"keep": [{"name": "hf://a/b", "token-file": "/etc/eagle-node/keys/cluster.key"}]},
+        {"registry": [{"name": "a", "ca-file": "../../etc/passwd"}]},
+        {"registry": [{"name": "a", "mirror": [{"url": "http://m", "client-key-file": "/k"}]}]},
+        {"https-proxy": "http://user:secret@proxy"},
+        {"cache-size": 50},
+        {"of-a-later-release": 1},
+    ],
+)
+def test_the_cluster_opens_no_port_names_no_file_and_stops_no_node(
+    file: Path, options: dict[str, object]
+) -> None:
+    assert with_cluster(file, "", options) == with_cluster(file, "", {})

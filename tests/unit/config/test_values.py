@@ -80,16 +80,32 @@ def test_valid_values_are_parsed(kind: values.ValueType, text: str, value: objec
 
 
 @pytest.mark.parametrize(
+    ("text", "seconds"), [("2.5", 2.5), ("500ms", 0.5), ("1h30m", 5400), ("7d", 604800)]
+)
+def test_durations_have_units(text: str, seconds: float) -> None:
+    assert values.SECONDS.parse(text) == seconds
+
+
+@pytest.mark.parametrize(
     ("kind", "text", "expected"),
     [
         (values.SIZE, "50X", "50MB"),
         (values.SIZE, "9" * 400, "is not a size"),
+        (values.CACHE_SIZE, "50", "50 what?"),
+        (values.CACHE_SIZE, "0.5", "0.5 what?"),
+        (values.CACHE_SIZE, "50kB", "too little; write at least 1MB"),
+        (values.DISK_SIZE, "2", "2 what?"),
+        (values.RATE, "1000", "like 1000MB"),
+        (values.RATE, "10B", "too little"),
+        (values.SECONDS, "1 hour", "like 30s, 5m"),
+        (values.SECONDS, "99999d", "to ten years"),
+        (values.count(minimum=1), "99999999", "too many"),
         (values.PORT, "65536", "1 to 65535"),
         (values.PORT, "http", "1 to 65535"),
-        (values.SECONDS, "0", "seconds above 0"),
-        (values.SECONDS, "-1", "seconds above 0"),
-        (values.SECONDS_OR_ZERO, "-0", "seconds above 0"),
-        (values.SECONDS, "nan", "seconds above 0"),
+        (values.SECONDS, "0", "is not a duration"),
+        (values.SECONDS, "-1", "is not a duration"),
+        (values.SECONDS_OR_ZERO, "-0", "is not a duration"),
+        (values.SECONDS, "nan", "is not a duration"),
         (values.SWITCH, "yes", "true or false"),
         (values.ROLES, "proxy,peeer", "did you mean peer?"),
         (values.ROLES, "autom", "did you mean auto?"),

@@ -19,6 +19,7 @@ from eagle_node.cli.arguments import parse_arguments
 from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import load
+from eagle_node.config.shared import SHARED_OPTIONS
 from eagle_node.config.values import Role
 from tests.support import ROOT
 
@@ -56,9 +57,12 @@ def test_the_reference_file_has_the_defaults() -> None:
     assert replace(loaded(REFERENCE), name="") == Config()
 
 
-@pytest.mark.parametrize("path", [REFERENCE, DEBIAN / "config.toml"], ids=lambda path: path.name)
-def test_commented_settings_are_options(path: Path) -> None:
-    offered = re.findall(r"^# ([a-z-]+ = .*)$", path.read_text(), re.MULTILINE)
+def test_the_packaged_file_overrides_no_setting_of_the_cluster() -> None:
+    assert tomllib.loads((DEBIAN / "config.toml").read_text()).keys().isdisjoint(SHARED_OPTIONS)
+
+
+def test_commented_settings_are_options() -> None:
+    offered = re.findall(r"^# ([a-z-]+ = .*)$", REFERENCE.read_text(), re.MULTILINE)
     names = {name for line in offered for name in tomllib.loads(line)}
     assert {"join", "zone", "cluster-key-file"} <= names <= {*OPTIONS, *REGISTRY_KEYS}
 

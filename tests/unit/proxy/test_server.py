@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from eagle_node.common.check_image import REPOSITORY, check_image
 from eagle_node.common.values import digest_of
 from tests.support.origin import NAME
-from tests.unit.proxy.builders import RunningProxy, blob_path, head, oci_error
+from tests.unit.proxy.builders import RunningProxy, Start, blob_path, head, oci_error
 
 DIGEST = digest_of(b"blob")
 CHECK, TAG = f"/v2/r.example/{REPOSITORY}", "check-0123456789abcdef"
@@ -107,3 +109,10 @@ async def test_the_list_of_check_tags_is_bounded(proxy: RunningProxy) -> None:
         await proxy.get(f"{CHECK}/manifests/{tag}")
         await proxy.get(f"{CHECK}/blobs/{digest_of(check_image(tag).config)}")
     assert await tags(proxy) == pulled[-64:]
+
+
+@pytest.mark.parametrize("path", ["/api/models/org/name", "/org/name/resolve/main/config.json"])
+async def test_a_client_of_a_hub_without_its_path_is_told_the_url(start: Start, path: str) -> None:
+    proxy = await start()
+    answer = await proxy.get(path, "HEAD")
+    assert re.search(r"HF_ENDPOINT=http://127.0.0.1:\d+/hf$", answer.headers["X-Error-Message"])

@@ -12,6 +12,7 @@ from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import docker
 from eagle_node.runtimes.docker import CONFIG, DROP_IN, KEY
 from eagle_node.runtimes.mirrors import apply, install
+from eagle_node.runtimes.node_tables import TABLES
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
     UNPRIVILEGED_PROXY,
@@ -154,5 +155,5 @@ def test_the_local_ca_is_not_taken_for_the_ca_of_the_registry(tmp_path: Path) ->
     write(tmp_path, "/etc/docker/certs.d/r.test/eagle-node-local-ca.crt", "")
     assert not with_proxy(tmp_path, "r.test").needed
     write(tmp_path, "/etc/docker/certs.d/r.test/ca.crt", "")
-    table = written(with_proxy(tmp_path, "r.test"))["/etc/eagle-node/config.toml"]
+    table = written(with_proxy(tmp_path, "r.test"))[TABLES]
     assert 'ca-file = "/etc/docker/certs.d/r.test/ca.crt"' in table

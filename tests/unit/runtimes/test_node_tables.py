@@ -9,7 +9,7 @@ import pytest
 
 from eagle_node.config.load import load
 from eagle_node.runtimes.mirrors import uninstall
-from eagle_node.runtimes.node_tables import CONFIG, settings_of, upstream_of
+from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of, upstream_of
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
     HostFiles,
@@ -18,6 +18,7 @@ from eagle_node.runtimes.system_files import (
     RuntimeRegistry,
     read_backup,
 )
+from eagle_node.runtimes.toml_blocks import appended
 from tests.unit.runtimes.files import installed, plan_for, tree, uninstalled, write, written
 
 DIRECTORY = "/etc/containerd/certs.d/r.example"
@@ -71,7 +72,7 @@ def test_unsupported_settings_are_reported(hosts: str, text: str) -> None:
     assert upstream(hosts).unsupported == [text]
 
 
-def test_missing_tables_are_added_to_the_nodes_file(tmp_path: Path) -> None:
+def test_missing_tables_are_written_to_a_drop_in(tmp_path: Path) -> None:
     """Existing tables win, several CAs become one file, and uninstall restores everything."""
     config = write(tmp_path, CONFIG, THEIRS)
     for name in ("old.example", "new.example_5000_"):
@@ -80,17 +81,25 @@ def test_missing_tables_are_added_to_the_nodes_file(tmp_path: Path) -> None:
         write(tmp_path, f"etc/docker/certs.d/two.example/{name}.crt", f"pem {name}\n")
     before = tree(tmp_path)
     installed(tmp_path)
-    assert (text := config.read_text()).startswith(THEIRS)
+    assert config.read_text() == THEIRS
+    text = (drop_in := tmp_path / TABLES.lstrip("/")).read_text()
     assert {each["name"]: each.get("ca-file") for each in tomllib.loads(text)["registry"]} == {
-        "old.example": None,
         "new.example:5000": "/tls/ca.pem",
         "two.example": "/etc/eagle-node/ca/two.example.pem",
     }
     installed(tmp_path, "ghcr.io")
-    assert config.read_text() == text
+    assert drop_in.read_text() == text
     assert (config.parent / "ca/two.example.pem").read_text() == "pem a\n\npem b\n"
     uninstalled(tmp_path)
     assert tree(tmp_path) == before
+
+
+def test_the_tables_of_release_0_2_0_move_out_of_the_nodes_file(tmp_path: Path) -> None:
+    block = appended(THEIRS.encode(), ["[[registry]]", 'name = "r.example"', 'url = "http://r"'])
+    config = write(tmp_path, CONFIG, block.decode())
+    installed(tmp_path)
+    assert config.read_text() == THEIRS
+    assert [x.url for x in load({}, file=str(config), environment={}).registry][1:] == ["http://r"]
 
 
 def test_tables_stay_until_the_last_runtime_is_uninstalled(tmp_path: Path) -> None:
@@ -98,8 +107,8 @@ def test_tables_stay_until_the_last_runtime_is_uninstalled(tmp_path: Path) -> No
     write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
     installed(tmp_path, "r.example")
     backup, _ = read_backup(files := HostFiles(tmp_path))
-    assert CONFIG not in written(uninstall(files, [Runtime.CONTAINERD], backup))
-    assert CONFIG in written(uninstall(files, [Runtime.CONTAINERD, Runtime.CRIO], backup))
+    assert TABLES not in written(uninstall(files, [Runtime.CONTAINERD], backup))
+    assert TABLES in written(uninstall(files, [Runtime.CONTAINERD, Runtime.CRIO], backup))
 
 
 def test_without_a_service_file_the_tables_are_printed() -> None:
@@ -128,7 +137,8 @@ override_path = true
 
 def adopted(plan: InstallPlan) -> dict[str, list[tuple[str, bool]]]:
     """The mirrors of each registry, and whether they resolve tags, as the node reads them."""
-    config = load({}, file=CONFIG, environment={}, text=written(plan).get(CONFIG, ""))
+    texts = {Path(CONFIG): "", Path(TABLES): written(plan).get(TABLES, "")}
+    config = load({}, file=CONFIG, environment={}, texts=texts)
     return {
         table.name: [(each.url, each.resolves_tags) for each in table.mirror]
         for table in (*config.registry, config.other_registries)
@@ -197,5 +207,5 @@ def test_a_mirror_that_the_node_cannot_ask_stays_in_the_path() -> None:
 def test_a_table_of_the_operator_is_kept_and_its_missing_mirrors_are_named() -> None:
     own = '[[registry]]\nname = "r.example"\n[[registry.mirror]]\nurl = "https://a.example"\n'
     plan = plan_for(Runtime.CONTAINERD, {CONFIG: own, f"{DIRECTORY}/hosts.toml": _HOSTS})
-    assert CONFIG not in written(plan)
+    assert TABLES not in written(plan)
     assert any("does not ask http://b.example:5000/v2/hub," in each for each in plan.notes)

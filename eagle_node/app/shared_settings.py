@@ -1,0 +1,126 @@
+"""Keeps this node's copy of the cluster's settings and the lease store at the later revision.
+
+A command changes the settings by writing the copy of its host. A lease store that has lost them,
+as raft does when most voters are replaced, gets them back from any copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+from eagle_node.cluster.cluster import Cluster
+from eagle_node.common import ticks
+from eagle_node.common.errors import EagleError, Finding, UsageError, warning
+from eagle_node.common.files import file_version
+from eagle_node.common.tasks import monotonic
+from eagle_node.config.config import Config
+from eagle_node.config.load import parse_shared
+from eagle_node.config.shared import (
+    FILE_NAME,
+    SharedSettings,
+    from_chunks,
+    read_settings,
+    write_settings,
+)
+
+log = logging.getLogger(__name__)
+_TICK_S = 1.0
+_REPAIR_AFTER_S = (5.0, 30.0)
+"""A node waits between these times before it repairs the store: another one may be writing."""
+
+
+class SettingsSync:
+    """Run `run` as a task. It awaits ``on_change`` for the copy, and after each change of it."""
+
+    def __init__(
+        self,
+        config: Config,
+        node_id: str,
+        cluster: Cluster,
+        on_change: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._data_dir = config.data_dir
+        self._node_id = node_id
+        self._cluster = cluster
+        self._has_changed = False
+        self._on_change = on_change
+        self._file_version: tuple[int, ...] | None = None
+        self._entries: Mapping[str, str] = {}
+        self._publish_at = math.inf
+        self._write_error = ""
+        self.own = SharedSettings()
+        """This node's copy."""
+        self.stored = SharedSettings()
+        """What the lease store has, as far as this node knows."""
+
+    async def run(self) -> None:
+        """Compare the two until cancelled."""
+        while True:
+            await self._read_copy()
+            if (state := self._cluster.state) is not None:
+                if state.settings != self._entries:
+                    self._entries = dict(state.settings)
+                    self.stored = from_chunks(state.settings)
+                if self.stored.revision > self.own.revision:
+                    await self._adopt()
+                if self.stored.revision >= self.own.revision:
+                    self._publish_at = math.inf
+                elif state.is_available:
+                    await self._publish_when_due()
+            await self._report_change()
+            await ticks.sleep(_TICK_S)
+
+    def problems(self) -> Iterator[Finding]:
+        """The settings of the cluster that this node does not follow."""
+        if self._write_error:
+            text = f"the cluster's settings cannot be saved: {self._write_error}"
+            yield warning("configuration", text, f"make room on the disk of {self._data_dir}")
+        for name, value in self.own.options.items():
+            try:
+                parse_shared(self.own, name, value, self._data_dir)
+            except UsageError as error:
+                text = f"a setting of the cluster is ignored: {error}"
+                yield warning("configuration", text, "upgrade this host, or unset it")
+
+    async def _read_copy(self) -> None:
+        version = file_version(self._data_dir / FILE_NAME)
+        if version == self._file_version:
+            return
+        self._file_version = version
+        self.own = await asyncio.to_thread(read_settings, self._data_dir)
+        self._publish_at = 0.0
+        self._has_changed = True
+
+    async def _report_change(self) -> None:
+        """A node that leaves must tell the cluster first: ``on_change`` ends its membership."""
+        is_leaving = self._node_id in self.own.removed and self.own.revision > self.stored.revision
+        if self._has_changed and not is_leaving:
+            self._has_changed = False
+            await self._on_change()
+
+    async def _adopt(self) -> None:
+        try:
+            await asyncio.to_thread(write_settings, self._data_dir, self.stored)
+        except OSError as error:
+            self._write_error = str(error.strerror)
+            return
+        self._write_error = ""
+        log.info("the cluster's settings are at version %d", self.stored.version)
+        await self._read_copy()
+
+    async def _publish_when_due(self) -> None:
+        is_due = monotonic() >= self._publish_at
+        if is_due or self._publish_at == math.inf:
+            self._publish_at = monotonic() + random.uniform(*_REPAIR_AFTER_S)
+        if not is_due:
+            return
+        try:
+            for key, value in self.own.chunks().items():
+                if self._entries.get(key) != value:
+                    await self._cluster.set_setting(key, value)
+        except EagleError as error:
+            log.warning("the cluster's settings are not sent yet: %s; trying again", error)

@@ -1,0 +1,173 @@
+"""``leave`` ends this host's membership; ``uninstall`` also takes back its files.
+
+The runtimes are restored first, and the node stops only when none needs it any more. If a command
+is interrupted, the same command does what is left.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import os
+import shutil
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from eagle_node.app.identity import forget_membership, stored_node_id
+from eagle_node.cli import service
+from eagle_node.cli.join import KEY_FILE
+from eagle_node.cli.mirror import take_back, uses_node
+from eagle_node.cli.node_api import own_client, running_node, signal_node
+from eagle_node.cli.output import Exit
+from eagle_node.cli.rotate import record_removal
+from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_error
+from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.config.config import Config
+from eagle_node.config.load import SERVICE_FILE
+from eagle_node.security.trust_stores import RECORD, TrustStores
+
+_STOP_S = 60.0
+_OTHER_NODES = ("join", "seeder", "tracker")
+"""The options that name nodes of the cluster."""
+
+
+def leave(arguments: argparse.Namespace) -> Exit:
+    """Restore the runtimes, stop the node, and delete its key. The cache stays."""
+    files = ConfigFiles(arguments.config)
+    config = files.load()
+    _require_root(files)
+    if not _release_runtimes(files, config, assume_yes=arguments.yes):
+        return Exit.INCOMPLETE
+    _end_membership(files, config)
+    if not files.has_changes:  # else there is no configuration
+        files.plan(INIT_FILE, dict.fromkeys((*_OTHER_NODES, "cluster")))
+        is_set = {name for layer in files.layers() for name in layer.values}
+        files.plan(INIT_FILE, {name: () for name in _OTHER_NODES if name in is_set})
+        files.write()
+    print("this host has left its cluster, and keeps its cache; init or join starts it again")
+    return Exit.OK
+
+
+def uninstall(arguments: argparse.Namespace) -> Exit:
+    """Take back all that this program has done to the host, also with a broken configuration."""
+    files = ConfigFiles(arguments.config)
+    try:
+        config = files.load()
+    except UsageError:
+        if files.path != SERVICE_FILE:
+            raise
+        config = Config(cluster_key_file=SERVICE_FILE.parent / KEY_FILE)
+    _require_root(files)
+    if not _release_runtimes(files, config, assume_yes=arguments.yes):
+        return Exit.INCOMPLETE
+    if files.path == SERVICE_FILE or (config.data_dir / RECORD).exists():
+        for path in TrustStores(config.data_dir / RECORD).remove():
+            print(f"{path}: removed")
+    if arguments.keep_data:
+        _stop(files, config)
+        return Exit.OK
+    _end_membership(files, config)
+    try:
+        _delete_data(config.data_dir)
+        for path in map(files.drop_in, (INIT_FILE, SET_FILE)):
+            _delete(path)
+    except OSError as error:
+        raise write_error(error) from error
+    with suppress(OSError):  # the operator has files there
+        files.drop_in(INIT_FILE).parent.rmdir()
+    print("all is taken back; the program itself goes with its package")
+    return Exit.OK
+
+
+def _require_root(files: ConfigFiles) -> None:
+    if files.path == SERVICE_FILE and os.geteuid() != 0:
+        raise UsageError("this changes the service and the runtimes; run it as root (sudo)")
+
+
+def _release_runtimes(files: ConfigFiles, config: Config, *, assume_yes: bool) -> bool:
+    """Returns whether all runtimes can pull without the node now."""
+    if files.path != SERVICE_FILE and not uses_node(config):
+        return True
+    left = take_back(assume_yes=assume_yes)
+    if left:
+        print(
+            f"left to do: {'; '.join(left)}, and this command again; or add --yes. Until then the "
+            "node keeps running, because it is an HTTPS proxy"
+        )
+    return not left
+
+
+def _end_membership(files: ConfigFiles, config: Config) -> None:
+    node_id = stored_node_id(config.data_dir)
+    if node_id and config.in_cluster and config.cluster_key_file:
+        asyncio.run(_say_goodbye(config, node_id))
+    _stop(files, config)
+    key = config.cluster_key_file
+    try:
+        forget_membership(config.data_dir)
+        if key is not None and key.absolute() == files.path.absolute().parent / KEY_FILE:
+            _delete(key)
+            with suppress(OSError):
+                key.parent.rmdir()
+        elif key is not None and key.exists():
+            print(f"note: {key} is your own file, and still holds the cluster key")
+    except OSError as error:
+        raise write_error(error) from error
+
+
+async def _say_goodbye(config: Config, node_id: str) -> None:
+    """Tell the others that this node will not return, so that no rotation waits for it."""
+    remedy = f"on another host, run: eagle-node remove {config.name}"
+    if running_node(config.data_dir) is None:
+        print(f"note: the node does not run, so the cluster is not told; {remedy}")
+        return
+    try:
+        async with own_client(config) as api:
+            members = (await api.members()).members
+        if sum(each.state == "alive" for each in members) > 1:
+            await record_removal(config, [node_id])
+    except EagleError as error:
+        print(f"note: the cluster is not told: {error}; {remedy}")
+
+
+def _stop(files: ConfigFiles, config: Config) -> None:
+    """The node hands its roles over as it stops. Raises `EagleError`."""
+    if files.is_of_service:
+        service.stop_service()
+        print(f"{service.UNIT}: stopped and disabled")
+    signal_node(config.data_dir, signal.SIGTERM)
+    deadline = time.monotonic() + _STOP_S
+    while running_node(config.data_dir) is not None:
+        if time.monotonic() > deadline:
+            raise Unavailable(
+                f"a node still runs on {config.data_dir}; stop it, and run this again"
+            )
+        time.sleep(0.1)
+
+
+def _delete_data(data_dir: Path) -> None:
+    """A directory with another name than the program's may hold others' files. Raises `OSError`."""
+    if not data_dir.is_dir():
+        return
+    is_own = data_dir.name == "eagle-node"
+    for path in data_dir.iterdir() if is_own else data_dir.glob("cache"):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path, onerror=_ignore_mount_point)
+        else:
+            path.unlink()
+    rest = "" if is_own else "; delete its other files yourself"
+    print(f"{data_dir}: the cache is deleted{rest}")
+
+
+def _ignore_mount_point(_: object, __: str, failure: tuple[object, BaseException, object]) -> None:
+    if getattr(failure[1], "errno", None) != errno.EBUSY:
+        raise failure[1]
+
+
+def _delete(path: Path) -> None:
+    if os.path.lexists(path):
+        path.unlink()
+        print(f"{path}: removed")

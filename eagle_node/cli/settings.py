@@ -1,0 +1,524 @@
+"""``config`` shows, checks and sets the configuration of this host and of its cluster."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import os
+import signal
+import time
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from eagle_node.api.schema import SHARED_SETTINGS, Status
+from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences
+from eagle_node.cli import service
+from eagle_node.cli.node_api import own_client, running_node, signal_node
+from eagle_node.cli.output import print_json
+from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.files import write_atomically
+from eagle_node.common.text import without_secrets
+from eagle_node.config.config import OPTIONS, Config, Option
+from eagle_node.config.edit import toml_value, with_options
+from eagle_node.config.load import (
+    CLUSTER,
+    DROP_INS,
+    FILE_VARIABLE,
+    SERVICE_FILE,
+    TABLE_OPTIONS,
+    Layer,
+    deciding_layers,
+    load,
+    parse_toml,
+    parse_value,
+    read_file,
+    read_layers,
+)
+from eagle_node.config.shared import (
+    SharedSettings,
+    certificate_name,
+    read_settings,
+    tables_in,
+    write_settings,
+)
+from eagle_node.config.values import did_you_mean
+from eagle_node.security.trust import GET_A_KEY
+
+INIT_FILE = "10-init.toml"
+SET_FILE = "90-config-set.toml"
+_HEADS = {
+    INIT_FILE: "# Written by eagle-node init and eagle-node join.\n",
+    SET_FILE: "# Written by eagle-node config set. You may edit it, too.\n",
+}
+_SHARE_S = 30.0
+"""Time for the node to exchange the settings with its cluster. It covers an election."""
+_POLL_S = 0.2
+_SWITCH_KEYS = ("plain-http-storage",)
+_LIST_KEYS = ("include", "exclude", "mirror", "docker-config")
+
+
+class ConfigFiles:
+    """A configuration file with its drop-ins, and changes that are not written yet.
+
+    Methods raise `UsageError`. The service does not see this shell's variables, so they do not
+    count.
+    """
+
+    def __init__(self, given: str | None) -> None:
+        self.path = Path(given or os.environ.get(FILE_VARIABLE) or SERVICE_FILE)
+        self.shared: SharedSettings | None = None
+        """Stands in for the node's copy of the cluster's settings."""
+        self._planned: dict[Path, str] = {}
+        if not os.path.lexists(self.path):
+            self._planned[self.path] = f"# The files in {DROP_INS} override this one.\n"
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether `write` has something to do."""
+        return bool(self._planned)
+
+    @property
+    def is_of_service(self) -> bool:
+        """Whether systemd runs the node with these files."""
+        return self.path == SERVICE_FILE and service.has_service()
+
+    def load(self, flags: Mapping[str, Sequence[str]] | None = None) -> Config:
+        """The configuration with the planned changes."""
+        return load(flags or {}, **self._sources())
+
+    def layers(self) -> list[Layer]:
+        """The sources of that configuration, the weakest first."""
+        return read_layers({}, **self._sources())
+
+    def drop_in(self, name: str) -> Path:
+        """The path of a drop-in."""
+        return self.path.parent / DROP_INS / name
+
+    def options_in(self, name: str) -> dict[str, Any]:
+        """What a drop-in sets, as TOML values."""
+        try:
+            return tomllib.loads(self._text(name))
+        except tomllib.TOMLDecodeError as error:
+            raise UsageError(f"{self.drop_in(name)}: not TOML: {error}") from None
+
+    def plan(self, name: str, options: Mapping[str, object]) -> None:
+        """Give a drop-in these options. None removes one."""
+        self.options_in(name)
+        text = with_options(self._text(name), options)
+        if text != self._text(name):
+            self._planned[self.drop_in(name)] = text
+
+    def write(self) -> None:
+        """Write the planned changes. A file with a password is closed to other users."""
+        for path, text in self._planned.items():
+            is_new = not path.exists()
+            is_secret = text != without_secrets(text)
+            template = None if is_new or is_secret else path
+            try:
+                if not path.parent.is_dir():
+                    path.parent.mkdir(parents=True)
+                    path.parent.chmod(0o755)  # whatever the umask: the service must read it
+                mode = 0o640 if is_secret else 0o644
+                content = text.encode()
+                write_atomically(
+                    path.resolve(), content, mode=mode, template=template, is_durable=True
+                )
+                if is_secret:
+                    service.let_service_read(path)
+            except OSError as error:
+                raise write_error(error) from error
+            print(f"{path}: {'created' if is_new else 'changed'}")
+        self._planned = {}
+
+    def _text(self, name: str) -> str:
+        path = self.drop_in(name)
+        if path in self._planned:
+            return self._planned[path]
+        return read_file(path) if os.path.lexists(path) else _HEADS[name]
+
+    def _sources(self) -> dict[str, Any]:
+        environment = {"XDG_DATA_HOME": os.environ.get("XDG_DATA_HOME", "")}
+        return {
+            "file": str(self.path),
+            "environment": environment,
+            "texts": self._planned,
+            "shared": self.shared,
+        }
+
+
+def write_error(error: OSError) -> UsageError:
+    """A failed write of the node's files, with the way out."""
+    remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
+    remedy = remedies.get(error.errno or 0, "run this as root")
+    return UsageError(
+        f"cannot write {error.filename}: {error.strerror}; {remedy}, or name another place with "
+        "--config FILE"
+    )
+
+
+def config(arguments: argparse.Namespace) -> None:
+    """Run an action of ``config``. Raises `UsageError` for an invalid file, key or value."""
+    files = ConfigFiles(arguments.config)
+    action = arguments.action or "show"
+    if action in ("show", "check") and files.has_changes:
+        if files.path != SERVICE_FILE:
+            raise UsageError(f"there is no configuration file {files.path}")
+        files = ConfigFiles(os.devnull)
+    if action == "show":
+        _show(arguments, files)
+    elif action == "check":
+        _check(files)
+    elif arguments.cluster:
+        _set_for_cluster(arguments, files)
+    else:
+        _set_for_host(arguments, files)
+
+
+# show and check
+
+
+class _Shown(Struct, frozen=True):
+    """The value of an option."""
+
+    value: Any
+    """As in TOML; None: it has none."""
+    sources: list[str]
+    """The weakest first; empty for a default."""
+    overridden: list[str]
+
+
+def _show(arguments: argparse.Namespace, files: ConfigFiles) -> None:
+    """The text is a valid configuration file, but for masked passwords."""
+    layers = files.layers()
+    if arguments.cluster:
+        layers = [layer for layer in layers if layer.source == CLUSTER]
+    names = [_option(arguments.key).name] if arguments.key else list(OPTIONS)
+    rows = {name: _shown(OPTIONS[name], layers) for name in names}
+    if not (arguments.all or arguments.key):
+        rows = {name: row for name, row in rows.items() if row.sources}
+    if arguments.json:
+        print_json(rows)
+        return
+    for name, row in rows.items():
+        line = f"# {name} is not set" if row.value is None else f"{name} = {toml_value(row.value)}"
+        source = " and ".join(row.sources) or "default"
+        hidden = f"; overrides {' and '.join(row.overridden)}" if row.overridden else ""
+        print(f"{line:<40}  # {source}{hidden}")
+    if others := len(names) - len(rows):
+        print(f"# {others} more options are not set; --all shows their defaults.")
+    if not os.access(data_dir := files.load().data_dir, os.X_OK) and os.path.exists(data_dir):
+        print("# The settings of the cluster are not shown: that needs root.")
+
+
+def _shown(option: Option, layers: Sequence[Layer]) -> _Shown:
+    name = option.name
+    deciding = deciding_layers(layers, name)
+    if not deciding:
+        return _Shown(_typed(option, option.default) if option.default else None, [], [])
+    value = deciding[-1].written[name]
+    if name in TABLE_OPTIONS:
+        value = _merged_entries(name, deciding)
+    others = [each for each in layers if name in each.values and each not in deciding]
+    return _Shown(
+        _masked(value),
+        [each.place_of(name) for each in deciding],
+        [each.place_of(name) for each in others],
+    )
+
+
+def _merged_entries(name: str, layers: Sequence[Layer]) -> list[Any]:
+    merged: list[Any] = []
+    for layer in layers:
+        entries = layer.written[name]
+        entries = entries if isinstance(entries, list) else [entries]
+        if name == "registry":
+            earlier = {_name_of(each): each for each in merged}
+            entries = [earlier.get(_name_of(each), {}) | each for each in entries]
+        merged = [*_without(merged, list(map(_name_of, entries))), *entries]
+    return merged
+
+
+def _masked(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _masked(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return list(map(_masked, value))
+    return without_secrets(value) if isinstance(value, str) else value
+
+
+def _check(files: ConfigFiles) -> None:
+    loaded = files.load()
+    check_usable(loaded)
+    _check_files(loaded)
+    sources = [layer.source for layer in files.layers() if layer.values]
+    print(f"the configuration is valid: {', '.join(sources) or 'nothing is set'}")
+
+
+def _check_files(loaded: Config) -> None:
+    """Raise `UsageError` if a file is missing without which no node starts."""
+    named = [loaded.cluster_key_file, loaded.api_token_file, loaded.webhook_token_file]
+    for registry in (*loaded.registry, loaded.other_registries):
+        for server in (registry, *registry.mirror):
+            named += [server.ca_file, server.client_cert_file, server.client_key_file]
+    for path in filter(None, named):
+        try:
+            path.stat()
+        except FileNotFoundError:
+            raise UsageError(f"the configuration names {path}, which does not exist") from None
+        except OSError:  # it is closed to this user
+            continue
+
+
+# set and unset
+
+
+def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
+    before = None
+    with suppress(UsageError):  # the change may be the repair
+        before = files.load()
+    changes = _changes(arguments, files.options_in(SET_FILE))
+    files.plan(SET_FILE, changes)
+    after = files.load()
+    check_usable(after)
+    if arguments.action == "set":
+        _check_files(after)
+    has_changes = files.has_changes
+    files.write()
+    _print_result(files, changes, str(files.drop_in(SET_FILE)), has_changed=has_changes)
+    changed = differences(before, after) if before else list(changes)
+    if changed and signal_node((before or after).data_dir, signal.SIGHUP):
+        _print_activation(changed)
+
+
+def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
+    loaded = files.load()
+    if loaded.cluster_key_file is None:
+        raise UsageError(f"settings of the cluster need a cluster key; {GET_A_KEY}")
+    if not loaded.in_cluster:
+        raise UsageError("nodes with static roles share no settings; leave out --cluster")
+    if not os.access(loaded.data_dir, os.W_OK):
+        raise UsageError(f"cannot write in {loaded.data_dir}; run this as root")
+    if running_node(loaded.data_dir) is None:
+        raise Unavailable("this host's node does not run; start it, or run this on another host")
+    changes: dict[str, Any] = {}
+
+    def change(settings: SharedSettings) -> SharedSettings:
+        changes.update(_changes(arguments, settings.options))
+        certificates = _embed_certificates(changes, settings)
+        options = {k: v for k, v in (settings.options | changes).items() if v is not None}
+        new = settings.changed(options=options, certificates=certificates)
+        for name, value in changes.items():
+            if value is not None:
+                new.check_option(name, value)
+        files.shared = new
+        check_usable(files.load())
+        return new
+
+    has_changed = asyncio.run(change_shared(loaded, change))
+    _print_result(files, changes, CLUSTER, has_changed=has_changed)
+    if has_changed:
+        print("each node applies this by itself; hosts that join later get it too")
+
+
+async def change_shared(loaded: Config, change: Callable[[SharedSettings], SharedSettings]) -> bool:
+    """Change the cluster's settings through this host's copy; returns whether they differ.
+
+    If the node runs as a member, it waits until the cluster has them. Raises `Unavailable` if that
+    fails, and `UsageError` if the copy cannot be written.
+    """
+    data_dir = loaded.data_dir
+    is_member = loaded.in_cluster and running_node(data_dir) is not None
+    if is_member and not await until_shared(loaded):
+        raise Unavailable(
+            "this host's node has not got the cluster's settings, so nothing was changed; "
+            "eagle-node status says why"
+        )
+    old = read_settings(data_dir)
+    if (new := change(old)) == old:
+        return False
+    try:
+        write_settings(data_dir, new)
+    except OSError as error:
+        raise write_error(error) from error
+    if is_member and not await until_shared(loaded):
+        raise Unavailable("the cluster has no leader; it gets the change when it has one again")
+    if read_settings(data_dir).revision != new.revision:
+        raise Unavailable("another host has changed the settings meanwhile; run this again")
+    return True
+
+
+async def until_shared(loaded: Config) -> bool:
+    """Whether this host's copy becomes the cluster's revision within `_SHARE_S`."""
+    deadline = time.monotonic() + _SHARE_S
+    while time.monotonic() < deadline:
+        with suppress(EagleError):
+            async with own_client(loaded) as api:
+                status = await api.status()
+            if _has_shared(status, read_settings(loaded.data_dir)):
+                return True
+        await asyncio.sleep(_POLL_S)
+    return False
+
+
+def _has_shared(status: Status, own: SharedSettings) -> bool:
+    """A node that was started without the key, or was removed, exchanges no settings."""
+    is_removed = status.node.id in own.removed and len(status.cluster.members) == 1
+    if is_removed or not status.node.key_id:
+        return True
+    revisions = [each.value for each in status.cluster.settings if each.key == SHARED_SETTINGS]
+    is_ready = not any(each.level == "error" for each in status.problems)
+    return is_ready and revisions == ([own.revision] if own.version else [])
+
+
+def _changes(arguments: argparse.Namespace, current: Mapping[str, Any]) -> dict[str, Any]:
+    """The TOML values that the command gives options; None removes one. They are valid."""
+    if arguments.action == "unset":
+        return _unset(_option(arguments.key), arguments.values, current)
+    if arguments.source is not None:
+        if arguments.key is not None:
+            raise UsageError("--from takes the place of KEY and VALUE")
+        return dict.fromkeys(current) | _read_options(Path(arguments.source))
+    if not arguments.values:
+        raise UsageError("KEY and VALUE are missing; see eagle-node config set --help")
+    option = _option(arguments.key)
+    name = option.name
+    words = arguments.values
+    value: object
+    if name == "registry":
+        value = _with_table(current.get(name, []), words)
+    elif len(words) > 1 and not option.many:
+        raise UsageError(f"{name} takes one value")
+    else:
+        typed = [_typed(option, word) for word in words]
+        value = typed if option.many else typed[0]
+    if name == "keep":
+        value = [*_without(current.get(name, []), words), *words]
+        value = current[name] if set(words) <= set(map(_name_of, current.get(name, []))) else value
+    _validate(name, value)
+    return {name: value}
+
+
+def _unset(option: Option, names: Sequence[str], current: Mapping[str, Any]) -> dict[str, Any]:
+    if not names:
+        return {option.name: None}
+    if not option.many:
+        raise UsageError(f"{option.name} is no list; leave out {names[0]}")
+    return {option.name: _without(current.get(option.name, []), names) or None}
+
+
+def _without(entries: Any, names: Sequence[str]) -> list[Any]:
+    entries = entries if isinstance(entries, list) else [entries]
+    return [each for each in entries if _name_of(each) not in names]
+
+
+def _name_of(entry: Any) -> str:
+    return str(entry.get("name") if isinstance(entry, dict) else entry)
+
+
+def _option(name: str) -> Option:
+    if name not in OPTIONS:
+        raise UsageError(f"there is no option {name}{did_you_mean(name, OPTIONS)}")
+    return OPTIONS[name]
+
+
+def _typed(option: Option, text: str) -> object:
+    """The TOML value of a text in the syntax of flags. A path becomes absolute."""
+    parsed = parse_value(option.kind.parse, text, option.name)
+    if isinstance(parsed, Path):
+        return str(parsed.absolute())
+    return text if str in option.kind.toml else parsed
+
+
+def _with_table(tables: Sequence[dict[str, Any]], words: Sequence[str]) -> list[dict[str, Any]]:
+    """``tables`` after ``NAME[=URL] [KEY=VALUE …]``. An empty value removes its key."""
+    name, _, url = words[0].partition("=")
+    given: dict[str, Any] = {"name": name.lower()} | ({"url": url} if url else {})
+    for word in words[1:]:
+        key, separator, text = word.partition("=")
+        if not separator:
+            raise UsageError(f"registry {name}: {word!r} is not KEY=VALUE, like ca-file=ca.pem")
+        if not text:
+            given[key] = None
+        elif key in _LIST_KEYS:
+            given[key] = [*(given.get(key) or ()), {"url": text} if key == "mirror" else text]
+        elif key in _SWITCH_KEYS:
+            given[key] = {"true": True, "false": False}.get(text, text)
+        else:
+            given[key] = os.path.abspath(text) if key.endswith("-file") else text
+    by_name = {_name_of(each): each for each in tables}
+    table = by_name.get(given["name"], {}) | given
+    by_name[given["name"]] = {key: value for key, value in table.items() if value is not None}
+    return list(by_name.values())
+
+
+def _validate(name: str, value: object) -> None:
+    place = Path("the command")
+    try:
+        parse_toml(f"{name} = {toml_value(value)}", place)
+    except UsageError as error:
+        raise UsageError(str(error).partition(": ")[2]) from None
+
+
+def _read_options(path: Path) -> dict[str, Any]:
+    """The options of a file, with absolute paths."""
+    text = read_file(path)
+    parsed = parse_toml(text, path.absolute())
+    options = tomllib.loads(text)
+    for name, value in options.items():
+        if isinstance(parsed[name], Path):
+            options[name] = str(parsed[name])
+        for table in tables_in(value):
+            files = [key for key in table if key.endswith("-file")]
+            table.update({key: str(path.absolute().parent / table[key]) for key in files})
+    return options
+
+
+def _embed_certificates(changes: dict[str, Any], settings: SharedSettings) -> tuple[str, ...]:
+    """Replace each ``ca-file`` in ``changes`` by a certificate of the cluster, and return all."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    certificates = list(settings.certificates)
+    for table in tables_in(list(changes.values())):
+        if not os.path.isabs(path := table.get("ca-file", "")):
+            continue
+        try:  # only certificates travel, even if the file has a key too
+            found = x509.load_pem_x509_certificates(read_file(Path(path)).encode())
+        except ValueError:
+            raise UsageError(f"ca-file: {path} holds no PEM certificate") from None
+        pem = b"".join(each.public_bytes(Encoding.PEM) for each in found).decode()
+        certificates.append(pem)
+        table["ca-file"] = certificate_name(pem)
+    return tuple(dict.fromkeys(certificates))
+
+
+def _print_result(
+    files: ConfigFiles, changes: Mapping[str, Any], source: str, *, has_changed: bool
+) -> None:
+    """Also name the places that decide instead of ``source``."""
+    if not has_changed:
+        print("nothing has changed")
+    layers = files.layers()
+    for name, value in changes.items():
+        if has_changed:
+            shown = "is not set" if value is None else f"= {toml_value(_masked(value))}"
+            print(f"{name} {shown}{' for all hosts' if source == CLUSTER else ''}")
+        deciding = deciding_layers(layers, name)
+        is_merged = value is not None and name in TABLE_OPTIONS
+        if deciding and deciding[-1].source != source and not is_merged:
+            print(f"note: on this host, {name} is set by {deciding[-1].place_of(name)}")
+
+
+def _print_activation(changed: Sequence[str]) -> None:
+    if pending := [name for name in changed if name not in (*RELOADABLE, *REBUILT)]:
+        print(f"a restart is needed for {', '.join(pending)}: systemctl restart eagle-node")
+    elif set(changed) <= set(RELOADABLE):
+        print("the node applies this now")
+    else:
+        print("the node applies this as soon as no pull runs")

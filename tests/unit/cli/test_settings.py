@@ -1,0 +1,99 @@
+"""``config`` on the files of one host."""
+
+from __future__ import annotations
+
+import json
+import stat
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from eagle_node.config.load import FILE_VARIABLE
+from eagle_node.config.shared import SharedSettings, write_settings
+from tests.support import write
+from tests.unit.cli.conftest import Cli
+
+OWN = "data-dir = 'data'\nzone = 'a'\n[[registry]]\nname = 'r.example'\ninclude = ['team/*']\n"
+
+
+@pytest.fixture(autouse=True)
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "config.toml"))
+    return write(tmp_path / "config.toml", OWN)
+
+
+def test_set_writes_a_drop_in_and_show_names_each_source(cli: Cli, file: Path) -> None:
+    cli("config set zone b")
+    cli("config set registry r.example=http://r.example:5000 exclude=a exclude=b")
+    cli("config set keep nginx")
+    cli("config set keep redis")
+    cli("config set measure-bandwidth false")
+    assert file.read_text() == OWN
+    shown = cli("config show")
+    assert cli("config") == shown
+    table = {"name": "r.example", "include": ["team/*"], "exclude": ["a", "b"]}
+    assert tomllib.loads(shown) == {
+        "data-dir": "data",
+        "zone": "b",
+        "registry": [table | {"url": "http://r.example:5000"}],
+        "keep": ["nginx", "redis"],
+        "measure-bandwidth": False,
+    }
+    drop_in = file.parent / "conf.d" / "90-config-set.toml"
+    assert f"# {drop_in}:2; overrides {file}:2" in cli("config show zone")
+    assert "# default" in cli("config show tag-ttl")
+    assert cli("config set keep nginx") == "nothing has changed\n"
+    assert f"on this host, zone is set by {file}:2" in cli("config unset zone")
+    cli("config unset keep nginx")
+    assert json.loads(cli("config show --json"))["keep"]["value"] == ["redis"]
+    assert tomllib.loads(cli("config show --all"))["cache-size"] == "20GiB"
+
+
+def test_a_file_replaces_all_that_was_set(cli: Cli, tmp_path: Path) -> None:
+    cli("config set rack 7")
+    write(tmp_path / "new.toml", "cache-size = '5GB'")
+    cli("config set --from new.toml")
+    assert {"rack", "cache-size"} & set(tomllib.loads(cli("config show"))) == {"cache-size"}
+    assert cli("config set --from new.toml") == "nothing has changed\n"
+
+
+def test_the_hosts_own_value_is_shown_above_the_clusters(cli: Cli, file: Path) -> None:
+    write(file, f"cluster-key-file = 'key'\ncache-size = '1GB'\n{OWN}")
+    options = {"cache-size": "5GB", "upload-limit": "5MB"}
+    write_settings(file.parent / "data", SharedSettings().changed(options=options))
+    assert f"# {file}:2; overrides the cluster" in cli("config show cache-size")
+    assert tomllib.loads(cli("config show --cluster")) == options
+
+
+def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Path) -> None:
+    printed = cli("config set https-proxy http://me:s3cret@proxy") + cli("config show --json")
+    assert "s3cret" not in printed + cli("config show")
+    (drop_in,) = file.parent.glob("conf.d/*")
+    assert not drop_in.stat().st_mode & stat.S_IRWXO
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("set cache-size 50", "cache-size: 50 what?"),
+        ("set cache-sise 5GB", "did you mean cache-size?"),
+        ("set zone a b", "takes one value"),
+        ("set zone", "KEY and VALUE are missing"),
+        ("set keep UPPER/CASE", "is not a repository name"),
+        ("set registry r.example ca-fil=x", "did you mean ca-file?"),
+        ("set registry r.example ca-file=/missing.pem", "/missing.pem, which does not exist"),
+        ("set containerd-dedupe true", "needs containerd's content store"),
+        ("set --cluster cache-size 5GB", "need a cluster key"),
+        ("check --config missing.toml", "there is no configuration file"),
+    ],
+)
+def test_a_wrong_change_writes_nothing(cli: Cli, file: Path, line: str, expected: str) -> None:
+    assert expected in cli.error(f"config {line}")
+    assert not (file.parent / "conf.d").exists()
+
+
+def test_check_names_the_line(cli: Cli, file: Path) -> None:
+    assert "is valid" in cli("config check")
+    write(file, f"{OWN}models-listen = '172.17.0.1'\n")
+    assert f"{file}:6: [[registry]] models-listen: this option is not" in cli.error("config check")

@@ -1,0 +1,57 @@
+"""The cluster's settings in the entries of a lease store."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from eagle_node.cluster.raft.messages import MAX_TEXT
+from eagle_node.common.errors import UsageError
+from eagle_node.config.shared import SharedSettings, certificate_name, from_chunks
+
+
+def keeping(count: int, before: SharedSettings | None = None) -> SharedSettings:
+    names = [f"registry.example/team/app-{number}" for number in range(count)]
+    return (before or SharedSettings()).changed(options={"keep": names})
+
+
+@given(st.lists(st.text(max_size=60), max_size=20))
+def test_any_settings_fit_the_store_and_come_back(names: list[str]) -> None:
+    settings = SharedSettings().changed(options={"keep": names})
+    chunks = settings.chunks()
+    assert all(each.isprintable() and len(each.encode()) <= MAX_TEXT for each in chunks.values())
+    assert from_chunks({"seeders": "3", **chunks}) == settings
+
+
+def test_settings_that_are_half_written_count_as_none() -> None:
+    old = keeping(100)
+    new = keeping(101, old)
+    entries = old.chunks()
+    *first, last = new.chunks().items()
+    for key, value in first:
+        entries[key] = value
+        assert from_chunks(entries).version == 0
+    assert from_chunks(entries | dict([last])) == new
+    shorter = keeping(1, new)
+    assert from_chunks(entries | shorter.chunks()) == shorter
+
+
+@given(st.dictionaries(st.sampled_from(["config/0", "config/1"]), st.text()))
+def test_other_entries_count_as_none(entries: dict[str, str]) -> None:
+    assert from_chunks(entries).version == 0
+
+
+def test_only_a_change_makes_a_later_revision() -> None:
+    first = keeping(1)
+    assert keeping(1, first) is first
+    assert SharedSettings().revision < first.revision < keeping(2, first).revision
+    with pytest.raises(UsageError, match="would exceed"):
+        keeping(5000)
+
+
+def test_a_certificate_goes_with_the_last_table_that_names_it() -> None:
+    table = {"name": "r", "ca-file": certificate_name("pem")}
+    settings = SharedSettings().changed(options={"registry": [table]}, certificates=("pem",))
+    assert settings.certificates == ("pem",)
+    assert settings.changed(options={}).certificates == ()
