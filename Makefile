@@ -153,7 +153,9 @@ PACK := build/packaging-venv
 PACK_STAMP := $(PACK)/stamp
 KINDS := wheel pex pyz executable deb rpm image chart sbom
 NFPM_VERSION := v2.48.0
-NFPM := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/eagle-node-tests/nfpm-$(NFPM_VERSION)/nfpm
+NFPM_BUILT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/eagle-node-tests/nfpm-$(NFPM_VERSION)/nfpm
+# One on the PATH saves the build. A release always takes that of NFPM_VERSION.
+NFPM ?= $(or $(shell command -v nfpm),$(NFPM_BUILT))
 NATIVE := $(shell uname -m)
 ARCH ?= $(NATIVE)
 ifeq ($(ARCH),$(NATIVE))
@@ -181,10 +183,17 @@ $(KINDS:%=package-%): package-%: $(PACK_STAMP)
 
 package package-deb package-rpm package-twice release-files: $(NFPM)
 
+# It is said before the first step, whichever that is.
+ifneq ($(filter package package-deb package-rpm,$(MAKECMDGOALS)),)
+$(info A package takes one to three minutes.)
+$(if $(wildcard $(NFPM)),,$(info This first one takes five more: it downloads Go and compiles nFPM, unless nfpm is on the PATH.))
+endif
+
 # A release packs conda-forge's Python, which runs on old systems. docs/release.md has the settings.
 RELEASE_PYTHON := build/release/python
 OLD_GLIBC := build/packaging/glibc-2.28
-AS_RELEASE := PACK=build/release/venv PYTHON=$(CURDIR)/$(RELEASE_PYTHON)/bin/python DIST=build/release/dist
+AS_RELEASE := PACK=build/release/venv PYTHON=$(CURDIR)/$(RELEASE_PYTHON)/bin/python DIST=build/release/dist \
+	NFPM=$(NFPM_BUILT)
 CONDA_CREATE = $(or $(shell command -v micromamba),$(error a release needs micromamba: see docs/release.md)) \
 	create --quiet --yes --override-channels --channel conda-forge --prefix $(CURDIR)/$@
 
@@ -206,9 +215,8 @@ $(RELEASE_PYTHON):
 $(OLD_GLIBC):
 	$(CONDA_CREATE) sysroot_linux-$(if $(filter x86_64,$(NATIVE)),64,$(NATIVE))=2.28 libzlib
 
-$(NFPM): | $(PACK_STAMP)
+$(NFPM_BUILT): | $(PACK_STAMP)
 	@.ci/install $(PACK) tests/chart/requirements.txt 300
-	@echo "building nFPM $(NFPM_VERSION) (some minutes) …"
 	GOBIN=$(@D) CGO_ENABLED=0 $(PACK)/bin/go install github.com/goreleaser/nfpm/v2/cmd/nfpm@$(NFPM_VERSION)
 
 .PHONY: package-test

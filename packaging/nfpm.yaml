@@ -18,7 +18,9 @@ contents:
   - {src: program, dst: /usr/lib/eagle-node, type: tree}
   - {src: ../lib/eagle-node/eagle-node, dst: /usr/bin/eagle-node, type: symlink}
   - {src: doc, dst: /usr/share/doc/eagle-node, type: tree}
-  - {src: debian/config.toml, dst: /etc/eagle-node/config.toml, type: config|noreplace}
+  # dpkg would ask about an edited conffile, so postinst makes the file. rpm never asks.
+  - {src: debian/config.toml, dst: /usr/share/eagle-node/config.toml, packager: deb}
+  - {src: debian/config.toml, dst: /etc/eagle-node/config.toml, type: config|noreplace, packager: rpm}
   - {src: debian/eagle-node.s*, dst: /lib/systemd/system/, packager: deb}
   - {src: debian/eagle-node.s*, dst: /usr/lib/systemd/system/, packager: rpm}
   - {src: helpers/man, dst: /usr/share/man/man1/eagle-node.1.gz}

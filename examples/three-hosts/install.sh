@@ -38,7 +38,7 @@ for host in "$@"; do
     cat "$deb" | $remote "$host" "cat > $package"
     {
         echo "export DEBIAN_FRONTEND=noninteractive"
-        echo "apt-get install -qq -y --allow-downgrades -o Dpkg::Options::=--force-confold $package"
+        echo "apt-get install -qq -y --allow-downgrades $package"
         echo "rm -r $(dirname "$package")"
     } | on "$host"
     if [ "$host" = "$first" ]; then
@@ -46,7 +46,7 @@ for host in "$@"; do
         continue
     fi
     # Each host gets a token of five minutes. It travels on standard input, where ps does not show it.
-    invitation=$(echo "eagle-node init --ttl 300 --json 2>/dev/null" | on "$first")
+    invitation=$(echo "eagle-node token --ttl 5m --json" | on "$first")
     echo "echo $(field token) | eagle-node join '$(field address)' - ${OPTIONS:-}" | on "$host"
 done
 echo "== all hosts"
