@@ -355,10 +355,8 @@ class CachedImages(Struct, frozen=True):
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
         for digest in own:
             await self.cache.pin(digest, pinned=True)
-        cached = sum(blob.digest in self.cache for blob in image.blobs)
-        every = len(image.blobs)
-        if cached < every:
-            return f"pinned the {cached} of {every} blobs that are cached; preheat it for the rest"
+        if not all(blob.digest in self.cache for blob in image.blobs):
+            return "pinned the layers that are cached; preheat it for the rest"
         return "stays until it is unpinned"
 
     async def _unpin(self, _: KnownImage, own: list[Digest]) -> str:
@@ -367,7 +365,7 @@ class CachedImages(Struct, frozen=True):
         others = [each for each in pinned if set(self._own_blobs(each)) != set(own)]
         needed = {blob.digest: each.name for each in others for blob in each.blobs}
         if not (free := [digest for digest in own if digest not in needed]):
-            why = f"{needed[own[0]]} has the same blobs and is pinned"
+            why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
         for digest in free:
             await self.cache.pin(digest, pinned=False)
@@ -391,7 +389,7 @@ class CachedImages(Struct, frozen=True):
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)
         self.images.forget(image.name)
-        stay = f"; other images need {shared} of its blobs" if shared else ""
+        stay = f"; other images need {shared} of its layers" if shared else ""
         return f"evicted, {freed}{stay}"
 
     async def _count(self, image: KnownImage) -> None:

@@ -78,7 +78,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         if problem := self.cache.problem:
             remedy = (
                 f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
-                "disk; pulls pass through meanwhile, and this node shares no new blobs"
+                "disk; pulls pass through meanwhile, and this node shares no new layers"
             )
             yield warning("disk", problem, remedy)
         for pool in current_budget().pools:

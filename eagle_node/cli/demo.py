@@ -117,7 +117,7 @@ async def _demo(arguments: argparse.Namespace, directory: Path, console: Console
         console.print(f"error: {fault}", style="bold red")
     if found:
         return Exit.FAILURE
-    result = "all digests match, and the registry sent each blob once for all of them."
+    result = "all digests match, and the registry sent each layer once for all of them."
     console.print(f"{arguments.nodes} nodes have {size} each, {result}", style="bold green")
     return Exit.OK
 
@@ -291,12 +291,12 @@ def faults(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Iterator[str]:
         if pull.manifest != registry.digest:
             yield f"{pull.name} got another manifest than the registry's"
         if pull.sizes != registry.sizes:
-            yield f"{pull.name} got other blobs than the image has"
+            yield f"{pull.name} got other layers than the image has"
         if pull.traffic.served_bytes < registry.size:
             yield f"{pull.name} says that it served fewer bytes than its client got"
     for digest, size in registry.sizes.items():
         if (sent := registry.sent[digest]) != size:
-            yield f"the registry sent {sent / size:.2f} copies of blob {short_digest(digest)}"
+            yield f"the registry sent {sent / size:.2f} copies of {short_digest(digest)}"
 
 
 def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:
@@ -307,7 +307,7 @@ def _table(registry: DemoRegistry, pulls: Sequence[DemoPull]) -> Table:
         ("from the registry", format_size(registry.sent.total())),
         ("from peers", format_size(sum(pull.traffic.peer_download_bytes for pull in pulls))),
         ("time", f"{max(pull.seconds for pull in pulls):.2f} s"),
-        ("verified blobs", str(sum(len(pull.sizes) for pull in pulls))),
+        ("verified digests", str(sum(len(pull.sizes) for pull in pulls))),
     ):
         table.add_column(heading, footer=total, justify="right")
     for pull in pulls:

@@ -352,7 +352,7 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
     for store in (status.containerd, *status.model_caches):
         if store is None or store.error:
             continue
-        text = f"{store.blobs} blobs, {format_size(store.bytes)}, are offered from {store.path}"
+        text = f"{format_size(store.bytes)} are offered from {store.path}"
         yield ok("content store", f"{text}; {store.unverified} are not verified yet")
         if store.corrupt:
             text = f"{store.corrupt} files in {store.path} do not match their digests"

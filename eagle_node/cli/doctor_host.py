@@ -259,7 +259,7 @@ def _check_content_store(config: Config) -> Iterator[Finding]:
             yield skipped
         files = listing.files
         total = format_size(sum(each.size for each in files.values()))
-        text = f"user {os.geteuid()} reads {store.path}: {len(files)} blobs, {total}"
+        text = f"user {os.geteuid()} reads {store.path}: {len(files)} files, {total}"
         yield ok("content store", text)
 
 

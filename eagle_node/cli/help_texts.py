@@ -15,7 +15,18 @@ More commands: eagle-node --help. Their options: eagle-node help COMMAND.
 """Printed when no command is given."""
 
 DAILY_COMMANDS = frozenset(
-    {"init", "join", "status", "tui", "rollouts", "explain", "doctor", "get", "images", "preheat"}
+    {
+        "init",
+        "join",
+        "status",
+        "tui",
+        "rollouts",
+        "explain",
+        "doctor",
+        "config",
+        "images",
+        "preheat",
+    }
 )
 """The commands that ``--help`` lists."""
 EXIT_CODES = """\
@@ -139,8 +150,8 @@ examples:
   eagle-node status --node host-b
 """,
     "tui": """Open the dashboard, in the terminal or a browser
-Watch and control a running node and its cluster: traffic, roll-outs, transfers,
-images, preheat jobs, events and settings. Press ? for the keys.
+Show whether the cluster is healthy, what it has saved and what moves now; then
+roll-outs, nodes, images and events. Press ? for the keys.
 [options]
 In a browser: eagle-node tui --web prints an address that contains a secret.
 Everyone who has the address can see the node; with --no-read-only they can
@@ -149,8 +160,8 @@ control it. From another machine:
 """,
     "rollouts": """Show the images that move through the cluster
 Show the running roll-outs, and those of the last half hour. The first one comes
-with its tree: origin, seeders, zones and hosts, each with its progress, rate
-and time left. The bottleneck is marked and named. Any node can be asked.
+with its tree: registry, zones and nodes, each with its progress, rate and time
+left. The bottleneck is marked and named. Any node can be asked.
 [options]
 examples:
   eagle-node rollouts --watch
@@ -220,7 +231,7 @@ runtime does not pull through the node, and says what to do. Warns of each
 registry of this host's images and logins whose pulls bypass the node.
 """,
     "get": """Download an image, a model or a file through the node
-Download an image, a blob, a model or a file (HTTPS) through this host's node,
+Download an image, a layer, a model or a file (HTTPS) through this host's node,
 from other nodes if they have it, with your docker or podman login. All data is
 verified. Run an interrupted command again, and its download resumes.
 

@@ -218,7 +218,7 @@ def _print_job(job: PreheatJob, names: Mapping[str, str], *, as_json: bool) -> N
         return
     line = f"job {job.id}: {job.image} {job.state}"
     if job.targets:
-        line += f", on {_done(job)} nodes ({job.blobs} blobs, {format_size(job.size_bytes)})"
+        line += f", on {_done(job)} nodes ({format_size(job.size_bytes)})"
     print(f"{line}: {job.error}" if job.error else line)
     if re.search(r"\b401\b", job.error) and not is_model(job.image):
         print(f"check the name, and log in: docker login {job.image.partition('/')[0]}")

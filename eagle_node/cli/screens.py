@@ -134,13 +134,13 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
     yield "received", f"{format_size(traffic.registry_bytes)} from registries, {from_peers}"
     yield "sent", f"{format_size(traffic.peer_upload_bytes)} to peers"
     limit = f" of {format_size(cache.limit_bytes)}" if cache.limit_bytes else ", no limit"
-    yield "cache", f"{format_size(cache.used_bytes)}{limit}, {count(cache.blobs, 'blob')}"
+    yield "cache", f"{format_size(cache.used_bytes)}{limit}"
     stores = [("containerd", status.containerd), *(("models", s) for s in status.model_caches)]
     for label, store in stores:
         if store is None or store.error:
             continue
         place = "its store" if store is status.containerd else store.path
-        text = f"{format_size(store.bytes)} in {place}, {count(store.blobs, 'blob')}"
+        text = f"{format_size(store.bytes)} in {place}, {count(store.blobs, 'file')}"
         if store.unverified:
             text += f"; {store.unverified} to be verified"
         if store.corrupt:
@@ -195,7 +195,7 @@ def _members(status: Status, max_rows: int) -> Group:
     named = labels(status.cluster.members)
     members = sorted(cluster.members, key=lambda each: _RANKS.get(each.state, len(_RANKS)))
     shown = members if len(members) <= max_rows else members[: max_rows - 1]
-    table = new_table("", "member", "address", "state", "roles", "zone")
+    table = new_table("", "node", "address", "state", "roles", "zone")
     for each in shown:
         marks = "◆" if each.id == status.node.id else ""
         if each.id == cluster.leader:

@@ -483,10 +483,10 @@ class Budget:
         self.uploads = Pool("uploads", 64 * THREAD_BYTES)
         """Transfers to other nodes."""
         self.transfers = Pool("transfers from nodes", 64 * THREAD_BYTES)
-        self.downloads = Pool("downloads from origins", 32 * THREAD_BYTES)
+        self.downloads = Pool("downloads from registries", 32 * THREAD_BYTES)
         self.blobs = Pool("blobs on their way", 64 << 20)
         """The tasks and the state of downloads, also of those that wait."""
-        self.requests = Pool("requests to origins", 64 << 20)
+        self.requests = Pool("requests to registries", 64 << 20)
         self.windows = Pool("windows", 96 << 20, share=1.0)
         """Blobs that pass through memory."""
         self.documents = Pool("documents", 24 << 20)

@@ -94,12 +94,12 @@ class Config:
     name: str = option(values.NAME, "Display name (default: hostname)", example='"web-1"')
     zone: str = option(
         values.TEXT,
-        "Data centre or availability zone; each blob crosses a zone boundary once",
+        "Data centre or availability zone; each layer crosses a zone boundary once",
         example='"eu-1"',
     )
     rack: str = option(values.TEXT, "Rack within the zone", example='"7"')
     isolation_group: str = option(
-        values.TEXT, "Nodes of different groups do not share blobs", example='"team-a"'
+        values.TEXT, "Nodes of different groups do not share layers", example='"team-a"'
     )
     seeder: tuple[Address, ...] = option(
         values.address(values.PEER_PORT),
@@ -319,24 +319,24 @@ class Config:
     )
     page_cache_ttl: float = option(
         values.SECONDS_OR_ZERO,
-        "Drop a blob from the kernel's page cache when it has not been used for this long, "
+        "Drop a layer from the kernel's page cache when it has not been used for this long, "
         "because that memory is charged to a container; 0 = never",
         default="0",
     )
     scrub_rate: int = option(
         values.RATE,
-        "Read rate of the background check that finds damage in cached blobs; 0 = off",
+        "Read rate of the background check that finds damage in cached layers; 0 = off",
         default="1MiB",
     )
     containerd_store: Path | Literal["auto"] | None = option(
         values.CONTAINERD_STORE,
-        "Share the blobs in containerd's content store: its root directory, or auto to read "
+        "Share the layers in containerd's content store: its root directory, or auto to read "
         "that from containerd's configuration (default: none)",
         example='"auto"',
     )
     containerd_dedupe: bool = option(
         values.SWITCH,
-        "With --containerd-store: delete a cached blob once containerd has it",
+        "With --containerd-store: delete a cached layer once containerd has it",
         default="false",
     )
     model_cache: tuple[Path, ...] = option(
@@ -379,7 +379,7 @@ class Config:
     )
     authorization_ttl: float = option(
         values.SECONDS,
-        'How long a registry\'s "access granted" is cached per client and blob',
+        'How long a registry\'s "access granted" is cached per client and layer',
         default="300",
     )
     denial_ttl: float = option(
@@ -397,13 +397,13 @@ class Config:
     )
     transport: str = option(
         values.one_of("http", "bittorrent"),
-        "How whole blobs move between nodes. With bittorrent, other BitTorrent clients can take "
-        "part, but a blob moves only when its seeder has all of it",
+        "How whole layers move between nodes. With bittorrent, other BitTorrent clients can take "
+        "part, but a layer moves only when its seeder has all of it",
         default="http",
     )
     parallel_segments: int = option(
         values.count(minimum=1),
-        "Segments of a blob that are requested from one peer at a time: for ranges, and without a "
+        "Segments of a layer that are requested from one peer at a time: for ranges, and without a "
         "cluster key",
         default="3",
     )
@@ -428,7 +428,7 @@ class Config:
     )
     containerd_verify_rate: int = option(
         values.RATE,
-        "Read rate for verifying blobs in containerd's content store and in --model-cache; "
+        "Read rate for verifying layers in containerd's content store and in --model-cache; "
         "0 = unlimited",
         default="100MiB",
     )

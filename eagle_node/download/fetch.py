@@ -117,7 +117,7 @@ class Fetcher:
             await _Fetches(self._swarm).run()
             return True
         except NotShared as reason:
-            log.debug("%s comes from its origin: %s", download.digest, reason)
+            log.debug("%s comes from the registry: %s", download.digest, reason)
         except Unavailable as error:
             self._note_fallback(error)
         except EagleError:

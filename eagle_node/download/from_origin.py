@@ -206,7 +206,7 @@ class OriginFetch:
             await self._scheduler.pause(self._download)
             async with stream:
                 if not stream.has_ranges:
-                    raise Unavailable("its origin ignores ranges")
+                    raise Unavailable("the registry ignores ranges")
                 await self._write_all(await self._download.wait_opened(), stream)
         except (Unavailable, Denied) as error:
             if self._parallelism.limit > 1:

@@ -175,7 +175,9 @@ class Swarm:
             request = self.request
             permission = await self.peers.authorizations.check(request.blob, request.credentials)
             if permission.size != size:
-                raise Unavailable(f"{source} has {size} bytes, and the origin does not confirm it")
+                raise Unavailable(
+                    f"{source} has {size} bytes, and the registry does not confirm it"
+                )
             age_s = permission.age_s
         file = await self.download.open(size, age_s)
         if not self._can_use_untrusted():

@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("bookworm", "trixie")
-EXPECTED = {"demo": "verified blobs", "test": " passed"}
+EXPECTED = {"demo": "verified digests", "test": " passed"}
 """Text that each target's output must contain."""
 
 CLONE = "root/eagle-node"

@@ -24,7 +24,7 @@ async def test_the_demo_shows_a_wave_to_its_end(tmp_path: Path) -> None:
         await screen.type("w")
         await screen.shows("% for the registry")
         await screen.type("q", "q")
-        await screen.shows("verified blobs", "[0]")
+        await screen.shows("verified digests", "[0]")
 
 
 async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ async def test_the_demo_succeeds() -> None:
     assert [each["transport"] for each in runs] == ["http", "bittorrent"][: 1 + HAS_LIBTORRENT]
     assert all([node["digests_right"] for node in each["nodes"]] == [6, 6, 6] for each in runs)
     assert re.search(r"node 3 .* s +6 of 6\W+all .* s +18", done.stderr)
-    assert "all digests match, and the registry sent each blob once" in done.stderr
+    assert "all digests match, and the registry sent each layer once" in done.stderr
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGHUP, 1)])

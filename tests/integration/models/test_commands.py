@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.common.text import format_size
 from tests.integration.models.builders import FILES, MODEL, READER, WEIGHTS, ask, mirrors
 from tests.support.hub import TOKEN
 from tests.support.model_clients import files_in
@@ -32,8 +33,9 @@ async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Pa
             await command(seeder, "preheat", NAME, *patterns, token="")
         with pytest.raises(CommandFailed, match=r"no file of .* matches \*.pt"):
             await command(seeder, "preheat", NAME, "--include", "*.pt")
-        assert "on 2/2 nodes (3 blobs" in await command(seeder, "preheat", NAME, *patterns)
         wanted = (WEIGHTS, "config.json", "tokenizer.json")
+        size = format_size(sum(len(FILES[path]) for path in wanted))
+        assert f"on 2/2 nodes ({size})" in await command(seeder, "preheat", NAME, *patterns)
         for path in wanted:
             assert (await ask(node, f"main/{path}", headers=READER)).body == FILES[path]
         assert hub.sent == sum(len(FILES[path]) for path in wanted)

@@ -154,7 +154,7 @@ async def test_shared_layers_survive_unpin_and_evict(node: CachedImages) -> None
         await node.act(f"{APP}:{tag}", action)
     assert list((await pins(node)).items()) == [(f"{APP}:2", True), (f"{APP}:1", False)]
     done = await node.act(f"{APP}:1", "evict")
-    assert done.text == "evicted, 195.3 KiB freed; other images need 1 of its blobs"
+    assert done.text == "evicted, 195.3 KiB freed; other images need 1 of its layers"
     assert set(node.cache.blobs()) == {LAYER, digest_of(OTHER)}
     assert list(await pins(node)) == [f"{APP}:2"]
 

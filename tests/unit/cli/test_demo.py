@@ -36,5 +36,5 @@ async def test_a_blob_that_is_not_sent_exactly_once_is_a_fault(registry: DemoReg
         await http.download(url, digest=digest)
         await http.download(url, headers={"Range": f"bytes={size // 2}-"}, status=206)
     first, *others = faults(registry, [])
-    assert first == f"the registry sent 1.50 copies of blob {digest[7:19]}"
+    assert first == f"the registry sent 1.50 copies of {digest[7:19]}"
     assert {"sent 0.00 copies" in fault for fault in others} == {True}

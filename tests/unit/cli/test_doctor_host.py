@@ -141,4 +141,4 @@ def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) 
     assert "--containerd-store" in missing.remedy
     write(tmp_path / "root" / STORE / "blobs" / "sha256" / ("0" * 64), "x" * (1 << 20))
     (found,) = about("content store", containerd_store=store)
-    assert (found.level, "1 blobs, 1.0 MiB" in found.text) == ("ok", True)
+    assert (found.level, "1 files, 1.0 MiB" in found.text) == ("ok", True)

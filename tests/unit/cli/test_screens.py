@@ -52,7 +52,7 @@ def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: 
     ):
         assert expected in output
     assert len(output.splitlines()) <= 30
-    rows = output[output.index("member ") :].splitlines()[1:3]
+    rows = output[output.index(" address ") :].splitlines()[1:3]
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
 
@@ -106,7 +106,7 @@ def test_a_long_problem_wraps(status: Status) -> None:
 def test_the_containerd_store_has_its_own_row(status: Status) -> None:
     store = StoreStatus(path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1)
     output = printed(replace(status, containerd=store))
-    assert "1.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in output
+    assert "1.0 GiB in its store, 12 files; 2 to be verified; 1 damaged" in output
 
 
 @pytest.mark.parametrize(("name", "shown"), [("web-1", "web-1"), ("", "a" * 12)])
@@ -116,7 +116,7 @@ def test_the_leader_is_marked_by_name_or_short_id(status: Status, name: str, sho
     output = printed(status, members=members, leader=leader.id)
     assert f"{shown} leads in term" in " ".join(output.split())
     assert [line.split()[1] for line in output.splitlines() if line.startswith("★")] == [shown]
-    assert output[output.index("member ") :].count("europe-west-1") == 2, "nothing is truncated"
+    assert output[output.index(" address ") :].count("europe-west-1") == 2, "nothing is truncated"
 
 
 def test_members_that_have_left_are_not_counted(status: Status) -> None:
