@@ -100,8 +100,9 @@ animation: $(STAMP) ## record the wave of demo --tui as the README's picture (on
 	$(BIN)/python -m tests.tui.animation
 
 .PHONY: docs
-docs: $(STAMP) ## regenerate docs/options.md and examples/config/reference.toml from the options
+docs: $(STAMP) ## regenerate docs/commands.md, docs/options.md and examples/config/reference.toml
 	$(BIN)/python -m eagle_node.config.documents
+	$(BIN)/python -m eagle_node.cli.reference
 
 SITE_VENV := build/site-venv
 MKDOCS ?= build

@@ -8,7 +8,6 @@ from mkdocs.structure.files import File
 
 _ROOT = Path(__file__).parents[2]
 _FROM_ROOT = {
-    "README.md": "index.md",
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "security.md",
     "CHANGELOG.md": "changelog.md",
@@ -17,14 +16,10 @@ _LINK = re.compile(r"(!?\[([^\]]*)\])\((?!\w+:|#)([^)#]+)(#[^)]*)?\)")
 
 
 def on_files(files, config):
-    """Add the documents of the root directory, and order all pages as the README does."""
+    """Add the documents of the root directory, and the style sheet."""
     for source, page in _FROM_ROOT.items():
         files.append(File.generated(config, page, abs_src_path=str(_ROOT / source)))
-    table = (_ROOT / "README.md").read_text().partition("## Documentation")[2]
-    listed = re.findall(r"\]\(docs/([\w-]+\.md)\)", table)
-    pages = [each.src_uri for each in files.documentation_pages()]
-    config.nav = [{"Overview": "index.md"}]
-    config.nav += [each for each in dict.fromkeys([*listed, *pages]) if each != "index.md"]
+    files.append(File.generated(config, "site.css", abs_src_path=str(_ROOT / ".ci/site/site.css")))
     return files
 
 

@@ -2,6 +2,7 @@
 
 ``main``            entry point; maps errors to exit codes
 ``arguments``       the parsers, ``completion`` and ``man``; ``help_texts`` has descriptions
+``reference``       generates docs/commands.md
 ``join``            ``init`` and ``join``; ``service`` starts the packaged service
 ``run``             ``run``; signals, log format
 ``systemd``         readiness, watchdog, and the proxy's socket across restarts

@@ -13,7 +13,10 @@ from eagle_node.config.config import ADVANCED, COMMON, DEPRECATED, OPTIONS, Opti
 _HEAD = """\
 # Options
 
-A cluster works without any option. Most sites set two or three of the common ones.
+A cluster works without any option. Most sites set two or three of the common ones:
+
+    eagle-node config set --cluster cache-size 100GB    # all hosts
+    eagle-node config set zone eu-1                     # this host
 
 Each option is a key of the configuration file, a flag of `eagle-node run`, and an environment
 variable: `upload-limit = "50MB"`, `--upload-limit 50MB`, `EAGLE_NODE_UPLOAD_LIMIT=50MB`. A flag
@@ -21,8 +24,8 @@ wins over a variable, and a variable over the file.
 
 Sizes are like `50MB` (powers of 1000), `50M` or `50MiB` (powers of 1024). Rates are sizes per
 second. Times are seconds, or like `500ms`, `5m`, `1h30m` and `7d`.
-Port 0 is any free port. A key that is commented out is an example; the
-others show their defaults.
+Port 0 is any free port.
+A value that is not marked as an example is the default.
 """
 _DEPRECATED = """\
 Nobody should need these. They work in 0.3, a node that has one logs a warning, and the next release
@@ -57,7 +60,9 @@ _REGISTRIES = """\
 
 def options_page() -> str:
     """``docs/options.md``: common, advanced and deprecated options, as blocks of TOML."""
-    parts = [_HEAD, "## Common\n", _fenced(f"{_toml(COMMON)}\n{_REGISTRIES}"), "## Advanced\n"]
+    parts = [_HEAD, "## Common\n", _fenced(_toml(COMMON))]
+    tables = re.sub(r"^# (?=\[|[a-z-]+ = )", "", _REGISTRIES, flags=re.MULTILINE)
+    parts += [_fenced(tables), "## Advanced\n"]
     for heading, options in ADVANCED.items():
         title = heading if heading.startswith("etcd") else heading[:1].upper() + heading[1:]
         parts += [f"### {title}\n", _fenced(_toml(options))]
@@ -73,6 +78,8 @@ def reference_file() -> str:
 
 
 def _fenced(toml: str) -> str:
+    """A block for a page. Its examples are not commented out, so that they stand out."""
+    toml = re.sub(r"^# ([a-z0-9-]+ = .*)$", r"\1  # an example", toml, flags=re.MULTILINE)
     return f"```toml\n{toml}```\n"
 
 

@@ -125,15 +125,15 @@ async def _type(host: Machine, command: str) -> str:
 
 async def _follow_readme(hosts: Sequence[Machine]) -> None:
     """Each command ends with the proof of a pull by each runtime."""
-    install_first, init, install_other, join = documented("README.md", "Use it")
+    install, init, join = documented("README.md", "Use it")
     first, *others = hosts
-    await _type(first, install_first)
+    await _type(first, install)
     outputs = [await _type(first, init)]
     printed = outputs[0].splitlines()[-1].split()
     join = join.replace("ADDRESS TOKEN", shlex.join(printed[2:4]))
     assert join.split() == printed, "init prints another line than the README shows"
     for host in others:
-        await _type(host, install_other)
+        await _type(host, install)
         outputs.append(await _type(host, join))
     for output in outputs:
         for runtime in ("containerd", "docker"):

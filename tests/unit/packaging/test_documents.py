@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cli.arguments import parse_arguments
+from eagle_node.cli.reference import commands_page
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS
 from eagle_node.config.documents import options_page, reference_file
@@ -51,6 +52,7 @@ def commands(text: str) -> Iterator[list[str]]:
 def test_the_generated_documents_are_up_to_date() -> None:
     """Run ``make docs`` if this fails."""
     assert (ROOT / "docs" / "options.md").read_text() == options_page()
+    assert (ROOT / "docs" / "commands.md").read_text() == commands_page()
     assert (ROOT / "examples" / "config" / "reference.toml").read_text() == reference_file()
 
 
@@ -71,6 +73,19 @@ def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
         assert target.exists(), link
         if anchor:
             assert anchor in map(_anchor, re.findall(r"^#+ (.+)$", target.read_text(), re.M)), link
+
+
+def test_the_readme_is_short_and_has_one_table() -> None:
+    text = (ROOT / "README.md").read_text()
+    assert len(text.split()) < 450
+    assert text.count("\n|---") == 1
+    assert "    make demo " in text
+    assert "    make test " in text
+
+
+def test_each_page_is_in_the_navigation_of_the_site() -> None:
+    listed = re.findall(r"([\w-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert {path.name for path in (ROOT / "docs").glob("*.md")} <= set(listed)
 
 
 def test_each_finding_is_listed() -> None:
