@@ -10,8 +10,8 @@ from eagle_node.cli.help_texts import DAILY_COMMANDS, EXIT_CODES, TEXTS
 _HEAD = """\
 # Commands
 
-`eagle-node help COMMAND` has the options and examples of a command, and `man eagle-node` those of
-all. Run them as root. `make docs` generates this page.
+Each command's `--help` has its options and examples, and `man eagle-node` has those of all.
+Most commands need root. `make docs` generates this page.
 """
 
 
