@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Set
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,7 @@ from eagle_node.common.sqlite import OptionalStore, WriteBehind
 from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, wait_for_event
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
-from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin, short_digest
+from eagle_node.common.values import IMPORTED, UNKNOWN, BoundedDict, Digest, Origin, short_digest
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
@@ -177,6 +177,7 @@ class BlobCache:
         self._vouched: set[Digest] = set()
         """The verified blobs whose digest this node has not computed."""
         self._external: dict[Digest, ExternalBlob] = {}
+        self._imported: Set[Digest] = frozenset()
         self._store: ExternalStore | None = None
         self._closed_at: dict[Digest, float] = {}
         """The blobs that may still be in the page cache."""
@@ -294,8 +295,9 @@ class BlobCache:
         return list(dict.fromkeys([*recorded, *self._stated_origins(digest)]))
 
     def _stated_origins(self, digest: Digest) -> frozenset[Origin]:
-        """The origins that an external store names. They are not recorded, so they evict none."""
-        return self._external[digest].origins if digest in self._external else frozenset()
+        """Those that an external store or an import names. They are not recorded."""
+        stated = self._external[digest].origins if digest in self._external else frozenset()
+        return stated | {IMPORTED} if digest in self._imported else stated
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
         """Record that ``origin`` has sent the whole blob with the right digest."""
@@ -540,7 +542,8 @@ class BlobCache:
         room = self._inventory.room(first)
         fits = size <= room
         with self._inventory.temporary(first):
-            if fits and digest not in self and self._open.cache_file(digest) is None:
+            is_here = digest in (self._blobs if digest in self._inventory.replicas else self)
+            if fits and not is_here and self._open.cache_file(digest) is None:
                 made = await self._create_files(digest, Header(size=size, origin=origin))
                 return self._add(digest, size, origin, made, Location.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
@@ -769,7 +772,7 @@ class BlobCache:
 
     def is_pinned(self, digest: Digest) -> bool:
         """Whether a verified blob is never evicted."""
-        return digest in self._inventory.pins and digest in self._blobs
+        return self._inventory.is_pinned(digest) and digest in self._blobs
 
     async def pin(self, digest: Digest, *, pinned: bool) -> bool:
         """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
@@ -791,6 +794,14 @@ class BlobCache:
         """
         self._inventory.protected = frozenset(digests)
         self._trim()
+
+    def set_imported(self, digests: Set[Digest], *, replicas: Iterable[Digest]) -> None:
+        """Replace the blobs that have the origin `IMPORTED`, wherever their bytes came from.
+
+        ``replicas`` count as pinned. Call it before entering too, because a restart forgets both.
+        """
+        self._imported = digests
+        self._inventory.replicas = frozenset(replicas)
 
     async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
         """Remove a verified blob. Returns False if it is in use or not cached.
@@ -868,6 +879,11 @@ class BlobCache:
     def limit(self) -> int:
         """Bytes; 0 means unlimited. `resize` changes it."""
         return self._inventory.limit
+
+    @property
+    def room(self) -> int:
+        """Bytes that new blobs can get if all are evicted that may be. It may be negative."""
+        return self._inventory.room(0)
 
     @property
     def disk_waited_s(self) -> float:

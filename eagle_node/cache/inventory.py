@@ -40,6 +40,8 @@ class Inventory:
         self.manifest_bytes = 0
         """They count against the limit."""
         self.protected: frozenset[Digest] = frozenset()
+        self.replicas: frozenset[Digest] = frozenset()
+        """They stay like pinned blobs: the cluster may have no origin for them."""
         self._verified: dict[Digest, int] = {}
         self._verified_bytes = 0
         self._suspended: dict[Digest, StoredBlob] = {}
@@ -105,6 +107,10 @@ class Inventory:
         else:
             self._pins.discard(digest)
 
+    def is_pinned(self, digest: Digest) -> bool:
+        """Whether a blob is never evicted."""
+        return digest in self._pins or digest in self.replicas
+
     def downloads(self) -> list[BlobFile]:
         """The open files on the cache's disk that are not verified blobs."""
         named = self._open_files.at(Location.CACHE)
@@ -121,8 +127,9 @@ class Inventory:
 
     @property
     def pinned_bytes(self) -> int:
-        """Bytes of the pinned and the protected blobs."""
-        return sum(self._verified.get(digest, 0) for digest in self._pins | self.protected)
+        """Bytes of the pinned and the protected blobs, and of the replicas."""
+        staying = self._pins | self.protected | self.replicas
+        return sum(self._verified.get(digest, 0) for digest in staying)
 
     @property
     def is_short_of_inodes(self) -> bool:
@@ -203,7 +210,7 @@ class Inventory:
         for digest, size in self._verified.items():
             if needed <= 0:
                 break
-            stays = digest in self._pins or (digest in self.protected and not with_protected)
+            stays = self.is_pinned(digest) or (digest in self.protected and not with_protected)
             is_open = digest in self._open_files
             is_busy = self._open_files.has_users(digest) if with_uploads else is_open
             if not stays and not is_busy:

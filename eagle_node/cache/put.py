@@ -1,16 +1,23 @@
-"""Adds a small blob whose bytes are in memory. That costs a fraction of a download."""
+"""Adds a blob whose bytes are at hand. That costs a fraction of a download."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 
+from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.window import Reading
-from eagle_node.common.errors import DiskFailure, EagleError, NoSpace
+from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, Origin
 
 log = logging.getLogger(__name__)
+_STEP = 4 << 20
+"""Bytes that are written at a time, unless a piece is larger."""
+Read = Callable[[int], Awaitable[bytes]]
+"""Returns exactly so many further bytes."""
 
 
 async def put_blob(cache: BlobCache, digest: Digest, data: bytes, origin: Origin) -> None:
@@ -41,3 +48,62 @@ async def put_blob(cache: BlobCache, digest: Digest, data: bytes, origin: Origin
     finally:
         if file is not None:
             cache.release(file)
+
+
+async def put_stream(
+    cache: BlobCache, digest: Digest, size: int, origin: Origin, read: Read
+) -> None:
+    """Keep a blob of any size in the cache's own files, which lack it.
+
+    Raises `DigestMismatch`, `NoSpace`, `DiskFailure`, `Unavailable` or the error of ``read``.
+    Nothing is left of the blob then.
+    """
+    file = await cache.create(digest, size, origin)
+    try:
+        if not cache.is_kept(file):
+            why = f"the cache cannot keep {digest} now: it is full, or a client is pulling the blob"
+            raise Unavailable(cache.problem or why)
+        with file.window.downloading(), file.window.cursor(Reading.FETCH, file.range):
+            await _fill(file, read)
+        await file.run(file.verify)
+        await cache.commit(file)
+    finally:
+        if not file.is_verified:
+            cache.discard(file, DiskFailure(f"{digest} was not stored"))
+        cache.release(file)
+
+
+async def _fill(file: BlobFile, read: Read) -> None:
+    offset = 0
+    while offset < file.size:
+        wanted = file.layout.aligned(ByteRange(offset, min(file.size, offset + _STEP)))
+        if (writer := await file.claim(wanted)) is None or file.window.is_sliding:
+            raise NoSpace(f"the cache has no room for {file.digest}")
+        with writer:
+            data = memoryview(await read(writer.left))
+            await file.run(partial(writer.write, data, is_from_origin=True))
+        offset += len(data)
+
+
+async def copy_external(cache: BlobCache, digest: Digest, origin: Origin) -> None:
+    """Give a replica that only another program's store has a copy in the cache's own files.
+
+    Raises as `put_stream` does.
+    """
+    if cache.has_own_copy(digest) or (handle := await cache.open(digest)) is None:
+        return
+    source = handle.file
+    offset = 0
+
+    async def read(count: int) -> bytes:
+        nonlocal offset
+        buffer = memoryview(bytearray(count))
+        with source.window.cursor(Reading.UPLOAD, ByteRange(offset, offset + count)) as cursor:
+            data = await source.run(source.read, cursor, buffer, 0.0)
+        if len(data) < count:
+            raise DiskFailure(f"{digest} is damaged in its external file")
+        offset += count
+        return bytes(data)
+
+    with handle:
+        await put_stream(cache, digest, source.size, origin, read)

@@ -275,6 +275,12 @@ class HttpProtocol(web.RequestHandler):
         self._unsent = self.transport.get_write_buffer_size() if self.transport else 0
         self._charge()
 
+    def stream_body(self, request: web.BaseRequest) -> None:
+        """The handler of ``request`` takes its body out of memory, which may take any time."""
+        self._streaming = request
+        self._connections.mark_active(self)
+        self._charge()
+
     def end_response(self, request: web.BaseRequest, response: web.StreamResponse | None) -> None:
         """The handler of ``request`` has ended. aiohttp sends what is left of ``response``."""
         self._is_answering = False

@@ -59,6 +59,8 @@ Origin = NewType("Origin", str)
 """Where bytes of a blob came from: a registry's name, or the hashed URL of a file of a server."""
 UNKNOWN = Origin("")
 """An origin that authorizes no client."""
+IMPORTED = Origin("imported:")
+"""The origin of the blobs that an operator has imported. No registry has such a name."""
 
 
 def new_node_id() -> NodeId:
