@@ -64,6 +64,10 @@ class DownloadManager:
         """Whether the blob is cached or being downloaded, from whatever origin."""
         return digest in self.cache or digest in self.downloads
 
+    def is_imported(self, blob: BlobRef) -> bool:
+        """See `Imports.has`."""
+        return self._authorizations.imports.has(blob)
+
     def has_copy_for(self, request: BlobRequest) -> bool:
         """Whether the blob is cached, and the request's origin has sent it."""
         digest = request.blob.digest

@@ -78,6 +78,8 @@ class Peers(Struct, frozen=True, kw_only=True):
     timeouts: Timeouts
     parallel_segments: int
     torrents: Torrents | None = None
+    replicas_of: Callable[[BlobRef], Sequence[Address]] = lambda _: ()
+    """The other nodes that should hold an imported blob."""
 
     @property
     def can_stream(self) -> bool:
@@ -97,7 +99,9 @@ class BlobRoles(Struct, frozen=True):
     blob: BlobRef
 
     def seeders(self) -> Sequence[Address]:
-        """See `Roles.seeders`."""
+        """See `Roles.seeders`. An imported blob has none: its holders are called."""
+        if self.peers.authorizations.imports.has(self.blob):
+            return []
         return self.permitted(self.peers.own_node.owners(self._key))
 
     def fallback_seeders(self) -> Sequence[Address]:

@@ -248,10 +248,10 @@ class Sources:
         """Whether a node that is called as a seeder still is one."""
         return source.kind is not Kind.SEEDER or source.address in self._seeders()
 
-    def add_holders(self, holders: Iterable[Address]) -> None:
-        """Call these nodes next, unless they have failed as seeders."""
+    def add_holders(self, holders: Iterable[Address], replicas: Iterable[Address] = ()) -> None:
+        """Call some of these nodes next, unless they have failed as seeders; then ``replicas``."""
         new = [each for each in holders if Source(Kind.SEEDER, each) not in self._failures]
-        self._holders = [Source(Kind.HOLDER, each) for each in new[:MAX_HOLDERS]]
+        self._holders = [Source(Kind.HOLDER, each) for each in (*new[:MAX_HOLDERS], *replicas)]
 
     def call_failed(self, now: float, source: Source, error: Unavailable) -> None:
         """Do not call ``source`` again, unless it was `Unreachable` and no other node is left."""

@@ -70,9 +70,10 @@ class Swarm:
     # Holders
 
     def add_holders(self, holders: Sequence[PeerAddress]) -> None:
-        """These nodes have the whole blob, so they can be called."""
+        """These nodes have the whole blob, so they can be called; and so can its replicas."""
         addresses = [each.address for each in self.peers.dialable(holders)]
-        self.sources.add_holders(self._roles.permitted(addresses))
+        replicas = self.peers.replicas_of(self.request.blob)
+        self.sources.add_holders(self._roles.permitted(addresses), replicas)
 
     async def look_up_holders(self) -> None:
         """`add_holders` with those that a tracker names."""

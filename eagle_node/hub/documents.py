@@ -227,8 +227,13 @@ class Tree(Struct, frozen=True):
 
     def matching(self, patterns: Sequence[str]) -> list[str]:
         """The paths that match one of ``patterns``, as in ``hf download --include``; else all."""
-        globs = [f"{each}*" if each.endswith("/") else each for each in patterns] or ["*"]
-        return [path for path in self.files if any(fnmatch.fnmatchcase(path, g) for g in globs)]
+        return [path for path in self.files if matches(path, patterns)]
+
+
+def matches(path: str, patterns: Sequence[str]) -> bool:
+    """Whether `Tree.matching` chooses ``path``."""
+    globs = [f"{each}*" if each.endswith("/") else each for each in patterns] or ["*"]
+    return any(fnmatch.fnmatchcase(path, each) for each in globs)
 
 
 def parse_tree(body: bytes) -> Tree:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
@@ -41,7 +40,7 @@ from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.endpoints import Endpoints, with_mirror_links, without_ns
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache, Query
-from eagle_node.registry.names import BlobRef, ImageReference, OtherRoute, Repository
+from eagle_node.registry.names import REFERRERS_TAG, BlobRef, ImageReference, OtherRoute, Repository
 from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
@@ -52,8 +51,6 @@ _MAX_IMAGES = 128
 _MAX_NOTIFIED = 4096
 _MAX_PARALLEL = 64
 """Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
-_REFERRERS_TAG = re.compile(r"sha256-[0-9a-f]{64}(?:\.\w+)?")
-"""The referrers tag schema (OCI distribution-spec), and cosign's ``.sig``, ``.att``, ``.sbom``."""
 _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
 
@@ -214,7 +211,7 @@ class ManifestHandler(Struct, frozen=True):
 
         It is kept as a permission, and is the stale answer if there is no manifest.
         """
-        if not _REFERRERS_TAG.fullmatch(query.reference):
+        if not REFERRERS_TAG.fullmatch(query.reference):
             return await self._get(request, query, client)
         authorizations = self.manifests.authorizations
         absence = query.permission(digest_of(f"no {query.reference}".encode()))

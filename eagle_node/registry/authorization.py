@@ -131,6 +131,27 @@ class RegistryApi(Protocol):
         return
 
 
+class Imports:
+    """The names whose content an operator has chosen, whatever their origin says. Here: none."""
+
+    def size_of(self, blob: BlobRef) -> int | None:
+        """The size of a blob that an import has under this name; None for any other."""
+        return None
+
+    def has(self, blob: BlobRef) -> bool:
+        """Whether an import has the blob under this name, so that every client may read it."""
+        return self.size_of(blob) is not None
+
+    async def answer(
+        self, query: ManifestQuery | DocumentQuery, ask_origin: Callable[[], Awaitable[Manifest]]
+    ) -> Manifest:
+        """The imported manifest or document, or else the outcome of ``ask_origin``."""
+        return await ask_origin()
+
+
+NO_IMPORTS = Imports()
+
+
 class StaleWait(Protocol):
     """Decides when a stale answer replaces one that takes long: see `Waiter.fresh_or_stale`."""
 
@@ -178,11 +199,13 @@ class AuthorizationCache:
         *,
         wait: StaleWait = _wait_for_fresh,
         repository_of: RepositoryOf = _no_repository,
+        imports: Imports = NO_IMPORTS,
         clock: Clock = monotonic,
         limit: int = _MAX_PERMISSIONS,
     ) -> None:
         self.source = source
         self.wait = wait
+        self.imports = imports
         self._repository_of = repository_of
         self._config = config
         self._store = store
@@ -283,6 +306,8 @@ class AuthorizationCache:
 
     def get(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""
+        if (size := self.imports.size_of(blob)) is not None:
+            return BlobPermission(size=size)
         key = self.key(blob, credentials)
         if (decision := self._last(key)) is None:
             return None
@@ -314,6 +339,8 @@ class AuthorizationCache:
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
+        if self.imports.has(blob):
+            return  # the origin has not given it, and it must end with the import
         if (login := self._login_of(blob, credentials)) is not None:
             self.put_allowed(blob, login, size, age_s)
         key = self.key(blob, credentials)

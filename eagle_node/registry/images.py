@@ -13,6 +13,7 @@ import platform
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
@@ -20,7 +21,7 @@ from msgspec import Struct
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.registry.authorization import NO_IMPORTS, Imports, ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import (
@@ -176,7 +177,7 @@ _ARCHITECTURES = {
 _DEFAULT_VARIANTS = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
 """The default variants (database.go)."""
 _VERSION = re.compile(r"v([0-9]{1,3})\Z")
-_ATTESTATION_PLATFORM = "unknown/unknown"
+ATTESTATION_PLATFORM = "unknown/unknown"
 """The platform of attestations beside images, as BuildKit writes it."""
 
 
@@ -237,7 +238,7 @@ def best_platform(wanted: str, known: Iterable[str]) -> str | None:
 
 def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> Unavailable:
     """An error that lists the available platforms."""
-    names = ", ".join(sorted({*known} - {"", _ATTESTATION_PLATFORM}))
+    names = ", ".join(sorted({*known} - {"", ATTESTATION_PLATFORM}))
     if not names:
         remedy = "ask for platform all"
         return Unavailable(f"{image} names no platform, so it is not a runnable image; {remedy}")
@@ -325,7 +326,7 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
             return await self._selected(digest for digest, _ in every)
         platforms = [(each.digest, each.platform) for each in entries if not each.is_index]
         if platform not in {name for _, name in platforms}:
-            runnable = [each for each in entries if each.platform != _ATTESTATION_PLATFORM]
+            runnable = [each for each in entries if each.platform != ATTESTATION_PLATFORM]
             platforms = await self._flatten(runnable)
         best = best_platform(platform, {name for _, name in platforms if name})
         if best is None:
@@ -387,6 +388,7 @@ async def resolve_image(
     credentials: Credentials,
     just_pushed: bool = False,
     strict: bool = False,
+    imports: Imports = NO_IMPORTS,
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
@@ -397,7 +399,7 @@ async def resolve_image(
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
-        return await registry_client.manifest(query)
+        return await imports.answer(query, partial(registry_client.manifest, query))
 
     async def read_config(manifest: Manifest) -> bytes:
         if (named := image_config(manifest.body)) is None:
@@ -422,6 +424,8 @@ async def resolve_image(
             if error.status != 404 or not pauses:
                 raise
         await asyncio.sleep(pauses.pop(0))
+    if (config := image_config(top.body)) and imports.has(BlobRef(repository, config.digest)):
+        strict = False  # the registry may not have the config
     selector = ManifestSelector(image=str(image), read=read, read_config=read_config)
     found = {
         blob.digest: blob

@@ -245,6 +245,9 @@ class ManifestCache:
         Raises `Denied`, `Unavailable`, `DigestMismatch` for a wrong digest, or `Unverifiable` if
         the origin must answer the client itself.
         """
+        return await self.authorizations.imports.answer(query, partial(self._from_origin, query))
+
+    async def _from_origin(self, query: Query) -> Manifest:
         repository = query.repository
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
         query = replace(query, credentials=credentials)

@@ -51,6 +51,8 @@ _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\Z")
 _COMPONENT = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
 _NAME = re.compile(rf"{_COMPONENT}(?:/{_COMPONENT})*\Z")
 _TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z")
+REFERRERS_TAG = re.compile(r"sha256-([0-9a-f]{64})(?:\.\w+)?")
+"""The referrers tag schema (OCI distribution-spec), and cosign's ``.sig``, ``.att``, ``.sbom``."""
 
 
 class BadName(EagleError):

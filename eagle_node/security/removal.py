@@ -39,7 +39,7 @@ class KeyRemoval:
 
     def __init__(self, path: Path, keys: KeyRing | None) -> None:
         self._path = path
-        self._accepted = _ids_of(keys)
+        self._accepted = key_ids(keys)
         self._recorded: frozenset[str] = frozenset()
         self._subscribers: list[Forget] = []
         self._has_changed = asyncio.Event()
@@ -65,7 +65,7 @@ class KeyRemoval:
 
     def use(self, keys: KeyRing) -> None:
         """The node accepts only ``keys`` from now on."""
-        accepted = _ids_of(keys)
+        accepted = key_ids(keys)
         if removed := self._accepted - accepted:
             _log_removal(removed)
             self._is_due = True
@@ -113,7 +113,8 @@ async def _succeeds(forgetting: Awaitable[None]) -> bool:
     return True
 
 
-def _ids_of(keys: KeyRing | None) -> frozenset[str]:
+def key_ids(keys: KeyRing | None) -> frozenset[str]:
+    """The ids of all keys that a node with ``keys`` accepts."""
     return frozenset(each.key_id() for each in keys.ring()) if keys else frozenset()
 
 

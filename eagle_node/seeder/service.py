@@ -188,8 +188,9 @@ class RootService:
         """
         blob = caller.blob(call.blob)
         is_whole = call.start == 0 and call.stop is None
+        is_imported = self._manager.is_imported(blob)  # its replicas take the origin's place
         request = await self._manager.request(
-            blob, caller.credentials, is_whole=is_whole, may_use_peers=False
+            blob, caller.credentials, is_whole=is_whole, may_use_peers=is_imported
         )
         log.debug("node %s requests %s", call.node_id, blob)
         await self._cache.wait_for_external(blob.digest)
