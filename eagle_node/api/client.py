@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import AsyncExitStack, suppress
 from copy import copy
 from pathlib import Path
@@ -156,6 +164,20 @@ class ApiClient:
         request = schema.ImageRequest(image=image)
         return await self._post(f"/v1/images/{action}", request, schema.ImageAction, waits=True)
 
+    async def imports(self, text: str = "") -> schema.Imports:
+        """The cluster's imports whose name contains ``text``; waits for their holders."""
+        return await self._request("/v1/imports", schema.Imports, params={"q": text}, waits=True)
+
+    async def upload(self, path: str, body: AsyncIterable[bytes]) -> schema.Imports:
+        """Send an import; waits until its replicas are made."""
+        self._require_writable()
+        return await self._request(path, schema.Imports, "PUT", waits=True, data=body)
+
+    async def remove_import(self, image: str) -> schema.ImageAction:
+        """Remove an imported name; waits until the members know."""
+        request = schema.ImageRequest(image=image)
+        return await self._post("/v1/imports/remove", request, schema.ImageAction, waits=True)
+
     async def settings(self) -> schema.Settings:
         """The settings of the node and the cluster, with their current values."""
         return await self._request("/v1/settings", schema.Settings)
@@ -276,10 +298,13 @@ class ApiClient:
 
     async def _post(self, path: str, body: object, kind: type[D], *, waits: bool = False) -> D:
         """A request that ``waits`` has no timeout."""
-        if self.read_only:
-            raise UsageError(f"nothing can be changed here ({self._why_read_only})")
+        self._require_writable()
         json = msgspec.to_builtins(body)
         return await self._request(path, kind, "POST", also=202, waits=waits, json=json)
+
+    def _require_writable(self) -> None:
+        if self.read_only:
+            raise UsageError(f"nothing can be changed here ({self._why_read_only})")
 
     async def _request(
         self,

@@ -32,7 +32,7 @@ class BlobQuery(Struct, frozen=True, kw_only=True):
 
 
 class ImageQuery(Struct, frozen=True, kw_only=True):
-    """Filter of ``/v1/images``."""
+    """Filter of ``/v1/images`` and ``/v1/imports``."""
 
     q: Annotated[str, about("Substring of the image name; ignores case.")] = ""
 
@@ -126,6 +126,16 @@ ROUTES = (
         "act_on_image",
         schema.ImageAction,
         "Pin, unpin or evict the blobs of an image.",
+        errors=(400, 404, 409),
+        body=schema.ImageRequest,
+    ),
+    Route("GET", "/v1/imports", "imports", schema.Imports, errors=(409,), query=ImageQuery),
+    Route(
+        "POST",
+        "/v1/imports/remove",
+        "remove_import",
+        schema.ImageAction,
+        "Remove an imported name from all nodes.",
         errors=(400, 404, 409),
         body=schema.ImageRequest,
     ),

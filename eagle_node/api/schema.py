@@ -501,6 +501,28 @@ class Images(Struct, frozen=True, kw_only=True):
     images: tuple[ImageStatus, ...]
 
 
+class ImportStatus(Struct, frozen=True, kw_only=True):
+    """A name whose content the cluster holds itself."""
+
+    image: Annotated[str, about("The full name of the image or the model.")]
+    digest: Annotated[str, about("Of its manifest or index; of a model, `sha1:` and its commit.")]
+    size: Annotated[int, about("Bytes of one replica.")]
+    replicas: Annotated[int, about("The stated number.")]
+    holders: Annotated[tuple[str, ...], about("The live nodes that have a whole replica.")]
+    omitted_platforms: Annotated[
+        tuple[str, ...], about("Those that its index names, and that were not imported.")
+    ] = ()
+
+
+class Imports(Struct, frozen=True, kw_only=True):
+    """The cluster's imported images and models, by name."""
+
+    imports: tuple[ImportStatus, ...]
+    unaware: Annotated[
+        tuple[str, ...], about("After an import: the members that have not learnt of it yet.")
+    ] = ()
+
+
 class ImageRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The image that an action applies to."""
 
@@ -511,7 +533,7 @@ class ImageAction(Struct, frozen=True, kw_only=True):
     """The result of an action on an image."""
 
     image: str
-    action: Annotated[str, about("`pin`, `unpin` or `evict`.")]
+    action: Annotated[str, about("`pin`, `unpin`, `evict` or `remove`.")]
     text: Annotated[str, about("Human-readable result.")]
 
 

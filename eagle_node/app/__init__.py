@@ -6,6 +6,7 @@
 ``clones``        gives a cloned host an id of its own
 ``api``           starts the control API and webhooks
 ``keys``          gives the cluster key to new hosts; takes the steps of a rotation
+``imports``       starts the catalog of imported images and models
 ``reload``        reads the configuration again
 ``control``       answers of the control API; settings that can change at run time
 ``problems``      what is wrong with this node, and the remedies

@@ -28,7 +28,10 @@ from eagle_node.api.server import (
     read_token,
 )
 from eagle_node.app.control import NodeControl
+from eagle_node.app.imports import take_upload
 from eagle_node.app.parts import Parts
+from eagle_node.catalog.messages import UPLOAD_PATH
+from eagle_node.catalog.service import ImportService
 from eagle_node.common import http_server, yamux
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, is_loopback, new_session
@@ -50,7 +53,7 @@ _AUTHORIZED = "X-Eagle-Authorized"
 _MIN_ID_PREFIX = 4
 
 
-async def start_api(parts: Parts, control: NodeControl) -> None:
+async def start_api(parts: Parts, control: NodeControl, imports: ImportService | None) -> None:
     """Serve the control API and metrics. Raises `UsageError` if the API lacks a needed token."""
     config = parts.config
     if config.api_token_file is not None:
@@ -65,11 +68,16 @@ async def start_api(parts: Parts, control: NodeControl) -> None:
     if parts.identity is not None:
         others = await _forwarder(parts, parts.identity.ssl_context(server=False))
     ask_node = partial(_ask_node, parts, own, others)
-    build = partial(build_api, control, parts.metrics, parts.events, ask_node=ask_node)
-    await serve(parts, build(policy=_port_policy(parts)), "api")
+
+    def build(policy: AccessPolicy) -> web.Application:
+        app = build_api(control, parts.metrics, parts.events, policy=policy, ask_node=ask_node)
+        app.router.add_put(UPLOAD_PATH, partial(take_upload, parts, imports))
+        return app
+
+    await serve(parts, build(_port_policy(parts)), "api")
     if parts.api_socket is not None:
         policy = AccessPolicy(anonymous=Access.FULL, is_socket=True)
-        await _serve_at(parts, build(policy=policy), parts.api_socket, "api socket")
+        await _serve_at(parts, build(policy), parts.api_socket, "api socket")
     if config.metrics_listen is not None:
         await serve(parts, build_metrics_api(control, parts.metrics), "metrics")
 

@@ -27,10 +27,12 @@ from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
 from eagle_node.app.health import NetworkMonitor, watch_fitness
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
+from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader, alone, is_removed
 from eagle_node.app.shared_settings import SettingsSync
+from eagle_node.catalog.service import ImportService
 from eagle_node.common import yamux
 from eagle_node.common.budget import free_garbage
 from eagle_node.common.errors import StartError, UsageError
@@ -179,7 +181,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         measure_bandwidth(parts)
     rollouts = follow_rollouts(parts)
     prefetcher = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
-    await serve_nodes(parts, prefetcher)
+    imports = await start_imports(parts)
+    await serve_nodes(parts, prefetcher, imports)
     network = NetworkMonitor(own, parts.health)
     parts.work["network"] = network.run
     if own.cluster is not None:  # only now can this node answer in the roles that it may get
@@ -198,10 +201,10 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         shared = SettingsSync(config, own.node_id, own.cluster, reloader.follow_cluster)
         parts.work["cluster settings"] = shared.run
     control = NodeControl(
-        parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared
+        parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared, imports
     )
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
-    await start_api(parts, control)
+    await start_api(parts, control, imports)
     if config.webhook_listen is not None:
         await start_webhooks(parts, config.webhook_listen, preheater)
     if not config.advertise:
@@ -220,7 +223,9 @@ def measure_bandwidth(parts: Parts) -> None:
     parts.work["links"] = probe.run
 
 
-async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
+async def serve_nodes(
+    parts: Parts, prefetcher: Prefetcher | None, imports: ImportService | None
+) -> None:
     """Serve the peer port: the data path, the tracker; with a key joins, rotations and the API."""
     config = parts.config
     listener = parts.peer_listener
@@ -246,6 +251,9 @@ async def serve_nodes(parts: Parts, prefetcher: Prefetcher | None) -> None:
         return
     keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
     keys.add_to(app)
+    if imports is not None:
+        imports.exchange.add_to(app)
+        imports.replicas.add_to(app)
     await add_forwarded_api(parts, app)
     tls = identity.ssl_context(server=True, alpn=yamux.ALPN)
     listener.add_handler(Preface.JOIN, keys.answer_join, counts_as_idle=True)
@@ -316,6 +324,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
         PreheatService(
             store=await parts.open(JobStore(parts.config.data_dir / "preheat.sqlite")),
             registry_client=parts.registry,
+            imports=parts.imports,
             models=parts.models,
             tracker=parts.tracker,
             node=parts.own.info,
@@ -368,8 +377,11 @@ async def start_proxy(
         parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
         for blob in named.blobs:
             parts.registry.remember_size(blob.digest, blob.size)
-        if parts.config.prefetch and digest is not None and named.blobs:
-            prefetch.manifest_served(BlobRef(query.repository, digest), named.blobs)
+        blobs = [
+            b for b in named.blobs if not parts.imports.has(BlobRef(query.repository, b.digest))
+        ]
+        if parts.config.prefetch and digest is not None and blobs:
+            prefetch.manifest_served(BlobRef(query.repository, digest), blobs)
 
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)

@@ -25,12 +25,14 @@ from eagle_node.app.activity import PullReports, TransferRates
 from eagle_node.app.clones import CloneWatch
 from eagle_node.app.health import NetworkMonitor
 from eagle_node.app.images import CachedImages, traffic_status
+from eagle_node.app.imports import required
 from eagle_node.app.parts import Parts
 from eagle_node.app.problems import Problems
 from eagle_node.app.reload import Reloader
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.catalog.service import ImportService
 from eagle_node.cluster.lease_store import ROLE_COUNTS
 from eagle_node.common.errors import (
     NoSpace,
@@ -78,6 +80,7 @@ class NodeControl:
         rollouts: RolloutService,
         keeper: Keeper,
         shared: SettingsSync | None,
+        imports: ImportService | None,
     ) -> None:
         config = parts.config
         own = parts.own
@@ -87,6 +90,7 @@ class NodeControl:
         self._preheater = preheater
         self._rollouts = rollouts
         self._keeper = keeper
+        self._imports = imports
         self._started_at = monotonic()
         self._cluster = None
         if own.cluster is not None:
@@ -109,6 +113,7 @@ class NodeControl:
             incompatible=(parts.seeder_client.incompatible, parts.tracker.incompatible),
             network=network,
             keeper=keeper,
+            imports=imports.replicas.problems if imports else tuple,
             mirror_check_file=config.mirror_check_file,
         )
         self._rates = TransferRates(parts, rollouts.note_upload)
@@ -242,7 +247,18 @@ class NodeControl:
 
     async def act_on_image(self, action: str, request: schema.ImageRequest) -> schema.ImageAction:
         """Pin, unpin or evict the blobs of an image. Raises `ApiError` or `UsageError`."""
+        if action != "pin" and self._imports and self._imports.is_held_here(request.image):
+            why = f"this node is a replica of the imported {request.image}"
+            raise ApiError(f"{why}; to end the import: eagle-node images NAME --remove", status=409)
         return await self._images.act(request.image, action)
+
+    async def imports(self, query: ImageQuery) -> schema.Imports:
+        """The imports whose name contains ``query.q``. Raises `ApiError` without a catalog."""
+        return await required(self._parts, self._imports).matching(query.q)
+
+    async def remove_import(self, request: schema.ImageRequest) -> schema.ImageAction:
+        """Remove an imported name from all nodes. Raises `ApiError` or `UsageError`."""
+        return await required(self._parts, self._imports).remove(request.image)
 
     async def settings(self) -> schema.Settings:
         """The settings with their current values, including those that cannot be changed."""

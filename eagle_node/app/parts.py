@@ -18,6 +18,10 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
+from eagle_node.catalog.answers import CatalogAnswers, CatalogIndex, ImportedUpstream
+from eagle_node.catalog.catalog import Catalog
+from eagle_node.catalog.exchange import Members, Node
+from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import EagleError, StartError, UsageError
 from eagle_node.common.listener import PeerListener
@@ -26,6 +30,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
+from eagle_node.common.wire import FIRST
 from eagle_node.config.config import Config
 from eagle_node.config.values import MIRROR_ADDRESS, Role
 from eagle_node.download.announcer import Announcer
@@ -56,7 +61,7 @@ from eagle_node.registry.names import BlobRef
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.connections import MemberConnector
-from eagle_node.security.removal import KeyRemoval
+from eagle_node.security.removal import KeyRemoval, key_ids
 from eagle_node.security.trust import Trust
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
 from eagle_node.tracker.client import TrackerClient
@@ -115,6 +120,11 @@ class Parts:
         """Whether no client and no other node waits for this one."""
         return self.is_proxy_idle() and not (self.downloads.running() or self.traffic.uploads)
 
+    @property
+    def has_catalog(self) -> bool:
+        """Whether the node takes part in imports: it is a member of a cluster with a key."""
+        return self.config.in_cluster and self.config.cluster_key_file is not None
+
     async def open_all(self) -> None:
         """Raises `StartError` or `UsageError`."""
         self.stack.enter_context(log_events(self.events))
@@ -145,9 +155,20 @@ class Parts:
         saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics)
         self.saved = await self.open(saved)
         self.work["saved state"] = self.saved.run
-        self.cache = await self.open(BlobCache(config, config.data_dir / "cache", self.metrics))
+        self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
+        await self._load_catalog()
+        await self.open(self.cache)
         has_store = config.containerd_store is not None or config.model_cache
         self.external_files = await self._open_external_files() if has_store else None
+
+    async def _load_catalog(self) -> None:
+        """It stays empty unless the node `has_catalog`. The cache must know it before it evicts."""
+        self.catalog = Catalog(self.config.data_dir / "catalog")
+        self._catalog_index = CatalogIndex(self.catalog, hubs_of(self.config))
+        self.imports = CatalogAnswers(self._catalog_index)
+        if self.key_file is not None and self.has_catalog:
+            await self.catalog.load(key_ids(self.key_file.keys))
+            tell_cache(self.cache, self.catalog)
 
     async def _build_origins(self) -> None:
         """The clients that ask origins directly, and the stores of their answers."""
@@ -156,7 +177,9 @@ class Parts:
         self.registry = await self.open(
             RegistryClient(config, self.metrics, self.traffic.download, self.targets)
         )
-        self.upstreams = Upstreams(self.registry, HubUpstream(self.registry))
+        hub = HubUpstream(self.registry)
+        imported = ImportedUpstream(self.imports, Upstreams(self.registry, hub))
+        self.upstreams = Upstreams(self.registry, imported, hub)
         permissions = AuthorizationStore(
             config.data_dir, config.stale_if_error, repository_of=self.upstreams.repository_of
         )
@@ -202,7 +225,7 @@ class Parts:
         self.tracker = await self.open(
             TrackerClient(
                 self.own.trackers(),
-                open_session=self._tracker_session,
+                open_session=self._member_session,
                 trust=self.trust,
                 is_alive=self.health.is_alive,
             )
@@ -217,6 +240,13 @@ class Parts:
             is_encrypted=bool(self.identity),
             is_idle=lambda: not self.downloads.running(),
         )
+        members = Members(
+            own_id=self.own.node_id,
+            own_port=self.ports["peer"],
+            live=self._catalog_nodes,
+            session=await self.open(self._member_session()),
+        )
+        self.replica_finder = ReplicaFinder(self._catalog_index, members)
         self.scheduler = OriginScheduler(link_rate=lambda: self.probe.rate)
         self.bittorrent = await self._open_bittorrent() if config.uses_bittorrent else None
         attempts_s = (config.registry_retries + 1) * (config.registry_timeout + _LONGEST_PAUSE_S)
@@ -410,7 +440,24 @@ class Parts:
             metrics,
             wait=self.registry.fresh_or_stale,
             repository_of=self.upstreams.repository_of,
+            imports=self.imports,
         )
+
+    def _catalog_nodes(self) -> list[Node]:
+        """The live members, without those of release 0.2.0."""
+        members = self.own.cluster.members().values() if self.own.cluster else ()
+        return [
+            Node(
+                id=each.node_id,
+                name=each.meta.name or each.address.host,
+                address=each.address,
+                zone=each.meta.zone,
+                incarnation=each.incarnation,
+                stores_blobs=Role.PEER in each.meta.roles or Role.SEEDER in each.meta.fixed_roles,
+            )
+            for each in members
+            if each.meta.wire_versions != FIRST
+        ]
 
     async def _open_bittorrent(self) -> BitTorrent:
         try:
@@ -454,6 +501,7 @@ class Parts:
             timeouts=Timeouts(self.config.source_timeout),
             parallel_segments=self.config.parallel_segments,
             torrents=self.bittorrent,
+            replicas_of=self.replica_finder.holders_of,
         )
 
     async def _open_blob_store(self, url: str) -> BlobStore:
@@ -511,7 +559,7 @@ class Parts:
             return ()
         return self.health.live_first(self.own.owners(repository))
 
-    def _tracker_session(self) -> ClientSession:
+    def _member_session(self) -> ClientSession:
         """With a cluster key, one connection to a node carries the calls to all its roles."""
         if self.identity is None:
             return self._http()

@@ -28,6 +28,7 @@ from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.preheat.worker import PreheatWorker
+from eagle_node.registry.authorization import Imports
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -237,6 +238,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     store: JobStore
     registry_client: RegistryClient
+    imports: Imports
     models: Models
     tracker: TrackerClient
     node: Callable[[], NodeInfo]
@@ -402,6 +404,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             credentials=options.credentials,
             just_pushed=options.just_pushed,
             strict=options.strict,
+            imports=self.imports,
         )
         return PreheatTask(
             id=self._task_id(job.id),

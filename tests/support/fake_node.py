@@ -225,6 +225,12 @@ class FakeNode:
             del self.image_rows[image]
         return schema.ImageAction(image=image, action=action, text=f"{action}: done")
 
+    async def imports(self, query: ImageQuery) -> schema.Imports:
+        return schema.Imports(imports=())
+
+    async def remove_import(self, request: schema.ImageRequest) -> schema.ImageAction:
+        return schema.ImageAction(image=request.image, action="remove", text="removed")
+
     async def settings(self) -> schema.Settings:
         return schema.Settings(settings=tuple(self.setting_rows.values()))
 

@@ -15,6 +15,7 @@ from tests.support.http import Response, get, request
 
 BODIES = {
     "act_on_image": {"image": IMAGES[0]},
+    "remove_import": {"image": IMAGES[0]},
     "change": {"key": "upload-limit", "value": "5"},
     "preheat": {"image": IMAGES[0]},
 }

@@ -1,0 +1,360 @@
+"""Answers for imported names, in the place of their origins. No I/O but the origin's.
+
+`CatalogIndex` finds the content for a request. `CatalogAnswers` is what the lower layers know as
+`Imports`: permissions, manifests and documents. `ImportedUpstream` is the last source of a blob.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import PurePosixPath
+from typing import Any
+from urllib.parse import parse_qs
+
+import msgspec
+from msgspec import Struct
+
+from eagle_node.catalog.catalog import Catalog, Imported
+from eagle_node.catalog.contents import descriptor_of, subject_of
+from eagle_node.catalog.messages import Content
+from eagle_node.common.dial import NamedBy
+from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
+from eagle_node.common.values import IMPORTED, Digest, Origin, digest_hex, digest_of
+from eagle_node.hub.documents import FileInfo, HubFile, HubQuery
+from eagle_node.hub.names import (
+    ApiRoute,
+    FileRoute,
+    Hub,
+    HubReference,
+    hub_blob,
+    is_model,
+    parse_model,
+    repository_path_of_file,
+)
+from eagle_node.registry.authorization import Imports, ManifestQuery
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.documents import DocumentQuery, Page
+from eagle_node.registry.files import FileRef, FileState, GitBlob
+from eagle_node.registry.images import parse_image
+from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, BlobRef, Repository
+from eagle_node.registry.responses import OCI_INDEX, BlobPermission, Manifest, RequestedRange
+from eagle_node.upstream.interface import ByteStream, Name
+from eagle_node.upstream.upstreams import Upstreams
+
+AskOrigin = Callable[[], Awaitable[Manifest]]
+_ByReference = dict[str, Imported]
+"""The imports of one repository, by tag, digest or revision."""
+
+
+class CatalogIndex:
+    """The imports by repository. It follows ``catalog``."""
+
+    def __init__(self, catalog: Catalog, hubs: Mapping[str, Hub]) -> None:
+        self._catalog = catalog
+        self._hubs = hubs
+        self._images: Mapping[Repository, _ByReference] = {}
+        self._models: Mapping[tuple[str, str], _ByReference] = {}
+        catalog.on_change.append(self._rebuild)
+
+    def _rebuild(self) -> None:
+        images = defaultdict[Repository, _ByReference](dict)
+        models = defaultdict[tuple[str, str], _ByReference](dict)
+        for name, each in self._catalog.imported.items():
+            if not is_model(name):
+                image = parse_image(name, default_registry=DOCKER_HUB)
+                images[image.repository][image.reference] = each
+                continue
+            model = parse_model(name)
+            if (hub := self._hubs.get(model.repository.hub)) is not None:
+                revisions = models[_model_key(hub.registry, hub.prefix, model.repository.path)]
+                revisions[model.revision] = each
+                revisions.setdefault(each.content.commit, each)
+        self._images = dict(images)
+        self._models = dict(models)
+
+    def images_in(self, repository: Repository) -> _ByReference:
+        """Those of a registry's repository."""
+        return self._images.get(repository, {})
+
+    def revisions_for(self, query: HubQuery) -> _ByReference:
+        """Those of the repository that ``query`` is about; each also by its commit."""
+        path = query.route.reference.repository.path
+        return self._models.get(_model_key(query.registry, query.prefix, path), {})
+
+    def imports_with(self, blob: BlobRef) -> list[Imported]:
+        """The imports that have ``blob`` under this name.
+
+        A hub's file counts only at an imported commit: its permission may count for all files.
+        """
+        found: Iterable[Imported] = ()
+        if not blob.url_path:
+            found = self.images_in(blob.repository).values()
+        elif self._models and (path := repository_path_of_file(blob.url_path)):
+            commit = blob.url_path.removeprefix(f"/{path}/resolve/").partition("/")[0]
+            revisions = self._models.get(_model_key(blob.registry, "", path), {}).values()
+            found = (each for each in revisions if each.content.commit == commit)
+        return [each for each in found if blob.digest in each.content.blobs]
+
+    def blobs_of(self, imported: Imported) -> list[BlobRef]:
+        """The names by which its blobs are fetched. Raises `Unavailable` for an unknown hub."""
+        content = imported.content
+        if not is_model(imported.name):
+            named = parse_image(imported.name, default_registry=DOCKER_HUB).repository
+            return [BlobRef(named, digest) for digest in content.blobs]
+        repository = parse_model(imported.name).repository
+        if (hub := self._hubs.get(repository.hub)) is None:
+            raise Unavailable(f"it mirrors no hub {repository.hub} (--hub-url)")
+        commit = HubReference(repository, content.commit)
+        paths = {digest: path for path, digest in content.files.items()}
+        return [
+            hub_blob(hub.file(commit, path, NamedBy.ANOTHER_HOST), digest)
+            for digest, path in paths.items()
+        ]
+
+
+def _model_key(server: str, prefix: str, path: str) -> tuple[str, str]:
+    """A hub ignores the case of names."""
+    return server, f"{prefix}/{path}".lstrip("/").lower()
+
+
+class CatalogAnswers(Imports):
+    """The `Imports` of a member."""
+
+    def __init__(self, index: CatalogIndex) -> None:
+        self._index = index
+
+    def size_of(self, blob: BlobRef) -> int | None:
+        """See `Imports.size_of`."""
+        found = self._index.imports_with(blob)
+        return found[0].content.blobs[blob.digest] if found else None
+
+    async def answer(self, query: ManifestQuery | DocumentQuery, ask_origin: AskOrigin) -> Manifest:
+        """See `Imports.answer`."""
+        if isinstance(query, HubQuery):
+            return await _of_model(query, self._index.revisions_for(query)) or await ask_origin()
+        if not (images := self._index.images_in(query.repository)):
+            return await ask_origin()
+        if isinstance(query, ManifestQuery):
+            return await _manifest(query, images, ask_origin)
+        return await _list(query, images, ask_origin)
+
+
+# Registries
+
+
+async def _manifest(query: ManifestQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
+    found = _find_manifest(query.reference, images)
+    if found is not None and not (query.is_digest and query.no_cache):
+        return found
+    try:
+        return await ask_origin()  # a push must learn whether the registry has the digest
+    except EagleError as error:
+        if found is not None and is_outage(error):
+            return found
+        attached = REFERRERS_TAG.fullmatch(query.reference)
+        if attached and is_outage(error) and _find_manifest(f"sha256:{attached[1]}", images):
+            why = f"{query} was not imported with its image"
+            raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
+        raise
+
+
+def _find_manifest(reference: str, images: _ByReference) -> Manifest | None:
+    wanted = images[reference].content.digest if reference in images else reference
+    for each in images.values():
+        digest = each.content.tags.get(wanted, Digest(wanted))
+        if (found := each.content.manifests.get(digest)) is not None:
+            return _document(found.body, found.media_type)
+    return None
+
+
+def _document(body: bytes, media_type: str = "") -> Manifest:
+    digest = digest_of(body)
+    return Manifest(digest=digest, media_type=media_type, size=len(body), body=body, source="cache")
+
+
+async def _list(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
+    path, _, parameters = query.path.partition("?")
+    if path.endswith("/tags/list"):
+        return await _tags(query, images, ask_origin)
+    subject = path.rpartition("/")[2]
+    if _find_manifest(subject, images) is None:
+        return await ask_origin()
+    manifests = {key: m for each in images.values() for key, m in each.content.manifests.items()}
+    referrers = [descriptor_of(each) for each in manifests.values() if subject_of(each) == subject]
+    if not referrers:  # the image may have been imported without them
+        with suppress(EagleError):
+            return await ask_origin()
+    headers = {"Content-Type": OCI_INDEX}
+    if wanted := parse_qs(parameters).get("artifactType"):
+        referrers = [each for each in referrers if each.get("artifactType") in wanted]
+        headers["OCI-Filters-Applied"] = "artifactType"
+    index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": referrers}
+    return await Page(msgspec.json.encode(index), headers).pack()
+
+
+class _Tags(Struct):
+    tags: list[str] | None = None
+
+
+async def _tags(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
+    """The imported tags are added to the registry's last page."""
+    tags = {reference for reference in images if ":" not in reference}
+    tags.update(tag for each in images.values() for tag in each.content.tags)
+    last = parse_qs(query.path.partition("?")[2]).get("last", [""])[0]
+    tags = {tag for tag in tags if tag > last}
+    with suppress(EagleError, ValueError):
+        found = await ask_origin()
+        page = await Page.unpack(found)
+        if page.next:
+            return found
+        tags.update(msgspec.json.decode(page.body, type=_Tags).tags or ())
+    listed = {"name": query.repository.name, "tags": sorted(tags)}
+    return await Page(msgspec.json.encode(listed)).pack()
+
+
+# Hubs. All files are described as being in LFS, so that each is named by its SHA-256.
+
+
+async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None:
+    """None if the revision is not imported, or only the hub can answer."""
+    route = query.route
+    if (imported := revisions.get(route.reference.revision)) is None:
+        return None
+    content = imported.content
+    document: object
+    match route:
+        case FileRoute(path=path):
+            document = FileInfo(content.commit, _hub_file(content, path))
+        case ApiRoute(what="" | "revision"):
+            document = _revision(route.reference, content)
+        case ApiRoute(what="refs"):
+            document = _refs(revisions)
+        case ApiRoute(what="auth-check"):
+            document = {}
+        case ApiRoute(what="tree"):
+            document = _tree(content, route.path, query.path.partition("?")[2])
+        case ApiRoute(what="paths-info"):
+            paths = _paths_in(query.body)
+            document = [entry for path, entry in _entries(content).items() if path in paths]
+        case _:
+            return None
+    body = msgspec.json.encode(document)
+    return await Page(body).pack() if query.is_page else _document(body)
+
+
+def _hub_file(content: Content, path: str) -> HubFile | None:
+    if (digest := content.files.get(path)) is None:
+        return None
+    return HubFile(path=path, size=content.blobs[digest], etag=digest_hex(digest))
+
+
+def _revision(model: HubReference, content: Content) -> dict[str, Any]:
+    sizes = {path: content.blobs[digest] for path, digest in content.files.items()}
+    return {
+        "id": model.repository.name,
+        "sha": content.commit,
+        "private": False,
+        "gated": False,
+        "disabled": False,
+        "tags": [],
+        "siblings": [{"rfilename": path, "size": size} for path, size in sizes.items()],
+    }
+
+
+def _refs(revisions: _ByReference) -> dict[str, Any]:
+    branches = [
+        {"name": name, "ref": f"refs/heads/{name}", "targetCommit": each.content.commit}
+        for name, each in revisions.items()
+        if name != each.content.commit
+    ]
+    return {"branches": branches, "tags": [], "converts": []}
+
+
+def _tree(content: Content, directory: str, parameters: str) -> list[dict[str, Any]]:
+    is_recursive = parse_qs(parameters).get("recursive", [""])[0].lower() in ("true", "1")
+    prefix = f"{directory}/" if directory else ""
+    below = [
+        entry
+        for path, entry in _entries(content).items()
+        if path.startswith(prefix) and (is_recursive or "/" not in path.removeprefix(prefix))
+    ]
+    if not below:
+        why = f"the import has no directory {directory}"
+        raise Denied(why, status=404, code="EntryNotFound")
+    return below
+
+
+def _entries(content: Content) -> dict[str, dict[str, Any]]:
+    """What a tree says about each directory and file, by path."""
+    entries: dict[str, dict[str, Any]] = {}
+    for path, digest in content.files.items():
+        for parent in map(str, PurePosixPath(path).parents[:-1]):
+            oid = hashlib.sha256(f"{content.commit}/{parent}".encode()).hexdigest()[:40]
+            entries[parent] = {"type": "directory", "oid": oid, "size": 0, "path": parent}
+        size = content.blobs[digest]
+        pointer = f"version https://git-lfs.github.com/spec/v1\noid {digest}\nsize {size}\n"
+        git_hash = GitBlob("", len(pointer)).new_hash()
+        git_hash.update(pointer.encode())
+        lfs = {"oid": digest_hex(digest), "size": size, "pointerSize": len(pointer)}
+        oid = git_hash.hexdigest()
+        entries[path] = {"type": "file", "oid": oid, "size": size, "lfs": lfs, "path": path}
+    return entries
+
+
+class _Paths(Struct):
+    paths: list[str] | str
+
+
+def _paths_in(body: bytes) -> Sequence[str]:
+    """Clients send them as JSON or as a form."""
+    try:
+        paths = msgspec.json.decode(body, type=_Paths).paths
+    except (ValueError, RecursionError):
+        return parse_qs(body.decode(errors="replace")).get("paths", [])
+    return [paths] if isinstance(paths, str) else paths
+
+
+class ImportedUpstream(Struct, frozen=True):
+    """The `Upstream` of imported blobs. A download gets here if no replica has sent the blob."""
+
+    imports: Imports
+    origins: Upstreams
+    """All other kinds. The origin may still have the blob."""
+
+    def serves(self, name: Name) -> bool:
+        """Whether ``name`` is a blob of an import."""
+        return isinstance(name, BlobRef) and self.imports.has(name)
+
+    async def resolve(self, file: FileRef, credentials: Credentials) -> FileState:
+        """Only the origin knows a URL without a digest."""
+        return await self.origins.of(file).resolve(file, credentials)
+
+    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """Every client may read it."""
+        return BlobPermission(size=self.imports.size_of(blob))
+
+    @asynccontextmanager
+    async def open(
+        self, name: Name, credentials: Credentials, wanted: RequestedRange
+    ) -> AsyncIterator[ByteStream]:
+        """Ask the origin. Its refusal is not final, because a replica may return."""
+        async with AsyncExitStack() as stack:
+            try:
+                opening = self.origins.of(name).open(name, credentials, wanted)
+                stream = await stack.enter_async_context(opening)
+            except (Denied, Unavailable) as error:
+                remedy = "start its hosts (eagle-node images --imported), or import it again"
+                text = f"no replica of the imported {name} answers; {remedy}; its origin: {error}"
+                raise Unavailable(text) from error
+            yield stream
+
+    def origin(self, blob: BlobRef, server: str) -> Origin:
+        """The catalog. A copy does not outlast the import as one that its origin has sent."""
+        return IMPORTED
+
+    def repository_of(self, blob: BlobRef) -> str | None:
+        """That of its origin."""
+        return self.origins.repository_of(blob)

@@ -1,0 +1,342 @@
+"""Keeps the stated number of copies of each imported content, spread over zones.
+
+All members rank the nodes for a content alike (`placement`). Each **holder** asks the first ones to
+hold it too, and skips those that cannot. It gives its own copy up only when that many others have a
+whole one. So a death and a join are repaired without a leader, and other members do nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from aiohttp import web
+from msgspec import Struct
+
+from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.put import copy_external
+from eagle_node.catalog.answers import CatalogIndex
+from eagle_node.catalog.catalog import Catalog, Imported
+from eagle_node.catalog.exchange import Exchange, Members, Node, add_call, add_document, ask_each
+from eagle_node.catalog.messages import Holdings, HoldRequest, ReplicaState
+from eagle_node.common.errors import EagleError, Finding, NoSpace, Unavailable, warning
+from eagle_node.common.expiring import ExpiringDict
+from eagle_node.common.net import Address
+from eagle_node.common.tasks import TaskSet, monotonic, wait_for_event
+from eagle_node.common.text import format_size, printable
+from eagle_node.common.values import IMPORTED, Digest, rendezvous
+from eagle_node.download.manager import DownloadManager
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.registry.names import BlobRef
+
+log = logging.getLogger(__name__)
+_SPARE = 8
+"""Nodes beyond the stated number that are looked at: the ones before them may be unable."""
+_POLL_S = 0.5
+"""A holder asks so often while a copy is being made."""
+_RETRY_S = 10.0
+"""A node that has failed to make a copy says so for this time, and is then asked again."""
+_CHECK_S = 300.0
+"""Without any change, a holder asks the other replicas at this interval."""
+_MAX_ERROR = 300
+_MAX_FAILURES = 1024
+_HELD = ReplicaState("held")
+_COPYING = ReplicaState("copying")
+
+
+def placement(content: Digest, nodes: Iterable[Node]) -> list[Node]:
+    """``nodes`` in the order in which they become replicas: one of each zone, then a second one."""
+    taken = Counter[str]()
+    turns = {}
+    for node in rendezvous(content, nodes, name=lambda each: each.id):
+        turns[node] = taken[node.zone]
+        taken[node.zone] += 1
+    return sorted(turns, key=turns.__getitem__)
+
+
+class ReplicaFinder(Struct, frozen=True):
+    """Where the replicas should be. It asks nobody."""
+
+    index: CatalogIndex
+    members: Members
+    sources: dict[Digest, Address] = {}
+    """For each content that this node is copying, the holder that has asked for that."""
+
+    def able_nodes(self) -> list[Node]:
+        """The live members that can be replicas."""
+        return [each for each in self.members.live() if each.stores_blobs]
+
+    def likely_holders(self, imported: Imported) -> list[Node]:
+        """The first nodes of the `placement`, with some to spare."""
+        return placement(imported.id, self.able_nodes())[: imported.replicas + _SPARE]
+
+    def holders_of(self, blob: BlobRef) -> list[Address]:
+        """The other nodes to ask for an imported blob. Replicas in this zone come early."""
+        if not (imports := self.index.imports_with(blob)):
+            return []
+        own_id = self.members.own_id
+        zone = next((each.zone for each in self.members.live() if each.id == own_id), "")
+        nodes = self.likely_holders(imports[0])
+        nearest = sorted(nodes[: imports[0].replicas], key=lambda each: each.zone != zone)
+        sources = [self.sources[each.id] for each in imports if each.id in self.sources]
+        others = [each.address for each in (*nearest, *nodes) if each.id != own_id]
+        return list(dict.fromkeys([*sources, *others]))
+
+
+class Progress(Struct, frozen=True):
+    """What the nodes have answered that are to hold one content."""
+
+    held: Sequence[Node]
+    copying: Sequence[Node]
+    failures: Sequence[str]
+    """Why each skipped node cannot hold it."""
+
+
+class Replicas:
+    """This node's replicas. `run` makes and repairs them."""
+
+    def __init__(
+        self, catalog: Catalog, finder: ReplicaFinder, exchange: Exchange, manager: DownloadManager
+    ) -> None:
+        self._catalog = catalog
+        self.finder = finder
+        self._members = finder.members
+        self._exchange = exchange
+        self._manager = manager
+        self._cache = manager.cache
+        self._tasks = TaskSet()
+        self._woken = asyncio.Event()
+        self._one_copy = asyncio.Lock()
+        self._wanted: dict[Digest, Imported] = {}
+        """For each content, the import that states the most replicas."""
+        self._copies: dict[Digest, asyncio.Task[None]] = {}
+        self._due: dict[Digest, float] = {}
+        """When each held content is looked after again. One that is missing is due."""
+        self._failures = ExpiringDict[Digest, str](_MAX_FAILURES, _RETRY_S)
+        self._staged: list[Iterable[Digest]] = []
+        self._shortages: dict[Digest, str] = {}
+        catalog.on_change.append(self._follow_catalog)
+        self._cache.on_damage.append(lambda *_: self.wake())
+        self._follow_catalog()
+
+    def add_to(self, app: web.Application) -> None:
+        """Answer other members at ``app``, which must require the cluster key."""
+        add_call(app, "hold", HoldRequest, self._answer_hold)
+        add_document(app, "holdings", self._holdings)
+
+    def wake(self) -> None:
+        """The members or the cache have changed."""
+        if self._catalog.held:
+            self._woken.set()
+
+    async def count(self, imports: Iterable[Imported]) -> dict[Digest, list[Node]]:
+        """The nodes that say that they have a whole replica of each content."""
+        asked = {each for each in self._members.live() if each.id == self._members.own_id}
+        holders: dict[Digest, list[Node]] = {}
+        for each in imports:
+            holders[each.id] = []
+            asked.update(self.finder.likely_holders(each))
+            await asyncio.sleep(0)  # a large cluster takes a millisecond for each
+        for node, answer in (await ask_each(asked, self._holdings_of)).items():
+            for content in answer.contents if isinstance(answer, Holdings) else ():
+                holders.get(content, []).append(node)
+        return holders
+
+    def problems(self) -> Iterator[Finding]:
+        """The imports of which this node has failed to get enough replicas."""
+        for text in self._shortages.values():
+            yield warning("import", text, "make room on those hosts, or raise their --cache-size")
+        if self._catalog.problem:
+            yield warning("import", self._catalog.problem, "make room on the disk, or repair it")
+
+    # An import at this node
+
+    @contextmanager
+    def staging(self, blobs: Iterable[Digest]) -> Iterator[None]:
+        """These blobs are not evicted during the block."""
+        self._staged.append(blobs)
+        self._tell_cache()
+        try:
+            yield
+        finally:
+            self._staged.remove(blobs)
+            self._tell_cache()
+
+    async def hold_own(self, content: Digest) -> None:
+        """Become a replica of a content whose blobs are here."""
+        await self._catalog.set_held(content, is_held=True)
+        self._tell_cache()
+        self.wake()
+
+    async def replicate(self, imported: Imported) -> Progress:
+        """Have the copies made, and return when none is running any more."""
+        while (progress := await self._ask_nodes(imported)).copying:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        return progress
+
+    # As a holder
+
+    async def run(self) -> None:
+        """Look after the contents that this node holds, until cancelled."""
+        async with self._tasks:
+            while True:
+                if self._woken.is_set():
+                    self._woken.clear()
+                    self._due.clear()
+                for content in self._catalog.held:
+                    if monotonic() >= self._due.get(content, 0.0):
+                        pause_s = await self._look_after(content)
+                        self._due[content] = monotonic() + pause_s
+                await asyncio.sleep(_POLL_S)  # members change in bursts
+                times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
+                await wait_for_event(self._woken, min(times, default=None))
+
+    async def _look_after(self, content: Digest) -> float:
+        """Returns the seconds after which it is due again."""
+        if (imported := self._wanted.get(content)) is None:
+            await self._release(content)
+            return _CHECK_S
+        self._hold(content)
+        progress = await self._ask_nodes(imported)
+        count = len(progress.held) + len(progress.copying)
+        self._shortages.pop(content, None)
+        if progress.failures and count < imported.replicas:
+            text = f"{imported.name} has {count} of {imported.replicas} replicas"
+            self._shortages[content] = f"{text}: {progress.failures[0]}"
+        others = [each for each in progress.held if each.id != self._members.own_id]
+        if len(others) >= imported.replicas and self._wanted.get(content) == imported:
+            log.info("import %s: other nodes hold its replicas now", imported.name)
+            await self._release(content)
+        if progress.copying:
+            return _POLL_S
+        return _RETRY_S if content in self._shortages else _CHECK_S
+
+    async def _ask_nodes(self, imported: Imported) -> Progress:
+        """Ask the first nodes of the placement, and the next one for each that cannot."""
+        nodes = self.finder.able_nodes()
+        states: dict[Node, ReplicaState] = {}
+        failures: list[str] = []
+        while len(failures) <= imported.replicas + _SPARE:
+            chosen = placement(imported.id, nodes)[: imported.replicas]
+            if not (unasked := [each for each in chosen if each not in states]):
+                break
+            answers = await ask_each(unasked, partial(self._ask_to_hold, imported.id))
+            for node, answer in answers.items():
+                if isinstance(answer, EagleError):
+                    failures.append(f"{node.name}: {answer}")
+                    nodes.remove(node)
+                else:
+                    states[node] = answer
+        held = [node for node, state in states.items() if state == _HELD]
+        return Progress(held, [node for node in states if node not in held], failures)
+
+    async def _ask_to_hold(self, content: Digest, node: Node) -> ReplicaState:
+        """Raises `Unavailable` if the node cannot."""
+        if node.id == self._members.own_id:
+            answer = self._hold(content)
+        else:
+            request = HoldRequest(content=content, port=self._members.own_port)
+            answer = await self._members.ask(node.address, "hold", ReplicaState, request)
+        if answer.state == "failed":
+            raise Unavailable(printable(answer.error))
+        return answer
+
+    async def _release(self, content: Digest) -> None:
+        self._shortages.pop(content, None)
+        await self._catalog.set_held(content, is_held=False)
+        self._tell_cache()
+
+    async def _holdings_of(self, node: Node) -> Holdings:
+        if node.id == self._members.own_id:
+            return self._holdings()
+        return await self._members.ask(node.address, "holdings", Holdings)
+
+    # As a node that is asked
+
+    def _holdings(self) -> Holdings:
+        return Holdings(tuple(filter(self._is_whole, self._catalog.held)))
+
+    def _is_whole(self, content: Digest) -> bool:
+        imported = self._wanted.get(content)
+        return imported is not None and not missing_blobs(self._cache, imported.content.blobs)
+
+    async def _answer_hold(self, request: HoldRequest, host: str) -> ReplicaState:
+        source = Address(host, request.port)
+        if request.content not in self._wanted:
+            await self._exchange.fetch_from(source)
+        return self._hold(request.content, source)
+
+    def _hold(self, content: Digest, source: Address | None = None) -> ReplicaState:
+        """Start to fetch what is missing or damaged, unless that has just failed."""
+        if content not in self._wanted:
+            return ReplicaState("failed", "it was removed or replaced meanwhile")
+        if content in self._catalog.held and self._is_whole(content):
+            return _HELD
+        if (error := self._failures.get(content)) is not None:
+            return ReplicaState("failed", error)
+        if source is not None:
+            self.finder.sources[content] = source
+        if content not in self._copies:
+            task = self._tasks.spawn(self._copy(self._wanted[content]), name="replica")
+            task.add_done_callback(lambda _: self._copy_ended(content))
+            self._copies[content] = task
+        return _COPYING
+
+    async def _copy(self, imported: Imported) -> None:
+        """One blob at a time, so that the pulls of clients get most of the link."""
+        blobs = imported.content.blobs
+        try:
+            async with self._one_copy:
+                with self.staging(blobs):
+                    check_room(self._cache, blobs)
+                    for blob in self.finder.index.blobs_of(imported):
+                        await self._manager.fetch(blob, ANONYMOUS)
+                        await copy_external(self._cache, blob.digest, IMPORTED)
+                    if missing := missing_blobs(self._cache, blobs):
+                        raise Unavailable(f"its cache has not kept {missing[0]}")
+                    await self.hold_own(imported.id)
+        except EagleError as error:
+            log.warning("import %s: this node cannot be a replica now: %s", imported.name, error)
+            self._failures[imported.id] = str(error)[:_MAX_ERROR]
+        else:
+            log.info("import %s: this node is a replica", imported.name)
+
+    def _copy_ended(self, content: Digest) -> None:
+        del self._copies[content]
+        self.finder.sources.pop(content, None)
+
+    def _follow_catalog(self) -> None:
+        by_replicas = sorted(self._catalog.imported.values(), key=lambda each: each.replicas)
+        self._wanted = {each.id: each for each in by_replicas}
+        for content in self._copies.keys() - self._wanted.keys():
+            self._copies[content].cancel()
+        self._tell_cache()
+        self.wake()
+
+    def _tell_cache(self) -> None:
+        tell_cache(self._cache, self._catalog, (d for each in self._staged for d in each))
+
+
+def tell_cache(cache: BlobCache, catalog: Catalog, staged: Iterable[Digest] = ()) -> None:
+    """Let ``cache`` serve the imported blobs, and keep those of this node's replicas."""
+    imports = catalog.imported.values()
+    named = {digest for each in imports for digest in each.content.blobs}
+    held = {digest for each in imports if each.id in catalog.held for digest in each.content.blobs}
+    cache.set_imported(named, replicas=held.union(staged))
+
+
+def missing_blobs(cache: BlobCache, blobs: Iterable[Digest]) -> list[Digest]:
+    """Those that are not whole in the cache's own files. Other programs delete theirs."""
+    return [each for each in blobs if not (cache.has_own_copy(each) and cache.is_whole(each))]
+
+
+def check_room(cache: BlobCache, blobs: Mapping[Digest, int]) -> None:
+    """Raise `NoSpace` unless the cache can keep all ``blobs``. Those that it has are staged."""
+    needed = sum(size for digest, size in blobs.items() if not cache.has_own_copy(digest))
+    if needed > max(0, cache.room):
+        has = f"its cache has room for {format_size(max(0, cache.room))}"
+        raise NoSpace(cache.problem or f"it needs {format_size(needed)}, but {has}")

@@ -1,0 +1,132 @@
+"""The entries of a node: which one wins, and what its files keep."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import permutations
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given, strategies
+
+from eagle_node.catalog.catalog import Catalog
+from eagle_node.catalog.contents import model_content
+from eagle_node.catalog.exchange import Node
+from eagle_node.catalog.messages import Content, Entry
+from eagle_node.catalog.replicas import placement
+from eagle_node.common.errors import EagleError
+from eagle_node.common.net import Address
+from eagle_node.common.values import NodeId, digest_of
+
+NAME = "hf://acme/model"
+KEYS = frozenset({"first"})
+
+
+def content(data: bytes, path: str = "weights") -> Content:
+    return model_content({path: (digest_of(data), len(data))})
+
+
+async def loaded(directory: Path, now: float = 1000.0, keys: frozenset[str] = KEYS) -> Catalog:
+    catalog = Catalog(directory, lambda: now)
+    await catalog.load(keys)
+    return catalog
+
+
+async def merge(into: Catalog, other: Catalog) -> None:
+    encoded = {each.id: other.encoded(each.id) or b"" for each in other.imported.values()}
+    await into.merge(other.entries, encoded)
+
+
+async def test_nodes_agree_in_whatever_order_they_hear_of_changes(tmp_path: Path) -> None:
+    """Two of the changes were made in the same millisecond."""
+    changed = [await loaded(tmp_path / str(n), now) for n, now in enumerate((1.0, 2.0, 2.0))]
+    for number, catalog in enumerate(changed):
+        await catalog.add({NAME: content(b"%d" % number)}, 3)
+    outcomes = set()
+    for number, order in enumerate(permutations(changed)):
+        catalog = await loaded(tmp_path / f"order{number}")
+        for other in order:
+            await merge(catalog, other)
+        assert catalog.imported[NAME].content != content(b"0")
+        outcomes.add((catalog.checksum, catalog.imported[NAME].id))
+    assert len(outcomes) == 1
+
+
+async def test_a_removed_name_does_not_return_even_if_the_clock_is_behind(tmp_path: Path) -> None:
+    away = await loaded(tmp_path / "away", now=1.8e9)
+    await away.add({NAME: content(b"a")}, 3)
+    here = await loaded(tmp_path / "here", now=5.0)
+    await merge(here, away)
+    await here.remove(NAME)
+    restarted = await loaded(tmp_path / "here")
+    await merge(restarted, away)
+    await merge(away, restarted)
+    assert (restarted.imported, away.imported) == ({}, {})
+    assert [each.name for each in (tmp_path / "away").iterdir()] == ["entries.json"]
+
+
+async def test_the_catalog_follows_a_rotation_but_not_into_another_cluster(tmp_path: Path) -> None:
+    catalog = await loaded(tmp_path)
+    await catalog.add({NAME: content(b"a")}, 3)
+    await catalog.use_keys({"second"})
+    assert NAME in (await loaded(tmp_path, keys=frozenset({"second", "third"}))).imported
+    assert NAME in (await loaded(tmp_path, keys=frozenset({"third"}))).imported
+    assert not (await loaded(tmp_path, keys=frozenset({"other"}))).has_entries
+    assert (tmp_path / "entries.json.foreign").exists()
+
+
+@pytest.mark.parametrize("pattern", ["entries.json", "sha256-*"])
+async def test_a_damaged_file_is_replaced_from_another_node(tmp_path: Path, pattern: str) -> None:
+    other = await loaded(tmp_path / "other")
+    await other.add({NAME: content(b"a")}, 3)
+    await merge(await loaded(tmp_path / "here"), other)
+    next((tmp_path / "here").glob(pattern)).write_bytes(b"\xff{")
+    here = await loaded(tmp_path / "here")
+    assert here.checksum != other.checksum
+    await merge(here, other)
+    assert (await loaded(tmp_path / "here")).imported == other.imported
+
+
+async def test_one_wrong_name_changes_nothing(tmp_path: Path) -> None:
+    catalog = await loaded(tmp_path / "catalog")
+    for name, wrong in [
+        ("hf://acme/paths", content(b"a", "../x")),
+        (f"hf://acme/other@{'0' * 40}", content(b"a")),
+        ("docker.io/library/app:1", content(b"a")),
+    ]:
+        with pytest.raises(EagleError, match=name):
+            await catalog.add({NAME: content(b"a"), name: wrong}, 3)
+    assert not catalog.has_entries
+    assert not (tmp_path / "catalog").exists()
+
+
+async def test_a_members_wrong_entry_costs_only_itself(tmp_path: Path) -> None:
+    body = msgspec.json.encode(content(b"a"))
+    key = digest_of(body)
+    entries = [
+        Entry(name=NAME, version=1, content=key),
+        Entry(name="hf://no name", version=1, content=key),
+        Entry(name="hf://acme/not-json", version=1, content=digest_of(b"x")),
+        Entry(name="hf://acme/for-ever", version=1 << 62, content=key),
+    ]
+    catalog = await loaded(tmp_path)
+    await catalog.merge(entries, {key: body, digest_of(b"x"): b"x"})
+    assert list(catalog.imported) == [NAME]
+
+
+@given(
+    strategies.lists(strategies.sampled_from("abc"), min_size=1, max_size=12), strategies.binary()
+)
+def test_replicas_are_spread_evenly_over_zones(zones: list[str], data: bytes) -> None:
+    """A zone has two replicas fewer than another only if it has no further node."""
+    address = Address("192.0.2.1", 1)
+    nodes = [
+        Node(id=NodeId(str(number)), name="", address=address, zone=zone)
+        for number, zone in enumerate(zones)
+    ]
+    order = placement(digest_of(data), nodes)
+    assert order == placement(digest_of(data), reversed(nodes))
+    for count in range(1, len(nodes)):
+        used = Counter(each.zone for each in order[:count])
+        assert all(used[each.zone] >= max(used.values()) - 1 for each in order[count:])
