@@ -10,6 +10,7 @@
 ``rollouts``        ``rollouts`` and ``explain``
 ``images``          ``images`` and ``preheat``
 ``get``             ``get``; ``download_image`` and ``download_model`` do the work
+``imports``         ``import``; ``archives`` reads tar files, ``import_formats`` what is in them
 ``keys``            ``keys`` and ``ca``; ``rotate`` is ``keys rotate``
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host

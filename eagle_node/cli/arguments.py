@@ -355,10 +355,10 @@ def _get(parser: Parser) -> None:
     parser.add("what", "IMAGE|URL", "An image, hf://ORG/NAME[@REV], or the URL of a file")
     parser.add("-o --output", "PATH", "File or directory to write; - is standard output")
     help_text = (
-        "For images: an OCI layout, an archive for docker load, or only the node's cache "
-        "(default: oci)"
+        "For images: oci (a layout; default), oci-archive, docker, or cache (only into the node)"
     )
-    parser.add("--format", None, help_text, choices=("oci", "docker", "cache"))
+    parser.add("--format", "FORMAT", help_text, choices=("oci", "oci-archive", "docker", "cache"))
+    parser.add_switch("--referrers", "For images: with signatures and other referrers")
     help_text = "Platform of the image, or all (default: that of this host)"
     parser.add("--platform", "OS/ARCH", help_text, default="")
     _add_include(parser)
@@ -367,6 +367,24 @@ def _get(parser: Parser) -> None:
     parser.add("--digest", "SHA256", help_text)
     help_text = "For files: accept a file that has changed since the first download"
     parser.add_switch("--trust-new", help_text)
+    _add_proxy(parser)
+
+
+def _import(parser: Parser) -> None:
+    help_text = "An archive (- is standard input), a directory, or a name to pull"
+    parser.add("source", "SOURCE", help_text)
+    help_text = "What clients will call it (default: the names in SOURCE)"
+    parser.add("names", "NAME", help_text, nargs="*")
+    count = _between(int, 1, 99, "a number of replicas; write 1 to 99")
+    parser.add("--replicas", "N", "Hosts that hold a copy (default: 3)", type=count, default=0)
+    help_text = "For a name to pull: the platform, or all (default: that of this host)"
+    parser.add("--platform", "OS/ARCH", help_text, default="")
+    _add_include(parser)
+    _add_proxy(parser)
+
+
+def _add_proxy(parser: Parser) -> None:
+    """The options of a command that pulls through the node."""
     help_text = "Header for the registry or server, such as 'Authorization: …'"
     parser.add("-H --header", "HEADER", help_text, action="append")
     parser.add_json()
@@ -381,15 +399,17 @@ def _add_include(parser: Parser) -> None:
 
 
 def _images(parser: Parser) -> None:
-    help_text = "Filter for the list, or the image to pin, unpin or evict"
+    help_text = "Filter for the list, or the image to pin, unpin, evict or remove"
     parser.add("image", "IMAGE", help_text, nargs="?")
     one = parser.add_mutually_exclusive_group()
     for name, text in (
         ("pin", "Keep the image in the cache until it is unpinned"),
         ("unpin", "Let the cache evict the image when it needs room"),
         ("evict", "Remove the image from the cache"),
+        ("remove", "End the import of this name, on all nodes"),
     ):
         one.add_argument(f"--{name}", dest="action", action="store_const", const=name, help=text)
+    parser.add_switch("--imported", "List only the imports, with the hosts of their replicas")
     help_text = "List the images of all nodes, or change the image on all that have it"
     parser.add_switch("--all-nodes", help_text)
     _add_node(parser)
@@ -544,6 +564,7 @@ COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
     "doctor": ("doctor.doctor", _doctor),
     "mirror": ("mirror.mirror", _mirror),
     "get": ("get.get", _get),
+    "import": ("imports.import_content", _import),
     "images": ("images.images", _images),
     "preheat": ("images.preheat", _preheat),
     "keys": ("keys.keys", _keys),

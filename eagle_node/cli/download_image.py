@@ -11,7 +11,16 @@ import os
 import shutil
 import tarfile
 import tempfile
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+)
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
@@ -23,6 +32,8 @@ from rich.markup import escape
 from rich.text import Text
 from yarl import URL
 
+from eagle_node.catalog.contents import collect_image, descriptor_of, stored_manifest, subject_of
+from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import write_atomically
@@ -31,9 +42,10 @@ from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest, short_digest
 from eagle_node.registry import images
+from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.files import GitBlob
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import ImageReference, Repository
+from eagle_node.registry.names import ImageReference, Reference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 
 T = TypeVar("T")
@@ -48,9 +60,18 @@ _ATTEMPTS = 3
 """Each attempt resumes the previous one."""
 MAX_PARALLEL_BLOBS = 4
 _MAX_LABEL = 32
-_REF_NAME = "org.opencontainers.image.ref.name"
-_FULL_NAME = "io.containerd.image.name"
+_MAX_PAGES = 64
+REF_NAME = "org.opencontainers.image.ref.name"
+FULL_NAME = "io.containerd.image.name"
 """containerd, docker and podman read the image name from this annotation."""
+
+
+class Refused(EagleError):
+    """The node has answered with a status of 4xx."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 class _Speed(progress.ProgressColumn):
@@ -138,7 +159,7 @@ def file_source(url: str, digest: Digest, size: int | None = None) -> Source:
 class Fetcher:
     """A client of the node's proxy. The node passes ``authorization`` on to the origin.
 
-    Calls raise `Unavailable`, `DigestMismatch`, or another `EagleError` for a status of 4xx.
+    Calls raise `Unavailable`, `DigestMismatch`, or `Refused`.
     """
 
     def __init__(self, proxy: str, authorization: str | None = None) -> None:
@@ -271,7 +292,7 @@ class Fetcher:
                     text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
                     if reply.status == 401 and "ns" in query:
                         text += f"; check the name, and log in: docker login {query['ns']}"
-                    raise Unavailable(text) if reply.status >= 500 else EagleError(text)
+                    raise Unavailable(text) if reply.status >= 500 else Refused(text, reply.status)
                 yield reply
         except aiohttp.ClientConnectorError as error:
             text = f"no node answers at {self._proxy}: {error_text(error)}"
@@ -323,6 +344,8 @@ class RemoteImage(Struct, frozen=True):
     indexes: list[VerifiedManifest]
     manifests: list[VerifiedManifest]
     blobs: list[BlobDescriptor]
+    attached: Sequence[Mapping[str, Any]] = ()
+    """The descriptors of signatures and referrers, for ``index.json``."""
 
     @property
     def top(self) -> VerifiedManifest:
@@ -360,32 +383,39 @@ class RemoteImage(Struct, frozen=True):
                 write_atomically(blobs / digest_hex(each.digest), each.body)
             write_atomically(index, self._index(index))
 
-    async def to_archive(self, out: Path | BinaryIO, bars: ProgressBars) -> None:
-        """Write what ``docker load`` reads: a tar of an OCI layout with ``manifest.json``.
+    async def to_archive(
+        self, out: Path | BinaryIO, bars: ProgressBars, *, is_for_docker: bool = True
+    ) -> None:
+        """Write a tar of an OCI layout; for ``docker load`` with a ``manifest.json``.
 
         For a file, blobs stay in ``.NAME.parts`` until it is complete, so a later call resumes.
-        Raises `EagleError` for several platforms, or if ``out`` cannot be written.
+        Raises `EagleError` for several platforms for Docker, or if ``out`` cannot be written.
         """
-        if len(self.manifests) != 1:
+        if is_for_docker and len(self.manifests) != 1:
             raise EagleError("an archive holds one platform; name it with --platform")
+        write = self._for_docker if is_for_docker else self._layout_in
         if not isinstance(out, Path):
             with tempfile.TemporaryDirectory(prefix=".eagle-get-") as temporary:
-                await asyncio.to_thread(_pack, await self._for_docker(Path(temporary), bars), out)
+                await asyncio.to_thread(_pack, await write(Path(temporary), bars), out)
             return
         parts = out.with_name(f".{out.name}.parts")
         with writing(out):
             parts.mkdir(exist_ok=True)
-            layout = await self._for_docker(parts, bars)
+            layout = await write(parts, bars)
             packed = parts / "image.tar"
             with packed.open("wb") as file:
                 await asyncio.to_thread(_pack, layout, file)
             os.replace(packed, out)
             await asyncio.to_thread(shutil.rmtree, parts)
 
-    async def _for_docker(self, parent: Path, bars: ProgressBars) -> Path:
-        """A layout in ``parent``, with the ``manifest.json`` of docker's image spec v1.2."""
+    async def _layout_in(self, parent: Path, bars: ProgressBars) -> Path:
         layout = parent / digest_hex(self.top.digest)
         await self.to_layout(layout, bars)
+        return layout
+
+    async def _for_docker(self, parent: Path, bars: ProgressBars) -> Path:
+        """A layout in ``parent``, with the ``manifest.json`` of docker's image spec v1.2."""
+        layout = await self._layout_in(parent, bars)
         manifest = json.loads(self.manifests[0].body)
         descriptors = (manifest["config"], *manifest["layers"])
         config, *layers = (f"blobs/sha256/{digest_hex(each['digest'])}" for each in descriptors)
@@ -395,7 +425,10 @@ class RemoteImage(Struct, frozen=True):
         return layout
 
     def _index(self, path: Path) -> bytes:
-        """The index at ``path`` with this image in it; one of the same name is replaced."""
+        """The index at ``path`` with this image in it; one of the same name is replaced.
+
+        If another repository's image has its tag there, it is listed under its whole name.
+        """
         top = self.top
         name = str(self.name.reference)
         try:
@@ -403,10 +436,19 @@ class RemoteImage(Struct, frozen=True):
         except (ValueError, LookupError, TypeError) as error:
             text = f"{path} is not the index of an OCI layout; choose another -o"
             raise EagleError(text) from error
-        kept = [each for each in others if _ref_name(each) != name]
+        new_tags = {_annotation(each, REF_NAME) for each in self.attached} - {None}
+        kept = [
+            each
+            for each in others
+            if _annotation(each, FULL_NAME, REF_NAME) not in (name, str(self.name), *new_tags)
+            and each not in self.attached
+        ]
+        if any(_annotation(each, REF_NAME) == name for each in kept):
+            name = str(self.name)
         descriptor = {"mediaType": top.media_type, "digest": top.digest, "size": len(top.body)}
-        descriptor["annotations"] = {_REF_NAME: name, _FULL_NAME: str(self.name)}
-        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*kept, descriptor]}
+        descriptor["annotations"] = {REF_NAME: name, FULL_NAME: str(self.name)}
+        listed = [*kept, descriptor, *self.attached]
+        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": listed}
         return json.dumps(index, indent=2).encode()
 
 
@@ -440,9 +482,80 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     return RemoteImage(fetcher, name, indexes, manifests, list(blobs.values()))
 
 
-def _ref_name(descriptor: object) -> object:
+async def resolve_with_referrers(
+    fetcher: Fetcher, name: ImageReference, platform: str = ""
+) -> tuple[RemoteImage, Content]:
+    """As `resolve_image`, with signatures, attestations and other referrers.
+
+    The index stays as it is, also for one platform, because its digest is what is signed.
+    """
+    top = await fetcher.manifest(name)
+    chosen = await resolve_image(fetcher, ImageReference(name.repository, top.digest), platform)
+    wanted = None if platform == images.ALL else {each.digest for each in chosen.manifests}
+    source = _ProxyManifests(fetcher, name.repository, wanted)
+    source.note_children(top.body)
+    content = await collect_image(source, stored_manifest(top.body, top.media_type), str(name))
+    attached = [descriptor_of(each) for each in content.manifests.values() if subject_of(each)]
+    for tag, digest in content.tags.items():
+        attached.append(descriptor_of(content.manifests[digest]) | {"annotations": {REF_NAME: tag}})
+    first, *others = (
+        VerifiedManifest(digest, each.media_type, each.body)
+        for digest, each in content.manifests.items()
+    )
+    blobs = [BlobDescriptor(digest=digest, size=size) for digest, size in content.blobs.items()]
+    return RemoteImage(fetcher, name, [first], others, blobs, attached), content
+
+
+class _ProxyManifests(Struct, frozen=True):
+    """The `ManifestSource` of a repository, without the images of other platforms."""
+
+    fetcher: Fetcher
+    repository: Repository
+    wanted: Set[Digest] | None
+    """The manifests of the chosen platform; None for all platforms."""
+    _skipped: set[str] = set()
+
+    def note_children(self, body: bytes) -> None:
+        """Skip what an index names for other platforms. Attestations are small, and stay."""
+        for each in images.index_entries(body) or ():
+            is_image = each.platform not in ("", images.ATTESTATION_PLATFORM) and not each.is_index
+            if is_image and self.wanted is not None and each.digest not in self.wanted:
+                self._skipped.add(each.digest)
+
+    async def manifest(self, reference: Reference) -> StoredManifest | None:
+        if reference in self._skipped:
+            return None
+        try:
+            found = await self.fetcher.manifest(ImageReference(self.repository, reference))
+        except Refused as error:
+            if error.status == 429:
+                raise
+            return None
+        self.note_children(found.body)
+        return stored_manifest(found.body, found.media_type)
+
+    async def referrers(self, subject: Digest) -> Sequence[Digest]:
+        found: list[Digest] = []
+        page = f"/v2/{self.repository.name}/referrers/{subject}"
+        for _ in range(_MAX_PAGES):
+            url = URL(page, encoded=True).update_query(ns=self.repository.registry)
+            try:
+                body, links = await self.fetcher.document(url.raw_path_qs)
+            except Refused as error:  # the registry lacks this API; its clients use a tag
+                if error.status == 429:
+                    raise
+                return found
+            found += [each.digest for each in images.index_entries(body) or ()]
+            if not (page := next_link(links) or ""):
+                return found
+        raise EagleError(f"{subject} has more than {_MAX_PAGES} pages of referrers")
+
+
+def _annotation(descriptor: object, *keys: str) -> object:
+    """The first of these annotations that it has."""
     annotations = descriptor.get("annotations") if isinstance(descriptor, dict) else None
-    return annotations.get(_REF_NAME) if isinstance(annotations, dict) else None
+    known = annotations if isinstance(annotations, dict) else {}
+    return next((known[key] for key in keys if key in known), None)
 
 
 def _create_layout(directory: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -20,7 +21,7 @@ from eagle_node.cli.download_image import (
     writing,
 )
 from eagle_node.common.errors import EagleError
-from eagle_node.common.values import Digest
+from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
 from eagle_node.registry.endpoints import next_link
@@ -72,6 +73,19 @@ class Model(Struct, frozen=True):
                         await self.fetcher.download(source, out, advance)
 
         await gather_or_cancel(map(download_file, self.files))
+
+    async def sha256_digests(self, bars: ProgressBars) -> dict[str, Digest]:
+        """Download into the node's cache. Returns the digests by path; git has another hash."""
+        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
+
+        async def digest_of_file(file: HubFile) -> tuple[str, Digest]:
+            content = None if file.digest else io.BytesIO()
+            async with slots:
+                with bars.bar(file.path, file.size) as advance:
+                    await self.fetcher.download(self._source(file), content, advance)
+            return file.path, file.digest or digest_of(content.getvalue() if content else b"")
+
+        return dict(await gather_or_cancel(map(digest_of_file, self.files)))
 
     def _source(self, file: HubFile) -> Source:
         path = mirror_path(self.commit.repository.hub) + self.commit.file_path(file.path)

@@ -20,6 +20,7 @@ from eagle_node.cli.download_image import (
     blob_source,
     file_source,
     resolve_image,
+    resolve_with_referrers,
 )
 from eagle_node.cli.download_model import hub_token, resolve_model
 from eagle_node.cli.node_api import api_client, proxy_url
@@ -47,24 +48,29 @@ _Wanted = ImageReference | HubReference | Source | str
 
 def get(arguments: argparse.Namespace) -> Exit:
     """Validate the arguments, then download. Raises `UsageError` for invalid ones."""
-    authorization = _authorization(arguments.header or [])
     wanted: _Wanted
     if is_model(arguments.what):
         wanted, out = _model(arguments)
-        if authorization is None and (token := hub_token()):
-            authorization = f"Bearer {token}"
     elif arguments.include:
         raise UsageError("--include is for models: hf://ORG/NAME")
     elif arguments.what.startswith(("http://", "https://")):
         wanted, out = _file(arguments)
     else:
         wanted, out = _image_or_blob(arguments)
-        if authorization is None:
-            registry = parse_image(arguments.what, default_registry=DOCKER_HUB).registry
-            authorization = asyncio.run(login_of_caller(registry, os.environ))
+    authorization = authorization_for(arguments.what, arguments.header or [])
     proxy = proxy_url(arguments)
     work = _GetCommand(arguments, out).run(wanted, proxy, authorization)
     return asyncio.run(until_signal(work, on_sigterm=Exit.INTERRUPTED))
+
+
+def authorization_for(name: str, headers: list[str]) -> str | None:
+    """That of ``-H``, or else the caller's login for a valid name. Raises `UsageError`."""
+    if headers or name.startswith(("http://", "https://")):
+        return _authorization(headers)
+    if is_model(name):
+        return f"Bearer {token}" if (token := hub_token()) else None
+    registry = parse_image(name, default_registry=DOCKER_HUB).registry
+    return asyncio.run(login_of_caller(registry, os.environ))
 
 
 def _authorization(headers: list[str]) -> str | None:
@@ -110,6 +116,8 @@ def _image_or_blob(arguments: argparse.Namespace) -> tuple[ImageReference | Sour
         digest = Digest(image.reference)
         return blob_source(image.repository, digest), arguments.output or digest_hex(digest)
     parse_platform(arguments.platform)
+    if arguments.referrers and arguments.format == "docker":
+        raise UsageError("--referrers needs --format oci or oci-archive: Docker loads none")
     name = image.repository.name.rpartition("/")[2]
     is_layout = arguments.format in (None, "oci")
     if is_layout and arguments.output == _STDOUT:
@@ -136,6 +144,8 @@ def _reject_image_options(arguments: argparse.Namespace) -> None:
         raise UsageError(f"--format {arguments.format} is for images")
     if arguments.platform:
         raise UsageError("--platform is for images")
+    if arguments.referrers:
+        raise UsageError("--referrers is for images")
 
 
 class _GetCommand:
@@ -171,13 +181,17 @@ class _GetCommand:
             return await fetcher.resolve(url, advance, trust_new=self._arguments.trust_new)
 
     async def _get_image(self, fetcher: Fetcher, name: ImageReference) -> tuple[Digest, int]:
-        image = await resolve_image(fetcher, name, self._arguments.platform)
+        form = self._arguments.format or "oci"
+        if self._arguments.referrers:
+            image, _ = await resolve_with_referrers(fetcher, name, self._arguments.platform)
+        else:
+            image = await resolve_image(fetcher, name, self._arguments.platform)
         size = sum(blob.size for blob in image.blobs)
         async with self._progress(size) as bars:
-            if self._out and self._arguments.format != "docker":
+            if self._out and form == "oci":
                 await image.to_layout(Path(self._out), bars)
             elif out := self._destination():
-                await image.to_archive(out, bars)
+                await image.to_archive(out, bars, is_for_docker=form == "docker")
             else:
                 await image.download_blobs(None, bars)
         return image.top.digest, size

@@ -247,6 +247,22 @@ examples:
   HF_TOKEN=… eagle-node get hf://Qwen/Qwen3-32B --include '*.safetensors'
   eagle-node get https://example.com/model.bin --digest sha256:0123…
 """,
+    "import": """Let the cluster hold an image or a model, without any registry
+From now on a name means this content for all clients of the cluster, whatever
+its registry or hub says. They need no login for it. It needs root and a key.
+
+SOURCE is an OCI layout or a tar of one, an archive of docker save (either may
+be compressed), the directory of a model, or a name that the cluster can pull.
+Signatures and referrers are imported too. The command ends when the replicas
+are made. They are spread over zones, and replaced when a host dies.
+[options]
+examples:
+  eagle-node import app.tar
+  eagle-node import app.tar registry.example/team/app:1.2 --replicas 5
+  eagle-node import ./qwen hf://Qwen/Qwen3-32B
+  eagle-node import nginx:1.27 --platform all
+To list and to remove imports: eagle-node images.
+""",
     "images": """List the cached images and models, or pin and evict them
 List the images and models in the node's cache. The table shows cached and total
 layers or files, and the number of nodes that offer the whole image.
@@ -256,6 +272,7 @@ examples:
   eagle-node images nginx
   eagle-node images nginx --all-nodes            # which nodes have it
   eagle-node images nginx:1.27 --pin --all-nodes
+  eagle-node images nginx:1.27 --remove          # after eagle-node import
 To send an image to nodes: eagle-node preheat.
 """,
     "preheat": """Send an image or a model to nodes before they pull it

@@ -1,4 +1,4 @@
-"""``images`` lists, pins and evicts cached images; ``preheat`` manages preheat jobs."""
+"""``images`` lists, pins, evicts and removes images; ``preheat`` manages preheat jobs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
-from eagle_node.api.schema import ImageStatus, PreheatJob, PreheatTarget
+from eagle_node.api.schema import ImageStatus, ImportStatus, PreheatJob, PreheatTarget
 from eagle_node.cli.node_api import api_client, config_or_defaults
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
@@ -35,7 +35,7 @@ _ENDED = ("succeeded", "failed", "cancelled")
 
 
 def images(arguments: argparse.Namespace) -> None:
-    """List images, or pin, unpin or evict one.
+    """List images, or pin, unpin, evict or remove one.
 
     Raises `UsageError` for arguments that do not go together.
     """
@@ -43,7 +43,12 @@ def images(arguments: argparse.Namespace) -> None:
         raise UsageError("--all-nodes and --node exclude each other")
     if arguments.action and arguments.image is None:
         raise UsageError(f"--{arguments.action} needs an IMAGE; see eagle-node images --help")
-    asyncio.run(_act(arguments) if arguments.action else _list(arguments))
+    if arguments.imported and arguments.action not in (None, "remove"):
+        raise UsageError(f"--imported and --{arguments.action} exclude each other")
+    if arguments.action:
+        asyncio.run(_act(arguments))
+    else:
+        asyncio.run(_list_imports(arguments) if arguments.imported else _list(arguments))
 
 
 async def _list(arguments: argparse.Namespace) -> None:
@@ -54,6 +59,10 @@ async def _list(arguments: argparse.Namespace) -> None:
         else:
             found = {"": await api.images(text)}
             missing = ""
+        imports: Sequence[ImportStatus] = ()
+        if not arguments.json:
+            with suppress(ApiRefused):  # the node has no catalog
+                imports = (await api.imports(text)).imports
     rows = [(row, node) for node, answer in found.items() for row in answer.images]
     if arguments.all_nodes:
         rows.sort(key=lambda each: each[0].image)
@@ -62,21 +71,50 @@ async def _list(arguments: argparse.Namespace) -> None:
     else:
         none = "no image found" if text else "no images in the cache"
         new_console().print(table(rows) if rows else none)
+        if imports:
+            new_console().print("", _imports_table(imports))
     if missing:
         raise Unavailable(missing)
+
+
+async def _list_imports(arguments: argparse.Namespace) -> None:
+    async with api_client(arguments) as api:
+        imports = (await accepted(api.imports(arguments.image or ""))).imports
+    if arguments.json:
+        print_json(imports)
+    else:
+        new_console().print(_imports_table(imports) if imports else "no import found")
+
+
+def _imports_table(imports: Sequence[ImportStatus]) -> RenderableType:
+    from rich.table import Column
+
+    made = new_table(
+        *(Column(heading, overflow="fold") for heading in ("imported", "tag")),
+        *(Column(heading, justify="right", no_wrap=True) for heading in ("size", "replicas")),
+        Column("on", overflow="fold"),
+    )
+    for row in imports:
+        replicas = f"{len(row.holders)}/{row.replicas}"
+        holders = ", ".join(row.holders) or "no live node"
+        made.add_row(*split_image(row.image), format_size(row.size), replicas, holders)
+    return made
 
 
 async def _act(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
         act = api.act_on_image_everywhere if arguments.all_nodes else api.act_on_image
-        done = await _accepted(act(arguments.image, arguments.action))
+        if arguments.action == "remove":
+            done = await accepted(api.remove_import(arguments.image))
+        else:
+            done = await accepted(act(arguments.image, arguments.action))
     if arguments.json:
         print_json(done)
     else:
         print(f"{done.image}: {done.text}")
 
 
-async def _accepted(request: Awaitable[T]) -> T:
+async def accepted(request: Awaitable[T]) -> T:
     """The node's answer. Its refusal names the flag instead of the field of the request."""
     try:
         return await request
@@ -138,7 +176,7 @@ async def _start(arguments: argparse.Namespace) -> Exit:
             token=_token_for(arguments.image),
             login=await _login_for(arguments),
         )
-        job = await _accepted(request)
+        job = await accepted(request)
         try:
             if not arguments.detach:
                 job = await _follow(api, job, names, quiet=arguments.json)
@@ -208,7 +246,7 @@ async def _list_jobs(arguments: argparse.Namespace) -> None:
 
 async def _cancel(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
-        job = await _accepted(api.cancel_preheat(arguments.cancel))
+        job = await accepted(api.cancel_preheat(arguments.cancel))
     _print_job(job, {}, as_json=arguments.json)
 
 

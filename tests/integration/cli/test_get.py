@@ -16,10 +16,10 @@ import pytest
 from aiohttp import web
 
 from eagle_node.api.client import ApiClient
-from eagle_node.cli.download_image import Fetcher
+from eagle_node.cli.download_image import FULL_NAME, Fetcher
 from eagle_node.common.values import digest_of
 from tests.support import MIB, http
-from tests.support.images import Image, many_layers_image
+from tests.support.images import Image, many_layers_image, push
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
@@ -235,3 +235,14 @@ async def test_resolving_a_file_reports_progress_while_it_lasts(tmp_path: Path) 
             f"{url}/a.bin", lambda _: is_reported.set(), trust_new=False
         )
     assert (file.digest, file.size, trust) == (digest_of(b"abcdef"), 6, "first")
+
+
+async def test_two_repositories_with_one_tag_share_a_layout(tmp_path: Path, image: Image) -> None:
+    other = f"{NAME}/team/other:latest"
+    async with site(tmp_path, image=image) as here:
+        await push(image, here.registry, "team/other")
+        node = await here.node("a")
+        for name in (IMAGE, other, other):
+            await get(node, name, tmp_path / "all")
+    listed = json.loads((tmp_path / "all" / "index.json").read_text())["manifests"]
+    assert [each["annotations"][FULL_NAME] for each in listed] == [IMAGE, other]

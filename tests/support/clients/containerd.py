@@ -81,6 +81,10 @@ class Containerd:
         pull.append("--all-platforms")  # unpacks none of them
         await self._ctr(*pull, reference, timeout=timeout)
 
+    async def export(self, reference: str, path: Path) -> None:
+        """Write an archive with this host's platform."""
+        await self._ctr("images", "export", str(path), reference)
+
     def received(self) -> int:
         """Bytes in the content store's files, those of unfinished blobs included."""
         files = [*self._store.glob("blobs/sha256/*"), *self._store.glob("ingest/*/data")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator, Mapping
@@ -63,6 +64,12 @@ class Dockerd:
         name, _, tag = target.rpartition(":")
         await self._post(f"images/{reference}/tag", "", repo=name, tag=tag)
         await self._post(f"images/{name}/push", user or ":", tag=tag)
+
+    async def save(self, reference: str, path: Path) -> None:
+        """Write what ``docker save`` does."""
+        async with self._api() as api, api.get(f"http://docker/images/{reference}/get") as answer:
+            answer.raise_for_status()
+            await asyncio.to_thread(path.write_bytes, await answer.read())
 
     async def _post(self, path: str, user: str, **query: str) -> list[dict[str, Any]]:
         """The lines of the answer; `CommandFailed` if one is an error."""

@@ -1,0 +1,25 @@
+"""Runs ``eagle-node`` against a node of a test."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tests.support.node import EAGLE_NODE, Node
+from tests.support.process import Completed, run
+
+
+async def command(node: Node, *arguments: object) -> Completed:
+    """Run it on the node's host. Raises `CommandFailed`."""
+    env = {"EAGLE_NODE_API": node.api_url, "EAGLE_NODE_PROXY": node.proxy_url}
+    return await run([*EAGLE_NODE, *map(str, arguments)], env=env, namespace=node.namespace)
+
+
+async def imported(node: Node, *arguments: object) -> Any:
+    """The rows that ``import`` prints."""
+    return json.loads((await command(node, "import", "--json", *arguments)).stdout)["imports"]
+
+
+async def holders(node: Node) -> dict[str, list[str]]:
+    """The nodes with a whole replica, by imported name."""
+    return {each["image"]: each["holders"] for each in (await node.api("/v1/imports"))["imports"]}

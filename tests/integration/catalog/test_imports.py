@@ -1,0 +1,262 @@
+"""``eagle-node import`` at real nodes, with the archives of real tools."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from eagle_node.catalog.contents import model_content
+from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
+from eagle_node.common.values import digest_of
+from eagle_node.registry.responses import OCI_INDEX
+from tests.integration.catalog.commands import command, holders, imported
+from tests.support import MIB, http, write
+from tests.support.clients.containerd import containerd
+from tests.support.clients.dockerd import dockerd
+from tests.support.clients.podman import podman
+from tests.support.clients.route import Route
+from tests.support.fleet import until_converged
+from tests.support.hub import running_hub
+from tests.support.images import MANIFEST_TYPE, Image, copy_image, push, random_image
+from tests.support.model_clients import HuggingFace, files_in
+from tests.support.node import ELECTED, UNMEASURED, Node, cluster_key, eagle_node
+from tests.support.origin import NAME
+from tests.support.process import CommandFailed, run
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image
+from tests.support.referrers_registry import referrers_registry
+from tests.support.site import site
+from tests.support.waiting import until_value
+
+IMAGE = f"{NAME}/{REPOSITORY}:latest"
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Image:
+    return random_image(tmp_path / "image", [2 * MIB, 10240])
+
+
+@pytest.fixture
+def member(tmp_path: Path) -> tuple[str, ...]:
+    """The flags of a cluster of one, with a key."""
+    return (*ELECTED, UNMEASURED, *cluster_key(tmp_path / "key"))
+
+
+@pytest.fixture
+async def node(tmp_path: Path, member: tuple[str, ...]) -> AsyncIterator[Node]:
+    """It reaches no registry."""
+    async with eagle_node(tmp_path / "node", *member) as started:
+        yield started
+        assert "Traceback" not in started.log()
+
+
+async def test_runtimes_pull_what_real_tools_have_exported(
+    tmp_path: Path, node: Node, image: Image
+) -> None:
+    """Docker and podman ask ``/v2/`` first, which no registry answers here."""
+    by_skopeo = tmp_path / "skopeo.tar"
+    await copy_image(image.source, f"oci-archive:{by_skopeo}:docker.io/team/app:1")
+    await run(["zstd", "--quiet", str(by_skopeo)])
+    (row,) = await imported(node, f"{by_skopeo}.zst")
+    assert (row["image"], row["digest"]) == ("docker.io/team/app:1", image.digest)
+    route = Route(name="docker.io", mirror=node.proxy_address)
+
+    async with dockerd(tmp_path / "docker", route) as docker:
+        assert await docker.pull("team/app:1") == image.digest
+        await docker.save("team/app:1", tmp_path / "docker.tar")
+    (saved,) = await imported(node, tmp_path / "docker.tar", "team/saved:1")
+
+    async with containerd(tmp_path / "containerd", route) as ctr:
+        assert await ctr.pull(saved["image"]) == saved["digest"]
+        await ctr.export(saved["image"], tmp_path / "ctr.tar")
+    (exported,) = await imported(node, tmp_path / "ctr.tar", "team/exported:1")
+    assert exported["digest"] == saved["digest"]
+
+    async with podman(tmp_path / "podman", route) as client:
+        assert await client.pull(exported["image"]) == saved["digest"]
+
+
+async def test_only_an_imported_name_outlasts_its_deletion(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    """One name is imported before the registry deletes it, and one from the cache afterwards."""
+    later = random_image(tmp_path / "later", [MIB], seed="later")
+    async with site(tmp_path, *member, "--tag-ttl=0", image=image) as here:
+        await push(later, here.registry, REPOSITORY, "later")
+        node = await here.node("a")
+        await imported(node, IMAGE)
+        await pull_image(node, later, tag="later")
+        for each in (image, later):
+            url = f"{here.registry.url}/v2/{REPOSITORY}/manifests/{each.digest}"
+            assert (await http.request("DELETE", url)).status == 202
+        await pull_image(node, image)
+        assert (await http.get(manifest_url(node, "later"))).status == 404
+
+        rescue = await command(node, "import", f"{NAME}/{REPOSITORY}:later")
+        assert "taken from this node's cache" in rescue.stderr
+        await pull_image(node, later, tag="later")
+        assert (await http.get_json(f"{node.proxy_url}/v2/{REPOSITORY}/tags/list?ns={NAME}"))[
+            "tags"
+        ] == ["later", "latest"]
+        await command(node, "preheat", IMAGE)
+        with pytest.raises(CommandFailed, match=r"404.*does not have all of"):
+            await command(node, "import", f"{NAME}/{REPOSITORY}:never")
+
+
+async def test_an_import_opens_only_its_own_name_and_only_while_it_lasts(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    layer = image.layers[0].digest
+    async with site(tmp_path, *member) as here:
+        node = await here.node("a")
+        assert (await http.get(blob_url(node, layer))).status == 404
+        await imported(node, image.layout, IMAGE)
+        await pull_image(node, image)
+        assert (await http.get(blob_url(node, layer, repository="other"))).status == 404
+        with pytest.raises(CommandFailed, match="is a replica of the imported"):
+            await command(node, "images", IMAGE, "--evict")
+        await command(node, "images", IMAGE, "--remove")
+        for url in (blob_url(node, layer), manifest_url(node, "latest")):
+            assert (await http.get(url)).status == 404
+
+
+@pytest.mark.parametrize("has_api", [True, False], ids=["referrers API", "referrers tag"])
+async def test_signatures_and_referrers_cross_the_air_gap(
+    tmp_path: Path, node: Node, has_api: bool
+) -> None:
+    image = random_image(tmp_path / "image", [10240])
+    manifest = image.content(image.manifest).read_bytes()
+    body = json.loads(manifest)
+    signature = json.dumps(body | {"layers": [], "annotations": {"signed": "yes"}}).encode()
+    about = {"layers": [], "artifactType": "x/sbom", "subject": image.manifest.to_json()}
+    sbom = json.dumps(body | about).encode()
+    described = {"mediaType": MANIFEST_TYPE, "digest": digest_of(sbom), "size": len(sbom)}
+    tag = image.digest.replace(":", "-")
+    pushed = {"latest": manifest, f"{tag}.sig": signature, digest_of(sbom): sbom}
+    if not has_api:
+        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [described]}
+        pushed[tag] = json.dumps(index).encode()
+    archive = tmp_path / "app.tar"
+    async with (
+        referrers_registry(referrers=has_api) as registry,
+        eagle_node(tmp_path / "connected", "--registry", f"{NAME}={registry.url}") as connected,
+    ):
+        for blob in image.blobs:
+            url = f"{registry.url}/v2/{REPOSITORY}/blobs/uploads/1?digest={blob.digest}"
+            stream = io.BytesIO(image.content(blob).read_bytes())
+            assert (await http.request("PUT", url, data=stream)).status == 201
+        for reference, data in pushed.items():
+            url = f"{registry.url}/v2/{REPOSITORY}/manifests/{reference}"
+            headers = {"Content-Type": json.loads(data)["mediaType"]}
+            assert (await http.request("PUT", url, data=data, headers=headers)).status == 201
+        await command(connected, "get", IMAGE, "--referrers", "--format=oci-archive", "-o", archive)
+    await imported(node, archive)
+    for reference, data in pushed.items():
+        await http.download(manifest_url(node, reference), digest=digest_of(data))
+    referrers = f"{node.proxy_url}/v2/{REPOSITORY}/referrers/{image.digest}?ns={NAME}"
+    assert (await http.get_json(referrers))["manifests"] == [described | {"artifactType": "x/sbom"}]
+    assert (await http.get_json(f"{referrers}&artifactType=x/other"))["manifests"] == []
+    assert (await http.get(manifest_url(node, f"{tag}.att"))).status == 404
+
+
+async def test_a_model_keeps_its_commit_and_opens_no_other_one(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    files = {"config.json": b"{}", "empty": b"", "sub/model.bin": b"w" * MIB}
+    async with (
+        running_hub() as hub,
+        eagle_node(tmp_path / "node", *member, *hub.flags) as node,
+    ):
+        commit = hub.commit("acme/model", files)
+        other = hub.commit("acme/model", files | {"secret": b"s"}, branch="next")
+        assert (await imported(node, "hf://acme/model"))[0]["digest"] == f"sha1:{commit}"
+        hub.repositories.clear()
+        client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
+        snapshot = await client.snapshot("acme/model", revision=commit)
+        assert files_in(snapshot) == files
+        refused = await http.get(f"{node.proxy_url}/hf/acme/model/resolve/{other}/sub/model.bin")
+        assert refused.status in (401, 404)
+        assert (await imported(node, snapshot, "hf://acme/copy"))[0]["digest"] == f"sha1:{commit}"
+
+
+async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    """A node with fixed roles has no catalog, like one of release 0.2.0. Its seeder serves it."""
+    image = random_image(tmp_path / "image", [24 * MIB, 10240])
+    key = member[-2:]
+    async with eagle_node(tmp_path / "a", *member, "--name=a") as first:
+        join = ("--role=auto", UNMEASURED, *key, f"--join=127.0.0.1:{first.port('peer')}")
+        async with (
+            eagle_node(tmp_path / "b", *join, "--name=b") as second,
+            eagle_node(tmp_path / "c", *join, "--name=c", "--cache-size=20M") as small,
+        ):
+            await until_converged(first, second, small)
+            with pytest.raises(CommandFailed, match=r"has 24\.0 MiB, but the node's cache"):
+                await imported(small, image.layout, IMAGE)
+            with pytest.raises(CommandFailed, match="the cluster has 3 now"):
+                await imported(first, image.layout, IMAGE, "--replicas=4")
+            assert await holders(second) == {}
+
+            (row,) = await imported(first, image.layout, IMAGE, "--replicas=2")
+            assert row["holders"] == ["a", "b"]
+            with pytest.raises(CommandFailed, match=r"only 2 of 3 replicas: c: it needs 24\.0 MiB"):
+                await imported(second, IMAGE)
+            await first.until_status(lambda s: "import" in [p["subject"] for p in s["problems"]])
+            async with eagle_node(tmp_path / "d", *key, *small.pins) as outside:
+                await pull_image(outside, image)
+
+
+async def test_a_replica_survives_a_smaller_cache_and_repairs_itself(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    layer = image.layers[0].digest
+    async with eagle_node(tmp_path / "a", *member, "--name=a") as first:
+        join = ("--role=auto", UNMEASURED, *member[-2:], f"--join=127.0.0.1:{first.port('peer')}")
+        await imported(first, image.layout, IMAGE)
+        async with eagle_node(tmp_path / "b", *join, "--name=b") as second:
+            await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
+            files = (tmp_path / "b").rglob(f"*{layer[-40:]}/*")
+            with max(files, key=lambda each: each.stat().st_size).open("r+b") as file:
+                file.write(b"damage")
+            verify = partial(http.request, "POST", f"{second.api_url}/v1/blobs/{layer}/verify")
+            assert (await verify(json={})).status == 409
+            await until_value(partial(verify, json={}), lambda answer: answer.status == 200)
+    async with eagle_node(tmp_path / "b", *member, "--cache-size=1M") as alone:
+        await pull_blob(alone, layer)
+
+
+async def test_a_failed_upload_changes_nothing(node: Node) -> None:
+    """The node does not rely on the command's checks."""
+    good, other = b"good" * 100_000, b"other"
+    content = model_content({"a": (digest_of(good), len(good)), "b": (digest_of(other), 5)})
+    head = msgspec.json.encode(Upload(names=(UploadedName("hf://acme/model", content),)))
+    start = b"\n".join([head, digest_of(good).encode(), good])
+    for rest, reason in [
+        (f"{digest_of(other)}\nwrong", "but the bytes are"),
+        (f"{digest_of(other)}\not", "ended early"),
+        (f"{digest_of(b'')}\n", "no name needs"),
+        ("", "lacks"),
+    ]:
+        answer = await http.request("PUT", node.api_url + UPLOAD_PATH, data=start + rest.encode())
+        assert reason in answer.json()["detail"]
+        assert await holders(node) == {}
+        assert (await node.status())["cache"]["blobs"] == 0
+
+
+async def test_imports_need_the_key_and_the_right_to_steer(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    async with eagle_node(tmp_path / "open", *ELECTED) as keyless:
+        with pytest.raises(CommandFailed, match="imports need a cluster key"):
+            await imported(keyless, image.layout, IMAGE)
+    token = write(tmp_path / "token", "a-long-secret-token")
+    async with eagle_node(tmp_path / "node", *member, f"--api-token-file={token}") as node:
+        for method, path in [("PUT", UPLOAD_PATH), ("POST", "/v1/imports/remove")]:
+            assert (await http.request(method, node.api_url + path, json={})).status == 401
+        await imported(node, image.layout, IMAGE, f"--api-token-file={token}")

@@ -1,0 +1,235 @@
+"""What ``import`` finds in an archive, and which archives it refuses."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import json
+import lzma
+import os
+import tarfile
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import pytest
+
+from eagle_node.catalog.contents import omitted_platforms
+from eagle_node.catalog.messages import Content
+from eagle_node.cli.archives import Folder, TarFile, scan
+from eagle_node.cli.download_image import FULL_NAME, REF_NAME
+from eagle_node.cli.import_formats import ImageArchive, model_contents, model_folder
+from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.common.values import digest_hex, digest_of
+from tests.support import MIB, write
+from tests.unit.cli.conftest import Cli
+
+NAME = "registry.example/team/app:1"
+LAYER = b"layer" * 1000
+CONFIG = json.dumps({"rootfs": {"diff_ids": [digest_of(LAYER)] * 2}}).encode()
+Files = Mapping[str, bytes]
+
+
+def described(data: bytes, **more: object) -> dict[str, object]:
+    return {"mediaType": "x/y", "digest": digest_of(data), "size": len(data), **more}
+
+
+def manifest(layer: bytes = LAYER, **more: object) -> bytes:
+    return json.dumps({"config": described(CONFIG), "layers": [described(layer)], **more}).encode()
+
+
+def blob_path(data: bytes) -> str:
+    return f"blobs/sha256/{digest_hex(digest_of(data))}"
+
+
+def layout(*listed: tuple[bytes, Mapping[str, str]], more: tuple[bytes, ...] = ()) -> Files:
+    listed = listed or ((manifest(), {FULL_NAME: NAME, REF_NAME: "1"}),)
+    index = {"manifests": [described(body, annotations=names) for body, names in listed]}
+    blobs = (LAYER, CONFIG, *more, *(body for body, _ in listed))
+    return {"index.json": json.dumps(index).encode()} | {blob_path(each): each for each in blobs}
+
+
+def old_docker(layer: bytes = LAYER) -> Files:
+    """Its second layer is `SAME_LAYER`."""
+    saved = {"Config": "c.json", "RepoTags": [NAME], "Layers": ["a/layer.tar", "b/layer.tar"]}
+    return {"a/layer.tar": layer, "c.json": CONFIG, "manifest.json": json.dumps([saved]).encode()}
+
+
+def header(name: str, kind: bytes, target: str = "", size: int = 0) -> tarfile.TarInfo:
+    member = tarfile.TarInfo(name)
+    member.type = kind
+    member.linkname = target
+    member.size = size
+    return member
+
+
+SAME_LAYER = header("b/layer.tar", tarfile.SYMTYPE, "../a/layer.tar")
+
+
+def tar(files: Files, *first: tarfile.TarInfo) -> bytes:
+    out = io.BytesIO()
+    out.write(b"".join(each.tobuf(tarfile.GNU_FORMAT) for each in first))
+    with tarfile.open(fileobj=out, mode="w") as packed:
+        for path, data in files.items():
+            packed.addfile(header(path, tarfile.REGTYPE, size=len(data)), io.BytesIO(data))
+    return out.getvalue()
+
+
+async def read(data: bytes, *names: str) -> dict[str, Content]:
+    with tempfile.TemporaryFile() as file:
+        file.write(data)
+        file.flush()
+        archive = TarFile("archive", file)
+        return await ImageArchive(archive, scan(archive, 100 * MIB)).contents(names)
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
+async def test_a_layout_keeps_its_name_and_digest(compress: Callable[[bytes], bytes]) -> None:
+    files = {f"./{path}": data for path, data in layout().items()}
+    found = await read(compress(tar(files, header(".", tarfile.DIRTYPE))))
+    assert found[NAME].digest == digest_of(manifest())
+    assert found[NAME].blobs == {digest_of(each): len(each) for each in (CONFIG, LAYER)}
+
+
+@pytest.mark.parametrize(
+    ("layer", "ending"),
+    [(LAYER, ".tar"), (gzip.compress(LAYER[:9]) + gzip.compress(LAYER[9:]), ".tar+gzip")],
+    ids=["plain", "gzip"],
+)
+async def test_an_old_docker_archive_gets_a_manifest(layer: bytes, ending: str) -> None:
+    content = (await read(tar(old_docker(layer), SAME_LAYER)))[NAME]
+    layers = json.loads(content.manifests[content.digest].body)["layers"]
+    assert [each["digest"] for each in layers] == [digest_of(layer)] * 2
+    assert layers[0]["mediaType"].endswith(ending)
+
+
+async def test_an_index_may_lack_some_platforms_but_not_all() -> None:
+    platforms = {"amd64": manifest(), "arm64": manifest(b"other")}
+    listed = [
+        described(m, platform={"os": "linux", "architecture": a}) for a, m in platforms.items()
+    ]
+    index = (json.dumps({"manifests": listed}).encode(), {FULL_NAME: NAME})
+    content = (await read(tar(layout(index, more=(manifest(),)))))[NAME]
+    assert (content.digest, omitted_platforms(content)) == (digest_of(index[0]), ["linux/arm64"])
+    with pytest.raises(EagleError, match="incomplete"):
+        await read(tar(layout(index)))
+
+
+async def test_a_name_chooses_among_images_or_renames_the_only_one() -> None:
+    other = manifest(annotations={})
+    both = tar(layout((manifest(), {REF_NAME: "1"}), (other, {REF_NAME: "2"})))
+    assert (await read(both, "app:2"))["app:2"].digest == digest_of(other)
+    assert list(await read(tar(layout()), "new:3")) == ["new:3"]
+    with pytest.raises(UsageError, match="has only the tag '1'; add a name"):
+        await read(both)
+    with pytest.raises(UsageError, match="none of the images in archive: 1, 2"):
+        await read(both, "app:3")
+
+
+async def test_signatures_and_referrers_belong_to_their_image() -> None:
+    referrer = manifest(subject=described(manifest()))
+    signature = manifest(annotations={})
+    cosign = (signature, {"kind": "dev.cosignproject.cosign/sigs"})
+    (content,) = (await read(tar(layout((manifest(), {}), (referrer, {}), cosign)), NAME)).values()
+    assert digest_of(referrer) in content.manifests
+    assert content.tags == {f"sha256-{digest_hex(content.digest)}.sig": digest_of(signature)}
+
+
+def without(path: str) -> Files:
+    return {each: data for each, data in layout().items() if each != path}
+
+
+WRONG_SIZE = manifest(layers=[described(LAYER, size=1)])
+REFUSED = {
+    "no tar": (b"text" * 1000, "or no tar file"),
+    "empty": (b"", "or no tar file"),
+    "cut": (tar(layout())[:3000], "damaged, incomplete"),
+    "cut gzip": (gzip.compress(tar(layout()))[:-4], "damaged, incomplete"),
+    "wrong byte": (tar(layout()).replace(b"layerl", b"Layerl", 1), "have another digest"),
+    "no layer": (tar(without(blob_path(LAYER))), "incomplete: it lacks sha256:"),
+    "no manifest": (tar(without(blob_path(manifest()))), "incomplete: it lacks the manifest"),
+    "no index": (tar(without("index.json")), "has no image"),
+    "broken index": (tar({"index.json": b"[" * 100_000}), "index.json is malformed"),
+    "wrong size": (tar(layout((WRONG_SIZE, {FULL_NAME: NAME}))), "5000 bytes, not 1"),
+    "old, wrong layer": (tar(old_docker(b"other"), SAME_LAYER), "have another digest"),
+    "old, wrong gzip": (tar(old_docker(gzip.compress(b"x")), SAME_LAYER), "have another digest"),
+    "old, no layer": (tar(old_docker()), "it lacks 'b/layer.tar'"),
+    "link to itself": (tar(old_docker(), header("b/layer.tar", b"2", "layer.tar")), "it lacks"),
+    "parent": (tar({"../x": b""}), "leads out of it"),
+    "absolute": (tar({"/etc/x": b""}), "leads out of it"),
+    "symbolic link": (tar(layout(), header("x", tarfile.SYMTYPE, "/etc/shadow")), "leads out"),
+    "hard link": (tar(layout(), header("x", tarfile.LNKTYPE, "../x")), "leads out of it"),
+    "device": (tar(layout(), header("x", tarfile.CHRTYPE)), "no regular file"),
+    "twice": (tar({**layout(), "./index.json": b"{}"}), "two files 'index.json'"),
+    "huge file": (tar({}, header("x", tarfile.REGTYPE, size=1 << 50)), "the node's cache has"),
+    "huge header": (
+        gzip.compress(header("x", tarfile.XHDTYPE, size=1 << 32).tobuf() + bytes(8 * MIB), 1),
+        "belong to no file",
+    ),
+    "endless padding": (gzip.compress(tar(layout()) + bytes(8 * MIB), 1), "belong to no file"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+async def test_a_damaged_or_hostile_archive_is_refused(case: str) -> None:
+    data, reason = REFUSED[case]
+    with pytest.raises(EagleError, match=f"^archive.*{reason}"):
+        await read(data)
+    assert os.listdir() == []
+
+
+def read_model(path: Path, *patterns: str) -> Content:
+    folder = model_folder(path, patterns)
+    files = scan(folder, MIB)
+    return model_contents(folder, files, ["hf://a/b"], is_whole=not patterns)["hf://a/b"]
+
+
+def test_the_commit_of_a_model_follows_from_its_files(tmp_path: Path) -> None:
+    for path in ("config.json", "sub/weights", ".git/config", ".cache/huggingface/.gitignore"):
+        write(tmp_path / path, "a")
+    first = read_model(tmp_path)
+    assert list(first.files) == ["config.json", "sub/weights"]
+    assert list(read_model(tmp_path, "sub/").files) == ["sub/weights"]
+    write(tmp_path / "config.json", "b")
+    assert read_model(tmp_path).commit != first.commit
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [("weights", "version https://git-lfs.github.com/spec/v1\n"), (".weights.part", "a")],
+)
+def test_an_incomplete_model_is_refused(tmp_path: Path, path: str, text: str) -> None:
+    write(tmp_path / path, text)
+    with pytest.raises(EagleError, match="is incomplete"):
+        read_model(tmp_path)
+
+
+def test_a_folder_gives_no_file_of_the_host_away(tmp_path: Path) -> None:
+    secret = write(tmp_path / "host" / "secret", "secret")
+    makers: list[Callable[[Path], None]] = [
+        lambda path: path.symlink_to(secret),
+        lambda path: path.symlink_to(secret.parent),
+        os.mkfifo,
+    ]
+    for number, make in enumerate(makers):
+        folder = write(tmp_path / str(number) / "config.json", "{}").parent
+        make(folder / "weights")
+        with pytest.raises(EagleError, match="is not safe"):
+            scan(Folder(folder), MIB)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ("./app.tar", "there is no file"),
+        ("app:1 hf://a/b", "all be of images"),
+        ("app:1 --include x", "is for models"),
+        (". --platform all", "imported whole"),
+        ("app:1 --replicas 0", "1 to 99"),
+    ],
+)
+def test_wrong_arguments_are_refused_before_the_node_is_asked(
+    cli: Cli, arguments: str, reason: str
+) -> None:
+    assert reason in cli.error(f"import {arguments}")
