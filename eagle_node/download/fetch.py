@@ -9,7 +9,7 @@ these tasks in line with its `Choice`:
     the stripes   `receive_stripe`      one transfer from each parent
 
 A task only reports how its source has failed. The next source continues after the last verified
-piece, so clients notice nothing.
+piece, so clients notice only a pause.
 
 The loops wake on `Download.changed`. `Downloads` fires that twice a second while no byte arrives.
 While streams deliver, nothing does: such a download costs the event loop its start and its end.
@@ -431,7 +431,7 @@ class _Fetch:
         if not is_given_up:
             return
         peers.metrics.fallbacks.labels("parent").inc()
-        if isinstance(error, Unreachable):
+        if isinstance(error, Unreachable):  # a request for a plan reaches only one tracker
             peers.tracker.report_unreachable(parent.node_id)
         if self._plan is not None and self._swarm.sources.has_complaint(clock.now(), parent):
             self._request_plan(file)

@@ -14,7 +14,7 @@ A seeder that lacks the blob refers to holders, which then come first.
     what happens                            what follows
     a parent freezes, dies, stalls or       `Sources.parent_failed`: it is skipped for a minute, and
       sends a wrong piece                     the tracker gets a complaint
-    a parent lacks a piece, or waits long   it is skipped until the next header, without a complaint
+    a parent lacks a piece, or waits long   it is skipped until the next call, without a complaint
     the called node fails as a parent       `Choice.parent_failed`: it is called again, so that it
                                               fetches what it has lost; at last the next one is
     the called node dies or refuses         `Choice.call_failed`: the next one is called
@@ -168,7 +168,7 @@ class Sources:
         self._holders: list[Source] | None = None
         """None until a seeder has referred to them, or a tracker was asked."""
         self._election: _Election | None = None
-        self._fallbacks: Sequence[Address] | None = None
+        self._fallback_seeders: Sequence[Address] | None = None
         """None until all seeders have failed."""
 
     # Parents
@@ -269,11 +269,11 @@ class Sources:
             return Wait.HOLDERS
         if self._awaits_election(now, need.received):
             return self._retried(now, seeders) or Wait.ELECTION
-        self._turn_to_fallbacks()
+        self._turn_to_fallback_seeders()
         return self.next_to_call(now, need)
 
     def _seeders(self) -> list[Address]:
-        return [*self.roles.seeders(), *(self._fallbacks or ())]
+        return [*self.roles.seeders(), *(self._fallback_seeders or ())]
 
     def _latest_seeder_failure(self) -> _Failure | None:
         latest_first = reversed(self._failures.items())
@@ -283,7 +283,7 @@ class Sources:
         latest = self._latest_seeder_failure()
         if latest is None or not isinstance(latest.error, Unreachable):
             return False
-        if self.is_own_turn or self._fallbacks is not None or not self.roles.has_elections():
+        if self.is_own_turn or self._fallback_seeders is not None or not self.roles.has_elections():
             return False
         if self._election is None or self._election.received != received:
             self._election = _Election(now + self.timeouts.election_s, received)
@@ -298,14 +298,14 @@ class Sources:
         unreachable = (source for source, each in failures if isinstance(each.error, Unreachable))
         return next((source for source in unreachable if source in seeders), None)
 
-    def _turn_to_fallbacks(self) -> None:
+    def _turn_to_fallback_seeders(self) -> None:
         """Raises as `next_to_call` does if they were called already, or it is this node's turn."""
         if (latest := self._latest_seeder_failure()) is None:
             raise NotShared("this node is its seeder" if self.is_own_turn else "no seeder is known")
-        if self.is_own_turn or self._fallbacks is not None:
+        if self.is_own_turn or self._fallback_seeders is not None:
             suffix = "; no new seeder was elected" if self._election else ""
             raise Unavailable(f"{latest.error}{suffix}")
-        self._fallbacks = self.roles.fallback_seeders()
+        self._fallback_seeders = self.roles.fallback_seeders()
 
     def call_answered(self, source: Source) -> None:
         """A node that was called again during an election is back."""

@@ -2,13 +2,14 @@
 
 `PeerHealth` is all that this node remembers of other nodes beyond one download. A node that is
 short of CPU is silent on a connection for seconds, and to give up on a seeder costs the registry a
-copy. So a silent node counts as alive while:
+copy. So a silent node that is called, mostly a seeder, counts as alive while:
 
 - it has sent something on another connection, or the gossip says that it is alive,
 - no check has found the path to it broken (`peer.paths`), and
 - its kernel acknowledges. If it does not, the connection ends.
 
-`StallDetector` judges the sender of one transfer. **A frozen parent is noticed** there.
+`StallDetector` judges the sender of one transfer. **A frozen parent is noticed** there. Any parent
+but the called node is replaced after one ping without an answer, whatever the gossip says.
 """
 
 from __future__ import annotations
@@ -39,10 +40,14 @@ OVERLOAD_S = 10.0
 ends its overload. If they stopped at once, the overload would return."""
 PING_AFTER_S = 2 * WAITING_S
 """A sender is pinged after so long without a byte: it has left out two ``WAITING`` frames."""
+PING_S = 1.5
+"""Time to connect, and to answer a ping. It allows for one lost SYN (RFC 6298)."""
 MIN_PROGRESS = 48 << 10
-"""Bytes that all senders together must send in ``--source-timeout``. One at 10 kB/s is replaced."""
+"""Bytes that a sender must send in ``--source-timeout``, divided by the number of transfers that
+share this node's link. So a single sender at 10 kB/s is replaced."""
 _WAITS = 2
-"""Timeouts for which a sender may say that it waits. Its faulty ancestor is replaced after one."""
+"""A sender may say that it waits for so many times ``--source-timeout``. It needs only one of them
+to replace its own faulty parent."""
 _FIRST_WAITS = 5
 """The same before the blob's first byte, which may pass through a long chain."""
 _MAX_NODES = 1024
@@ -176,10 +181,15 @@ class StallDetector:
     Only the time in which the receiver waits for the network counts. So a slow disk, a download
     limit or a busy event loop is never the sender's fault.
 
-        the sender                          is noticed by             after         as
-        is frozen or dead                   a ping without an answer  2.5 s         `Unreachable`
-        sends less than `MIN_PROGRESS`      `check`                   one timeout   `Stalled`
-        says that it waits for its parent   `note_waiting`            two timeouts  `Missing`
+        the sender                        is noticed by     after, by default       as
+        is frozen or dead                 a ping            2.5 s: `PING_AFTER_S`   `Unreachable`
+                                                              and `PING_S`
+        the same, and is the called node  a ping            `PeerHealth.is_alive`   `Unreachable`
+                                                              has become false
+        sends less than `MIN_PROGRESS`    `check`           3 s: ``timeout_s``      `Stalled`
+        says that it waits for a piece    `note_waiting`    6 s: twice that         `Missing`
+
+    A ping is an empty connection, which a running node closes at once.
     """
 
     def __init__(self, sender: Address, timeout_s: float) -> None:
@@ -217,10 +227,13 @@ class StallDetector:
     def note_waiting(self, *, is_at_seeder: bool, has_received: bool) -> None:
         """The sender says that it waits for the next piece. Raises `Missing` if that takes long.
 
-        It may wait without a limit until the piece ``is_at_seeder``: the origin may be slow. Each
-        frame counts for some time, so that a flood of them ends too.
+        ``is_at_seeder`` says whether the seeder has that piece. If not, the time does not count,
+        because the origin may be slow. Each frame counts for some time, so a flood of them ends.
         """
-        self._waited_s = self._waited_s + max(self._slow_s, WAITING_S / 2) if is_at_seeder else 0.0
+        if is_at_seeder:
+            self._waited_s += max(self._slow_s, WAITING_S / 2)
+        else:
+            self._waited_s = 0.0
         self._slow_s = 0.0
         allowed = _WAITS if has_received else _FIRST_WAITS
         if self._waited_s >= allowed * self._timeout_s:

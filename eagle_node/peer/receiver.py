@@ -32,7 +32,7 @@ from eagle_node.common.text import printable
 from eagle_node.common.thread_socket import IdleConnections
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Origin
-from eagle_node.peer.health import MAX_SILENCE_S, Missing, PeerHealth, StallDetector
+from eagle_node.peer.health import MAX_SILENCE_S, PING_S, Missing, PeerHealth, StallDetector
 from eagle_node.peer.protocol import (
     FRAME_HEAD,
     MAX_FRAME,
@@ -49,8 +49,6 @@ from eagle_node.peer.records import Buffer, TransferSocket
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
-PING_S = 1.5
-"""Time to connect, and to answer a ping. It allows for one lost SYN (RFC 6298)."""
 _POLL_S = WAITING_S / 2
 """A wait for bytes is counted in such steps, so a ping is at most so much overdue."""
 _MAX_TEXT = 1000
@@ -561,8 +559,8 @@ class _Replies:
     def _ping(self) -> None:
         """Raise `Unreachable` unless the peer's process ends a connection that says nothing.
 
-        To connect proves nothing: the kernel also accepts for a stopped process. A peer that is
-        known to be alive is only short of CPU, so its time starts anew.
+        To connect proves nothing: the kernel also accepts for a stopped process. A peer for which
+        ``is_alive`` vouches is only short of CPU, so its time starts anew.
         """
         self._receiver.health.suspect(self.peer)
         try:

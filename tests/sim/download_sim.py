@@ -34,9 +34,16 @@ from eagle_node.download.sources import (
     Timeouts,
     Wait,
 )
-from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S, Missing, PeerHealth, StallDetector
+from eagle_node.peer.health import (
+    MAX_SILENCE_S,
+    PING_S,
+    SILENCE_S,
+    Missing,
+    PeerHealth,
+    StallDetector,
+)
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
-from eagle_node.peer.receiver import PING_S, DamagedPiece
+from eagle_node.peer.receiver import DamagedPiece
 from eagle_node.tracker.messages import PeerAddress, PlanRequest, address_of, pack
 from eagle_node.tracker.state import TrackerState
 from tests.sim.download_faults import SIZE, Event, Fault, Host, Schedule, faulty
