@@ -14,11 +14,11 @@ from msgspec import Struct
 from eagle_node.common.tasks import Clock, RateLimit, monotonic
 
 ADJUST_INTERVAL_S = 0.25
-"""How often the limit is divided anew."""
+"""How often the limit is divided anew: eight times in `_SETTLE_S`."""
 _SETTLE_S = 2.0
 """Seconds over which libtorrent's deviation from its limit is corrected; it reaches 10 %."""
-_CREDIT_S = 0.25
-"""Seconds of unused bandwidth that carry over while libtorrent is idle."""
+_CREDIT_S = ADJUST_INTERVAL_S
+"""Seconds of unused bandwidth that carry over while libtorrent is idle. More would be a burst."""
 _BUSY_CREDIT_S = 2.0
 """The same while libtorrent is busy.
 
@@ -26,7 +26,8 @@ Under a download limit libtorrent reads in bursts, 2 to 3 s apart. With this val
 the limit; with 0.25 s only 74 % of 100 kB/s and 84 % of 300 kB/s.
 """
 _BUSY_S = 5.0
-"""How long libtorrent is busy after it has last used half of the limit."""
+"""How long libtorrent is busy after it has last used half of the limit. That outlasts the pause
+between two of its bursts."""
 _MIN_SHARE = 8
 """The part of the limit that libtorrent may always have."""
 

@@ -22,11 +22,12 @@ from eagle_node.common.values import InfoHash
 from eagle_node.tracker.messages import PeerAddress
 
 _INTERVAL_S = 1800
+"""The announce interval that it states, as most trackers do. The node forces announces itself."""
 _PATH = "/announce"
 _MAX_HEAD_SIZE = 16 << 10
 """Bytes of a request line and its headers; libtorrent's have some hundred."""
 _REQUEST_S = 10.0
-"""The maximum lifetime of a connection."""
+"""The maximum lifetime of a connection. libtorrent, on this host, needs milliseconds."""
 
 
 class LocalTracker:

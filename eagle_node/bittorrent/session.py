@@ -110,7 +110,10 @@ _FREE_PORT_ATTEMPTS = 3
 _FILES = 4
 """One in so many of the files that the process may open are for peers."""
 _LISTEN_TIMEOUT_S = 5.0
+"""Time for libtorrent to open its port. It needs milliseconds, unless the host is short of CPU."""
 _STATISTICS_S = 1.0
+"""libtorrent's counters are read so often, and waited for so long: it updates its rates each
+second."""
 _REMOVE_S = 10.0
 """The wait for the last writes of a removed torrent, which take up to 0.1 s."""
 _STEPS = 3

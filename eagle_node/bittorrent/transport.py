@@ -48,6 +48,7 @@ _HASH_RATE = 50e6
 _ANNOUNCE_S = 10.0
 """Time for the seeder's first announce. Other clients find no peer before that."""
 _ANNOUNCE_RETRY_S = 0.2
+"""The seeder looks so often whether that announce is done. It adds little to a torrent's start."""
 _READ_AHEAD = 4 << 20
 """Bytes of finished pieces that are in memory at a time."""
 _TICK_S = 0.05
