@@ -7,10 +7,11 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from eagle_node.common.errors import Denied
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import BoundedDict, Digest, short_digest
+from eagle_node.common.values import Digest, short_digest
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
@@ -56,11 +57,10 @@ class Prefetcher:
         self._metrics = metrics
         self._has_holder = has_holder
         self._scheduler = scheduler
-        self._clock = clock
-        self._prefetched: dict[Digest, tuple[int, float]] = {}
-        """The sizes of the unrequested blobs, and when they were noted."""
-        self._denied: BoundedDict[Digest, float] = BoundedDict(MAX_BLOBS)
-        """Blobs that the origin denied to anonymous clients, and when."""
+        self._prefetched = ExpiringDict[Digest, int](MAX_BLOBS, UNREQUESTED_S, clock=clock)
+        """The sizes of the unrequested blobs."""
+        self._denied = ExpiringDict[Digest, None](MAX_BLOBS, UNREQUESTED_S, clock=clock)
+        """Blobs that the origin has denied to anonymous clients."""
         self._slots = asyncio.Semaphore(MAX_PARALLEL)
         self._tasks = TaskSet()
 
@@ -73,20 +73,16 @@ class Prefetcher:
         digest = blob.digest
         if digest in self._prefetched or self._manager.has(digest):
             return
-        oldest = self._clock() - UNREQUESTED_S
-        if credentials == ANONYMOUS and self._denied.get(digest, oldest) > oldest:
+        if credentials == ANONYMOUS and digest in self._denied:
             return
-        self._prefetched = {
-            each: (length, at) for each, (length, at) in self._prefetched.items() if at > oldest
-        }
-        unused = sum(size for size, _ in self._prefetched.values())
+        unused = sum(self._prefetched.values())
         is_full = unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS
         if is_full or self._manager.cache.problem:
             why = self._manager.cache.problem or f"{format_size(unused)} are still unused"
             log.debug("%s is not prefetched: %s", blob, why)
             self._metrics.prefetches.labels("no_space").inc()
             return
-        self._prefetched[digest] = size, self._clock()
+        self._prefetched[digest] = size
         self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{short_digest(digest)}")
 
     def requested(self, digest: Digest) -> None:
@@ -95,7 +91,7 @@ class Prefetcher:
 
     def check(self) -> None:
         """Assert the invariant."""
-        assert sum(size for size, _ in self._prefetched.values()) <= self._limit
+        assert sum(self._prefetched.values()) <= self._limit
         assert len(self._prefetched) <= MAX_BLOBS
 
     def _is_open(self, blob: BlobRef) -> bool:
@@ -125,4 +121,4 @@ class Prefetcher:
                 self.requested(blob.digest)
             error = download.finished.exception() if download.finished.done() else None
             if credentials == ANONYMOUS and isinstance(error, Denied):
-                self._denied[blob.digest] = self._clock()
+                self._denied[blob.digest] = None

@@ -18,9 +18,10 @@ from contextlib import suppress
 from aiohttp import ClientError, ClientSession, web
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import RateLimit, monotonic
-from eagle_node.common.values import BoundedDict, NodeId
+from eagle_node.common.values import NodeId
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.tracker.messages import MAX_MEASURED, MeasuredRate, PeerAddress
 from eagle_node.tracker.nodes import MEASUREMENT_TTL_S, MIN_PROBES
@@ -131,8 +132,7 @@ class BandwidthProbe:
         self._traffic = traffic
         self._scheme = "https" if is_encrypted else "http"
         self._is_idle = is_idle
-        self._results: BoundedDict[NodeId, tuple[MeasuredRate, float]] = BoundedDict(MAX_MEASURED)
-        """Results with their times, the latest last."""
+        self._results = ExpiringDict[NodeId, MeasuredRate](MAX_MEASURED, MEASUREMENT_TTL_S)
         self._targets: asyncio.Queue[PeerAddress] = asyncio.Queue()
         self._waiting: set[PeerAddress] = set()
         self.on_rate: list[Callable[[int], None]] = []
@@ -141,8 +141,7 @@ class BandwidthProbe:
     @property
     def results(self) -> tuple[MeasuredRate, ...]:
         """What is known, and not too old."""
-        oldest = monotonic() - MEASUREMENT_TTL_S
-        return tuple(measured for measured, at in self._results.values() if at > oldest)
+        return tuple(self._results.values())
 
     @property
     def rate(self) -> int:
@@ -191,5 +190,5 @@ class BandwidthProbe:
         if not self._is_idle():
             return
         log.debug("%d bytes/s came from %s", rate, other.host)
-        self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate), monotonic()
+        self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate)
         self._traffic.metrics.link_bytes_per_second.set(max(each.rate for each in self.results))

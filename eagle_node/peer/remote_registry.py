@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import takewhile
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -22,9 +22,10 @@ from eagle_node.common.errors import (
     Unavailable,
     Unverifiable,
 )
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import Clock, background, monotonic
-from eagle_node.common.values import BoundedDict, digest_of
+from eagle_node.common.tasks import background
+from eagle_node.common.values import digest_of
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat, ResolveCall, Resolved
@@ -55,7 +56,7 @@ _OPTIONAL_S = SILENCE_S - HEARTBEAT_S
 """Time for an answer that the client can do without: a current one after a stale one, or a body
 that the registry has too. It is less than a dead seeder would cost."""
 _RATE_LIMIT = Denied("rate limit", status=429, code="TOOMANYREQUESTS")
-_bounded_dict: Callable[[], Any] = partial(BoundedDict, 1024)
+_MAX_CHANGED = 1024
 
 
 class FileResolverApi(Protocol):
@@ -104,8 +105,9 @@ class RegistryViaSeeder(Struct, frozen=True):
     calls: SeederCalls
     tags: bool
     """Whether tags are requested through seeders too."""
-    clock: Clock = monotonic
-    _changed_until: BoundedDict[Repository, float] = field(default_factory=_bounded_dict)
+    _changed: ExpiringDict[Repository, None] = field(
+        default_factory=lambda: ExpiringDict(_MAX_CHANGED, CHANGED_S)
+    )
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see."""
@@ -113,7 +115,7 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
-        self._changed_until[repository] = self.clock() + CHANGED_S
+        self._changed[repository] = None
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Whether ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
@@ -217,7 +219,7 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     def _seeders(self, repository: Repository) -> Iterator[Address]:
         """They are ranked only if the request may go to one of them."""
-        if self._changed_until.get(repository, 0.0) <= self.clock():
+        if repository not in self._changed:
             yield from self.order(str(repository))[:MAX_SEEDERS]
 
     async def _request(self, request: _Request[T]) -> T:
