@@ -35,7 +35,7 @@ demo: $(RUN_TIME) ## a registry and three nodes on this machine, one image pulle
 
 .PHONY: quick
 quick: check ## make check, and all tests that start no process
-	$(PYTEST) -p tests.support.no_processes -m "not slow" $(SIDE_BY_SIDE) --quiet
+	$(PYTEST) -p tests.support.no_processes -m "not slow" --hypothesis-profile=quick $(SIDE_BY_SIDE) --quiet
 
 .PHONY: test
 test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH or ONLY=WORD (root)

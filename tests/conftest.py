@@ -1,6 +1,7 @@
 """Where tests run, their order, and how many examples Hypothesis makes.
 
-``make test`` tries the same examples each time; ``make test-slow`` searches for new ones.
+``make test`` tries the same examples each time, and ``make quick`` a tenth of them.
+``make test-slow`` searches for new ones.
 """
 
 from __future__ import annotations
@@ -17,14 +18,16 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
 from tests.support import HAS_LIBTORRENT
+from tests.support.examples import USUAL
 from tests.support.isolation import isolate
 
 isolate()
 
 BUSY = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """How long an example takes says how busy the machine is."""
-settings.register_profile("same", BUSY, max_examples=40, derandomize=True)
-settings.register_profile("search", BUSY, max_examples=400)
+settings.register_profile("quick", BUSY, max_examples=USUAL // 10, derandomize=True)
+settings.register_profile("same", BUSY, max_examples=USUAL, derandomize=True)
+settings.register_profile("search", BUSY, max_examples=10 * USUAL)
 settings.load_profile("same")
 
 collect_ignore = ["kubernetes"]

@@ -17,6 +17,7 @@ from tests.sim.download_faults import (
     healthy,
 )
 from tests.sim.download_sim import TIMEOUTS, Wave
+from tests.support.examples import seeds
 
 _SEEDS = 250
 """Schedules in one test."""
@@ -75,7 +76,7 @@ def with_fault(fault: Fault, host: int = 0, *, at: float = 2.0, lasts_s: float =
 
 @pytest.mark.parametrize("first", range(0, 2 * _SEEDS, _SEEDS))
 def test_no_load_on_a_healthy_cluster_is_taken_for_a_fault(first: int) -> None:
-    for seed in range(first, first + _SEEDS):
+    for seed in seeds(first, _SEEDS):
         wave = Wave(healthy(seed)).run(_LIMIT_S)
         judge(wave)
         assert wave.blamed == [], "\n".join([f"seed {seed}", *wave.log])
@@ -84,7 +85,7 @@ def test_no_load_on_a_healthy_cluster_is_taken_for_a_fault(first: int) -> None:
 @pytest.mark.parametrize("first", range(0, 8 * _SEEDS, _SEEDS))
 def test_pulls_fail_only_with_their_origin_end_in_time_and_cost_few_copies(first: int) -> None:
     """``python -m tests.sim.download_sim SEED`` replays one."""
-    for seed in range(first, first + _SEEDS):
+    for seed in seeds(first, _SEEDS):
         judge(Wave(faulty(seed)).run(_LIMIT_S))
 
 

@@ -7,6 +7,7 @@ import pytest
 from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.raft.timing import RaftTiming
 from tests.sim.raft_sim import Simulation, run_scenario
+from tests.support.examples import seeds
 from tests.unit.cluster.raft.builders import node
 
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 10))]
@@ -19,7 +20,7 @@ SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ran
 )
 def test_the_invariants_hold_in_every_scenario(first: int, count: int, seconds: float) -> None:
     """Each term has one leader, no committed entry is lost, and no lease has two holders."""
-    for seed in range(first, first + count):
+    for seed in seeds(first, count):
         run_scenario(seed, seconds)
 
 

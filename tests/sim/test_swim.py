@@ -12,6 +12,7 @@ from eagle_node.cluster.swim.node import DuplicateId
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Host, Net
 from tests.sim.swim_sim import run_scenario
+from tests.support.examples import seeds
 
 slow = partial(pytest.param, marks=pytest.mark.slow)
 
@@ -38,7 +39,7 @@ def duplicates(host: Host) -> list[DuplicateId]:
 @pytest.mark.parametrize("first", [0, 100, *map(slow, range(100_000, 112_000, 100))])
 def test_every_scenario_converges(first: int) -> None:
     """All running hosts agree soon after the faults. Pauses of 2 s cause no false death."""
-    for seed in range(first, first + 100):
+    for seed in seeds(first, 100):
         run_scenario(seed)
 
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.fuzz.examples import changed
 from tests.fuzz.parsers import PARSERS, Parser
+from tests.support.examples import examples
 
 _SHORT, _LONG = 4 << 10, 16 << 10
 _SLOW_S = 0.05
@@ -29,7 +30,7 @@ def test_parsers_read_what_is_valid(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PARSERS)
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(data=st.data())
 def test_parsers_raise_nothing_unexpected(name: str, data: st.DataObject) -> None:
     """Bytes of any kind, and valid input with a part replaced, end in an error that is handled."""

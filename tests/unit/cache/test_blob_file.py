@@ -28,6 +28,7 @@ from eagle_node.common.layout import piece_size_of
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import digest_hex, digest_of
+from tests.support.examples import examples
 from tests.unit.cache.builders import (
     MIB,
     ORIGIN,
@@ -321,7 +322,9 @@ class BlobFileMachine(RuleBasedStateMachine):
 
 
 TestBlobFileUnderRandomHistories = BlobFileMachine.TestCase
-TestBlobFileUnderRandomHistories.settings = settings(max_examples=20, stateful_step_count=25)
+TestBlobFileUnderRandomHistories.settings = settings(
+    max_examples=examples(20), stateful_step_count=25
+)
 
 
 async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> None:

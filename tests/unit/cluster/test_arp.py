@@ -16,6 +16,7 @@ from eagle_node.cluster.arp import (
     parse_arp,
     probe,
 )
+from tests.support.examples import examples
 
 macs = st.binary(min_size=6, max_size=6).map(lambda mac: bytes([mac[0] & 0xFE]) + mac[1:])
 ipv4s = st.ip_addresses(v=4, network="10.0.0.0/8")
@@ -32,7 +33,7 @@ def dissect(*frames: bytes) -> list[str]:
     return text.decode().replace("\n\t", " ").replace("\n  ", " ").splitlines()
 
 
-@settings(max_examples=15)
+@settings(max_examples=examples(15))
 @given(macs, ipv4s)
 def test_tcpdump_reads_arp(mac: bytes, ip: IPv4Address) -> None:
     """Announcements are a request and a reply of the owner, to all; a probe has no sender."""
@@ -44,7 +45,7 @@ def test_tcpdump_reads_arp(mac: bytes, ip: IPv4Address) -> None:
     assert f"Request who-has {ip} tell 0.0.0.0," in probing
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(macs, ipv6s)
 def test_tcpdump_reads_neighbour_discovery(mac: bytes, ip: IPv6Address) -> None:
     """Checksums are right; advertisements override, probes come from the unspecified address."""

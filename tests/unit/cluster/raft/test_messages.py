@@ -16,6 +16,7 @@ from eagle_node.cluster.raft.messages import ClusterState, MemberId, Message, Se
 from eagle_node.common.values import NodeId
 from eagle_node.common.wire import Versions
 from tests.fuzz.leases import one_input
+from tests.support.examples import examples
 from tests.unit.cluster.raft.builders import member, voters
 
 node_ids = st.text("0123456789abcdef", min_size=1, max_size=32)
@@ -41,20 +42,20 @@ plain = st.recursive(
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(data=st.data())
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 def test_every_value_round_trips(kind: Any, data: st.DataObject) -> None:
     value = data.draw(VALUES[kind])
     assert messages.parse(encode(value), kind) == value
 
 
 @given(st.binary(max_size=200) | plain.map(encode) | encoded)
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 def test_any_bytes_are_malformed_or_harmless_to_a_leader(data: bytes) -> None:
     one_input(data)
 
 
 @given(encoded, st.data())
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 def test_a_message_with_a_changed_field_is_malformed_or_harmless(
     body: bytes, data: st.DataObject
 ) -> None:
