@@ -435,7 +435,10 @@ class Window:
         return self._layout.aligned(ByteRange(cursor.offset, min(stop, cursor.stop)))
 
     def _kept(self, *, waits_for_uploads: bool) -> IntervalSet:
-        """The bytes that are not punched. An upload that has lost a piece is not waited for."""
+        """The bytes that are not punched.
+
+        An upload keeps those up to its first missing piece. Later ones would take that one's space.
+        """
         pieces = self._pieces
         kept = self._read_ahead()
         if not pieces.is_verified:
@@ -443,8 +446,8 @@ class Window:
         if waits_for_uploads:
             uploads = (each.offset for each in self._cursors if each.kind is Reading.UPLOAD)
             for offset in (*uploads, *self._children.values()):
-                if pieces.end_of(offset) > offset:
-                    kept.add(self._layout.aligned(ByteRange(offset, self._size)))
+                if (end := pieces.end_of(offset)) > offset:
+                    kept.add(self._layout.aligned(ByteRange(offset, end)))
         for each in self._cursors:
             kept.add(ByteRange(each.offset, each.sendfile_stop))
         return IntervalSet(map(self._with_whole_folios, kept)) if self._sendfile_stop else kept

@@ -132,6 +132,18 @@ async def test_a_window_waits_for_a_child_that_has_no_request_open(root: Path) -
     assert monotonic() - began >= 2 * wait_s
 
 
+async def test_pieces_far_ahead_of_an_upload_make_room_for_those_that_it_waits_for(
+    root: Path,
+) -> None:
+    """Earlier ranges have filled the window. No peer lags, so nobody is waited for."""
+    cache = make_cache(root, limit=LIMIT, peer_wait_s=10 * PATIENCE_S)
+    async with cache, creating(cache, DATA) as file, feeding(file, DATA):
+        await read(file, ByteRange(0, MIB // 4))
+        await read(file, ByteRange(10 * MIB, 10 * MIB + WINDOW - MIB // 4))
+        file.window.note_child("child", 0)
+        assert await read(file, ByteRange(0, MIB)) == DATA[:MIB]
+
+
 async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: BlobFile) -> None:
     with (
         file.window.cursor(Reading.FETCH, file.range, is_whole=True),
