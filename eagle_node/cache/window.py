@@ -115,6 +115,7 @@ class Window:
         with self._lock:
             self._cursors.remove(cursor)
             cursor.is_open = False
+            self._follow_uploads()
             self._pieces.wake()
         if cursor.kind is not Reading.UPLOAD or self.is_sliding:
             self._on_change()
@@ -404,6 +405,7 @@ class Window:
             run = self._layout.aligned(ByteRange(run.start, min(run.stop, stop)))
             self._pieces.claim(run)
             self._uploaded.discard(run)
+            self._follow_uploads()
             return run
 
     def check(self) -> None:

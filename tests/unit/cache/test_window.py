@@ -170,6 +170,19 @@ async def test_a_window_skips_what_a_peer_that_asks_again_has_already(file: Blob
                 assert len(await upload(lost)) == lost.length
 
 
+async def test_a_window_skips_to_a_waiting_upload_once_the_one_before_it_has_ended(
+    file: BlobFile,
+) -> None:
+    earlier = ByteRange(0, 10 * MIB)
+    async with feeding(file, DATA):
+        await read(file, earlier)
+        with file.window.cursor(Reading.FETCH, earlier):
+            with file.window.cursor(Reading.UPLOAD, ByteRange(0, MIB)):
+                waiting = file.window.cursor(Reading.UPLOAD, ByteRange(5 * MIB, 6 * MIB))
+            with waiting:
+                assert await file.run(read_on, file, waiting, PATIENCE_S) == DATA[5 * MIB : 6 * MIB]
+
+
 async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: BlobCache) -> None:
     cache.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
