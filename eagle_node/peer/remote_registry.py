@@ -105,9 +105,10 @@ class RegistryViaSeeder(Struct, frozen=True):
     calls: SeederCalls
     tags: bool
     """Whether tags are requested through seeders too."""
-    _changed: ExpiringDict[Repository, None] = field(
+    changed: ExpiringDict[Repository, None] = field(
         default_factory=lambda: ExpiringDict(_MAX_CHANGED, CHANGED_S)
     )
+    """The repositories for which the seeders are bypassed."""
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see."""
@@ -115,7 +116,7 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
-        self._changed[repository] = None
+        self.changed[repository] = None
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Whether ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
@@ -219,7 +220,7 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     def _seeders(self, repository: Repository) -> Iterator[Address]:
         """They are ranked only if the request may go to one of them."""
-        if repository not in self._changed:
+        if repository not in self.changed:
             yield from self.order(str(repository))[:MAX_SEEDERS]
 
     async def _request(self, request: _Request[T]) -> T:

@@ -15,6 +15,7 @@ from eagle_node.common.errors import (
     Unavailable,
     Unreachable,
 )
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
@@ -141,7 +142,7 @@ class Node:
             order=self._order,
             calls=self.calls,
             tags=tags,
-            clock=lambda: self.now,
+            changed=ExpiringDict(8, CHANGED_S, clock=lambda: self.now),
         )
 
     def _order(self, key: str) -> list[Address]:
