@@ -166,6 +166,7 @@ class ImageArchive:
 
     def _of_layout(self) -> list[_Image]:
         """Its index lists images, and beside them their signatures and referrers."""
+        self._find_referrers()
         images = []
         by_cosign = {}
         for each in self._document("index.json", _Index).manifests or ():
@@ -177,15 +178,20 @@ class ImageArchive:
                 self._tags[tag] = Digest(each.digest)
             elif suffix := _COSIGN_KINDS.get(annotations.get("kind", "")):
                 by_cosign[suffix] = Digest(each.digest)
-            elif subject := subject_of(top):
-                self._referrers[subject].append(Digest(each.digest))
-            else:
+            elif not subject_of(top):
                 images.append(_Image(top, name))
         for image in images[:1]:
             prefix = digest_of(image.top.body).replace(":", "-")
             self._tags |= {prefix + suffix: digest for suffix, digest in by_cosign.items()}
         below = {child.digest for each in images for child in index_entries(each.top.body) or ()}
         return [each for each in images if each.name or digest_of(each.top.body) not in below]
+
+    def _find_referrers(self) -> None:
+        """``cosign save`` writes them without listing them in ``index.json``."""
+        for digest, file in self._blobs.items():
+            if b'"schemaVersion"' in file.head and b'"subject"' in file.head:
+                with suppress(EagleError):  # another document
+                    self._referrers[subject_of(stored_manifest(file.head))].append(digest)
 
     # An archive of Docker before release 25
 

@@ -36,7 +36,8 @@ def described(data: bytes, **more: object) -> dict[str, object]:
 
 
 def manifest(layer: bytes = LAYER, **more: object) -> bytes:
-    return json.dumps({"config": described(CONFIG), "layers": [described(layer)], **more}).encode()
+    blobs = {"config": described(CONFIG), "layers": [described(layer)]}
+    return json.dumps({"schemaVersion": 2, **blobs, **more}).encode()
 
 
 def blob_path(data: bytes) -> str:
@@ -131,8 +132,10 @@ async def test_signatures_and_referrers_belong_to_their_image() -> None:
     referrer = manifest(subject=described(manifest()))
     signature = manifest(annotations={})
     cosign = (signature, {"kind": "dev.cosignproject.cosign/sigs"})
-    (content,) = (await read(tar(layout((manifest(), {}), (referrer, {}), cosign)), NAME)).values()
-    assert digest_of(referrer) in content.manifests
+    unlisted = manifest(subject=described(referrer))
+    files = layout((manifest(), {}), (referrer, {}), cosign, more=(unlisted,))
+    (content,) = (await read(tar(files), NAME)).values()
+    assert {digest_of(referrer), digest_of(unlisted)} <= content.manifests.keys()
     assert content.tags == {f"sha256-{digest_hex(content.digest)}.sig": digest_of(signature)}
 
 
