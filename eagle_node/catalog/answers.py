@@ -146,19 +146,21 @@ class CatalogAnswers(Imports):
 
 
 async def _manifest(query: ManifestQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
-    found = _find_manifest(query.reference, images)
-    if found is not None and not (query.is_digest and query.no_cache):
+    """The signatures of an imported image are the imported ones: an absent origin is slow."""
+    if (found := _find_manifest(query.reference, images)) is None:
+        attached = REFERRERS_TAG.fullmatch(query.reference)
+        if attached and _find_manifest(f"sha256:{attached[1]}", images):
+            why = f"{query} was not imported with its image"
+            raise Denied(why, status=404, code="MANIFEST_UNKNOWN")
+        return await ask_origin()
+    if not (query.is_digest and query.no_cache):
         return found
     try:
         return await ask_origin()  # a push must learn whether the registry has the digest
     except EagleError as error:
-        if found is not None and is_outage(error):
-            return found
-        attached = REFERRERS_TAG.fullmatch(query.reference)
-        if attached and is_outage(error) and _find_manifest(f"sha256:{attached[1]}", images):
-            why = f"{query} was not imported with its image"
-            raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
-        raise
+        if not is_outage(error):
+            raise
+        return found
 
 
 def _find_manifest(reference: str, images: _ByReference) -> Manifest | None:
@@ -184,9 +186,6 @@ async def _list(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigi
         return await ask_origin()
     manifests = {key: m for each in images.values() for key, m in each.content.manifests.items()}
     referrers = [descriptor_of(each) for each in manifests.values() if subject_of(each) == subject]
-    if not referrers:  # the image may have been imported without them
-        with suppress(EagleError):
-            return await ask_origin()
     headers = {"Content-Type": OCI_INDEX}
     if wanted := parse_qs(parameters).get("artifactType"):
         referrers = [each for each in referrers if each.get("artifactType") in wanted]
