@@ -9,6 +9,7 @@ from typing import cast
 from aiohttp import web
 
 from eagle_node.api.routes import ROUTES
+from eagle_node.catalog.messages import UPLOAD_PATH
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.config import Config
@@ -48,6 +49,7 @@ def routes() -> Iterator[HttpRoute]:
     """The routes of control API, peer port and webhooks, with placeholders filled in."""
     for route in ROUTES:
         yield HttpRoute("api", route.method, route.template.format(**_PARTS))
+    yield HttpRoute("api", "PUT", UPLOAD_PATH)
     for call in Call.__subclasses__():
         yield HttpRoute("seeder", "POST", call.PATH)
     probes = web.Application()

@@ -15,6 +15,7 @@ from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
 from eagle_node.common.values import digest_of
 from eagle_node.registry.responses import OCI_INDEX
+from eagle_node.security.cluster_key import ClusterKeyFile
 from tests.integration.catalog.commands import command, holders, imported
 from tests.support import MIB, http, write
 from tests.support.clients.containerd import containerd
@@ -229,6 +230,18 @@ async def test_a_replica_survives_a_smaller_cache_and_repairs_itself(
             await until_value(partial(verify, json={}), lambda answer: answer.status == 200)
     async with eagle_node(tmp_path / "b", *member, "--cache-size=1M") as alone:
         await pull_blob(alone, layer)
+
+
+async def test_an_import_outlasts_a_rotation_of_the_key(node: Node, image: Image) -> None:
+    await imported(node, image.layout, IMAGE)
+    key_file = Path(node.key_flags[1])
+    new = node.directory / "new.key"
+    cluster_key(new)
+    key_id = ClusterKeyFile(new).keys.key_id()
+    new.replace(key_file)
+    await node.until_status(lambda status: status["node"]["key_id"] == key_id)
+    await node.restart()
+    await pull_image(node, image)
 
 
 async def test_a_failed_upload_changes_nothing(node: Node) -> None:

@@ -11,9 +11,11 @@ import pytest
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.external import ExternalBlob, ExternalFileChanged, FileIdentity
+from eagle_node.cache.put import copy_external
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import IMPORTED, digest_of
 from tests.support import write
+from tests.support.waiting import until
 from tests.unit.cache.builders import (
     MIB,
     FileStore,
@@ -118,3 +120,20 @@ def test_no_link_is_followed_on_the_way_to_a_file(tmp_path: Path) -> None:
     path.parent.symlink_to(path.parent.rename(tmp_path / "outside"))
     with pytest.raises(ExternalFileChanged, match="lies behind"):
         external.open()
+
+
+async def test_a_replica_gets_its_own_copy_which_is_never_evicted(
+    cache: BlobCache, store: FileStore
+) -> None:
+    data = content(9 * MIB + 1)
+    digest = digest_of(data)
+    path = store.add(data)
+    cache.set_imported({digest}, replicas=[digest])
+    await copy_external(cache, digest, IMPORTED)
+    path.unlink()
+    cache.remove_external(digest)
+    cache.set_reserve(1 << 60)
+    assert await read_back(cache, digest) == data
+    cache.set_imported(set(), replicas=())
+    cache.set_reserve(1 << 60)
+    await until(lambda: digest not in cache)

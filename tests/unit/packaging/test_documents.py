@@ -15,7 +15,8 @@ from eagle_node.cli.reference import commands_page
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS
 from eagle_node.config.documents import options_page, reference_file
-from tests.support import ROOT
+from eagle_node.config.load import load
+from tests.support import ROOT, write
 
 DOCUMENTS = [
     ROOT / "README.md",
@@ -142,6 +143,16 @@ def test_every_threat_names_tests_that_exist() -> None:
         assert named, row
         for test, path in named:
             assert f"def {test}(" in (ROOT / "tests" / path).read_text(), f"{test} in {path}"
+
+
+def test_the_configurations_on_the_page_of_sites_are_valid(tmp_path: Path) -> None:
+    """``tests/integration/catalog`` runs its commands."""
+    text = (ROOT / "docs" / "sites.md").read_text()
+    blocks = re.findall(r"^    \[\[registry\]\]\n(?:    .*\n|\n)*", text, re.MULTILINE)
+    assert len(blocks) >= 2
+    for block in blocks:
+        file = write(tmp_path / "config.toml", block)
+        assert load({}, file=str(file), environment={}).registry
 
 
 def _texts(package: Path) -> Iterator[str]:
