@@ -20,6 +20,7 @@ MAX_HOSTS = 10_000
 """Of one roll-out. More do not fit into a tracker's answer."""
 MAX_ROLLOUTS = 256
 MAX_SAMPLES = 240
+MAX_BORDERS = 256
 MAX_TEXT = 300
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
@@ -115,10 +116,19 @@ class RolloutHost(Struct, frozen=True, kw_only=True):
     error: Text = ""
 
 
+@from_anybody("from_zone", "to_zone", "bytes")
+class Border(Struct, frozen=True, kw_only=True):
+    """What the hosts of one zone have got from the nodes of another."""
+
+    from_zone: Text = ""
+    to_zone: Text = ""
+    bytes: Count = 0
+
+
 @from_anybody(
     *("id", "digest", "state", "size", "done", "running", "failed", "stale", "have_bytes"),
     *("origin_bytes", "rate", "origin_rate", "seconds", "eta_s", "ended_s", "bottleneck"),
-    *("hosts", "interval_s", "rates", "origin_rates"),
+    *("hosts", "interval_s", "rates", "origin_rates", "borders"),
 )
 class Rollout(Struct, frozen=True, kw_only=True):
     """An image or a model on its way to hosts."""
@@ -151,6 +161,10 @@ class Rollout(Struct, frozen=True, kw_only=True):
         Meta(max_length=MAX_SAMPLES, description="`rate` since the start; empty in a list."),
     ] = ()
     origin_rates: Annotated[tuple[Count, ...], Meta(max_length=MAX_SAMPLES)] = ()
+    borders: Annotated[
+        tuple[Border, ...],
+        Meta(max_length=MAX_BORDERS, description="The most bytes first; empty in a list."),
+    ] = ()
 
     @property
     def host_count(self) -> int:

@@ -52,7 +52,7 @@ from eagle_node.hub.mirror import HubMirror
 from eagle_node.peer.bandwidth_probe import serve_probes
 from eagle_node.peer.lag import LagReporter
 from eagle_node.peer.paths import answer_check
-from eagle_node.peer.protocol import FetchCall, SeedCall
+from eagle_node.peer.protocol import FetchCall, NearestZoneCall, ProbeCall, SeedCall
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.server import CallServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
@@ -238,7 +238,7 @@ async def serve_nodes(
         address = parts.own.tracker_address
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
-        serve_board(app)
+        serve_board(app, tracker.zone_of)
     calls = CallServer(app, parts.trust, config.registry, parts.tracer, parts.registry)
     _add_calls(parts, calls, prefetcher)
     serve_probes(app, parts.traffic.upload)
@@ -270,15 +270,24 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         announcer=parts.announcer,
         traffic=parts.traffic,
         prefetcher=prefetcher,
+        is_origin_up=parts.registry.health.is_up,
     )
     server.add(FetchCall, roots.fetch)
+    if parts.runs(Role.TRACKER):
+        server.add(NearestZoneCall, parts.nearest_zones.answer)
     if parts.bittorrent is not None:
         server.add(SeedCall, parts.bittorrent.answer_seed)
     if prefetcher is not None:
         remember_size = parts.registry.remember_size if parts.trust.believes_nodes else None
         SeederService(
-            parts.gateway, parts.file_resolver, prefetcher, parts.traffic, remember_size
+            parts.gateway_for,
+            parts.own.is_in_zone,
+            parts.file_resolver,
+            prefetcher,
+            parts.traffic,
+            remember_size,
         ).add_to(server)
+        server.add(ProbeCall, parts.nearest_zones.probe)
 
 
 async def start_seeder(parts: Parts) -> Prefetcher:
@@ -287,7 +296,8 @@ async def start_seeder(parts: Parts) -> Prefetcher:
 
     async def has_holder(digest: Digest) -> bool:
         holders = await find_holders(parts.tracker, digest, parts.own.info())
-        return any(each.segments is None for each in holders)
+        whole = (each.peer for each in holders if each.segments is None)
+        return any(parts.own.is_in_zone(each.node_id) for each in whole)
 
     prefetcher = Prefetcher(
         parts.manager, parts.scheduler, parts.metrics, has_holder=has_holder, limit=config.prefetch
@@ -367,6 +377,7 @@ async def start_proxy(
     """Answer container runtimes."""
     prefetch = PrefetchNotifier(
         order=parts.own.owners,
+        pending_order=parts.nearest_zones.pending,
         notify=partial(_prefetch, parts, prefetcher),
         has_blob=parts.manager.has,
         authorizations=parts.authorizations,
@@ -380,6 +391,9 @@ async def start_proxy(
         blobs = [
             b for b in named.blobs if not parts.imports.has(BlobRef(query.repository, b.digest))
         ]
+        if largest := max(blobs, key=lambda each: each.size, default=None):
+            sample = BlobRef(query.repository, largest.digest)
+            parts.nearest_zones.expect(sample, query.credentials, largest.size)
         if parts.config.prefetch and digest is not None and blobs:
             prefetch.manifest_served(BlobRef(query.repository, digest), blobs)
 

@@ -7,7 +7,8 @@ import secrets
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import ClientSession
@@ -23,7 +24,7 @@ from eagle_node.catalog.catalog import Catalog
 from eagle_node.catalog.exchange import Members, Node
 from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import EagleError, StartError, UsageError
+from eagle_node.common.errors import Denied, EagleError, StartError, UsageError
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
@@ -38,6 +39,7 @@ from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager
+from eagle_node.download.nearest_zones import NearestZones
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.peers import Peers
@@ -63,7 +65,7 @@ from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.connections import MemberConnector
 from eagle_node.security.removal import KeyRemoval, key_ids
 from eagle_node.security.trust import Trust
-from eagle_node.seeder.gateway import FileResolver, RegistryGateway
+from eagle_node.seeder.gateway import FileResolver, RegistryGateway, ZoneGateway
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.upstream.upstreams import Upstreams
 
@@ -190,7 +192,7 @@ class Parts:
         self.files = FileStore(config.data_dir / "files.sqlite")
         await self.open(self.manifests)
         await self.open(self.files)
-        self.gateway = self._new_gateway()
+        self.gateway = self._new_gateway(self.upstreams, config.tag_ttl)
         """Sends registry requests for other nodes."""
 
     async def _build_clients(self) -> None:
@@ -212,16 +214,20 @@ class Parts:
             named=frozenset(config.seeder),
         )
         self._calls = SeederCalls(self.forwarding, self.seeder_client.refusals, self.metrics)
-        via_seeder = RegistryViaSeeder(
-            self.registry,
-            self.upstreams,
-            self.seeder_client,
-            self.gateway,
-            order=self.seeders_for,
-            calls=self._calls,
-            tags=config.tag_ttl > 0,
+        relay_order = partial(self._seeders_for, self.own.relay_targets)
+        self._zone_gateway = ZoneGateway(
+            direct=self.gateway,
+            relay=self._new_gateway(self._via_seeder(self.gateway, relay_order), tag_ttl_s=0.0),
+            is_relayed=lambda repository: bool(relay_order(str(repository))),
         )
+        order = partial(self._seeders_for, self.own.document_owners)
+        via_seeder = self._via_seeder(self._zone_gateway, order)
         self.authorizations = self._new_authorizations(via_seeder, self.metrics)
+        self.nearest_zones = await self.open(
+            NearestZones(
+                self.own, self.seeder_client, self.forwarding, self.upstreams, self._known_size
+            )
+        )
         self.tracker = await self.open(
             TrackerClient(
                 self.own.trackers(),
@@ -278,7 +284,12 @@ class Parts:
             retries=config.registry_retries,
         )
         self.files_via_seeder = FilesViaSeeder(
-            self.file_resolver, self.seeder_client, self.seeders_for, self._calls, self.traffic
+            self.file_resolver,
+            self.seeder_client,
+            partial(self._seeders_for, self.own.owners),
+            self._calls,
+            self.traffic,
+            self.nearest_zones.prepare,
         )
         self.models = await self.open(
             Models(
@@ -419,9 +430,22 @@ class Parts:
         }
         return await self.open(open_tracing(self.config.otlp_endpoint, about))
 
-    def _new_gateway(self) -> RegistryGateway:
-        for_others = self._new_authorizations(self.upstreams)
-        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=self.config.tag_ttl)
+    def _via_seeder(
+        self, gateway: RegistryApi, order: Callable[[str], Sequence[Address]]
+    ) -> RegistryViaSeeder:
+        return RegistryViaSeeder(
+            self.registry,
+            self.upstreams,
+            self.seeder_client,
+            gateway,
+            order=order,
+            calls=self._calls,
+            tags=self.config.tag_ttl > 0,
+        )
+
+    def _new_gateway(self, source: RegistryApi, tag_ttl_s: float) -> RegistryGateway:
+        for_others = self._new_authorizations(source)
+        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=tag_ttl_s)
         return RegistryGateway(
             self.registry.endpoints,
             for_others,
@@ -502,6 +526,7 @@ class Parts:
             parallel_segments=self.config.parallel_segments,
             torrents=self.bittorrent,
             replicas_of=self.replica_finder.holders_of,
+            nearest_zones=self.nearest_zones,
         )
 
     async def _open_blob_store(self, url: str) -> BlobStore:
@@ -553,11 +578,23 @@ class Parts:
         files = (each.file for each in self.downloads.running() if each.file is not None)
         return max((file.pieces.here().total for file in files if file.digest == digest), default=0)
 
-    def seeders_for(self, repository: str) -> Sequence[Address]:
-        """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
-        if not self.own.shares(repository.partition("/")[0]):
-            return ()
-        return self.health.live_first(self.own.owners(repository))
+    def gateway_for(self, node_id: str) -> RegistryApi:
+        """What sends the registry requests of another node."""
+        return self._zone_gateway if self.own.is_in_zone(node_id) else self.gateway
+
+    def _seeders_for(
+        self, order: Callable[[str, str], Sequence[Address]], name: str
+    ) -> Sequence[Address]:
+        """The seeders for a repository or a `FileRef.name` in ``order``, unreachable ones last."""
+        origin = name.partition("/")[0].partition("@")[0]
+        return self.health.live_first(order(name, origin)) if self.own.shares(origin) else ()
+
+    def _known_size(self, blob: BlobRef, credentials: Credentials) -> int | None:
+        """What a manifest or a permission has said."""
+        with suppress(Denied):
+            if (permission := self.authorizations.get(blob, credentials)) and permission.size:
+                return permission.size
+        return self.registry.known_size(blob.digest)
 
     def _member_session(self) -> ClientSession:
         """With a cluster key, one connection to a node carries the calls to all its roles."""

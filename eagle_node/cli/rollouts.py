@@ -26,6 +26,7 @@ from eagle_node.common.errors import EagleError
 _MAX_LISTED = 8
 """Rows of a list that stands beside a tree or a timeline."""
 _PIPE_SIZE = (120, 50)
+_BORDER_CELLS = 60
 
 
 def rollouts(arguments: argparse.Namespace) -> None:
@@ -63,10 +64,13 @@ def _screen(found: Rollouts, console: Console) -> RenderableType:
     cells, height = _size(console)
     first, *others = found.rollouts
     tree = view.Tree(first, cells, is_folded=first.host_count > view.MAX_UNFOLDED)
-    room = height - 7 - min(len(others), _MAX_LISTED)
+    borders = view.borders(first, min(cells, _BORDER_CELLS), _MAX_LISTED)
+    if borders:
+        borders = [(), Style.MUTED("borders between zones"), *borders]
+    room = height - 7 - min(len(others), _MAX_LISTED) - len(borders)
     rows = tree.rows(room)
     lines = [Style.STRONG(view.title(first, cells)), *view.headline(first, cells), ()]
-    lines += [tree.heading, *(row.draw() for row in rows)]
+    lines += [tree.heading, *(row.draw() for row in rows), *borders]
     return Group(_lines(lines), "", _table(others)) if others else _lines(lines)
 
 

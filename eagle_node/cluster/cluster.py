@@ -323,6 +323,10 @@ class Cluster:
         """Nodes that died or left within the last day."""
         return self._membership.departed()
 
+    def dead_members(self) -> list[Member]:
+        """Those of `departed` that have not left. They may only be cut off."""
+        return [each for each in self.departed().values() if each.state is MemberState.DEAD]
+
     def known_hosts(self) -> Set[str]:
         """The IP addresses of the live members and of the join targets."""
         found = {each.address.host for each in self.members().values()}

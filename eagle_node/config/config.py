@@ -97,6 +97,12 @@ class Config:
         "Data centre or availability zone; each layer crosses a zone boundary once",
         example='"eu-1"',
     )
+    origin_copies: str = option(
+        values.one_of("cluster", "zone"),
+        "Who fetches a blob from its origin: the nearest zone for the whole cluster, or each zone "
+        "for itself",
+        default="cluster",
+    )
     rack: str = option(values.TEXT, "Rack within the zone", example='"7"')
     isolation_group: str = option(
         values.TEXT, "Nodes of different groups do not share layers", example='"team-a"'
@@ -503,7 +509,7 @@ COMMON = _named(
 ADVANCED = {
     "cluster": _named(
         "name rack isolation-group cluster cluster-key-file join dns-server exclude-role "
-        "measure-bandwidth"
+        "origin-copies measure-bandwidth"
     ),
     "registries": _named(
         "default-registry hub-url only-configured-registries docker-config preheat-docker-config "

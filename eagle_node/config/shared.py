@@ -27,6 +27,7 @@ CHUNK_PREFIX = "config/"
 """Of the chunks' keys in the lease store."""
 SHARED_OPTIONS = (
     *("registry", "default-registry", "only-configured-registries", "hub-url", "keep"),
+    "origin-copies",
     *("https-proxy", "http-proxy", "no-proxy"),
     *("cache-size", "cache-reserve", "upload-limit", "download-limit", "prefetch", "scrub-rate"),
     *("authorization-ttl", "tag-ttl", "stale-if-error", "log-level"),

@@ -16,4 +16,5 @@ Beside that:
 ``prefetcher``        fetches the layers of a manifest before they are asked for
 ``announcer``         tells the trackers what this node has
 ``own_node``          this node's address and roles; the current seeders and trackers
+``zones``             the order of seeders with several zones; ``nearest_zones`` measures for it
 """

@@ -14,16 +14,19 @@ from eagle_node.common.net import (
     is_loopback,
     parse_address,
 )
-from eagle_node.common.values import NodeId, rendezvous
+from eagle_node.common.values import BoundedDict, NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
+from eagle_node.download.zones import Zones
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 
 if TYPE_CHECKING:
-    from eagle_node.cluster.cluster import Cluster
+    from eagle_node.cluster.cluster import Cluster, RoleHolders
 
 _FALLBACK_SEEDERS = 2
+MAX_ORIGINS = 256
+"""Origins whose nearest zone a node remembers."""
 
 
 class OwnNode:
@@ -46,6 +49,10 @@ class OwnNode:
         """IP address at which others reach this node."""
         self.ports = ports
         self.cluster = cluster
+        self.nearest_zones = BoundedDict[str, str](MAX_ORIGINS)
+        """The zone that reaches each origin best. `NearestZones` writes it."""
+        self._zones: tuple[RoleHolders, Zones | None] | None = None
+        """The latest `zones`, and the holders from which they were computed."""
         self.own_seeders: set[Address] = set()
         if port := ports["seeder"]:
             self.own_seeders = own_among(config.seeder, port) or {Address(host, port)}
@@ -83,6 +90,11 @@ class OwnNode:
             seeder=Role.SEEDER in self.roles,
             torrent_port=self.ports["torrent"],
         )
+
+    @property
+    def address(self) -> Address:
+        """That of its peer port."""
+        return Address(self.host, self.ports["peer"])
 
     def tracker_address(self) -> TrackerAddress | None:
         """Where this node's tracker listens; None while it does not have that role."""
@@ -148,9 +160,22 @@ class OwnNode:
             found |= self.cluster.holders.addresses[Role.SEEDER]
         return sorted(found, key=str)
 
-    def owners(self, key: str) -> list[Address]:
-        """All seeders, in the order to ask them for ``key``, a digest or a file's name."""
-        return rendezvous(key, self.seeders())
+    def owners(self, key: str, origin: str) -> list[Address]:
+        """The seeders, in the order to ask them for ``key``, a digest or a file's name."""
+        if (zones := self.zones()) is None:
+            return rendezvous(key, self.seeders())
+        return zones.for_blob(key, self._nearest_zone(origin))
+
+    def document_owners(self, key: str, origin: str) -> list[Address]:
+        """The same for the manifests and permissions of the repository ``key``."""
+        if (zones := self.zones()) is None:
+            return self.owners(key, origin)
+        return zones.for_document(key, self._nearest_zone(origin))
+
+    def relay_targets(self, key: str, origin: str) -> list[Address]:
+        """The seeders of other zones that this node asks for the documents of its own zone."""
+        zones = self.zones()
+        return [] if zones is None else zones.for_relay(key, self._nearest_zone(origin))
 
     def fallback_seeders(self, key: str) -> list[Address]:
         """The members that fetch ``key`` for all if no seeder does, in the order to ask them."""
@@ -159,6 +184,45 @@ class OwnNode:
         members = self.cluster.members().values()
         able = {each.address for each in members if Role.SEEDER not in each.meta.excluded_roles}
         return rendezvous(key, able.difference(self.seeders()))[:_FALLBACK_SEEDERS]
+
+    def zones(self) -> Zones | None:
+        """The seeders of each zone; None in a cluster with one zone, or without gossip."""
+        if (cluster := self.cluster) is None:
+            return None
+        if self._zones is None or self._zones[0] is not cluster.holders:  # new after each change
+            zones = Zones.of(
+                self._config.zone,
+                cluster.members().values(),
+                cluster.holders.addresses[Role.SEEDER],
+                dead=cluster.dead_members(),
+                cluster=self._config.cluster,
+            )
+            self._zones = cluster.holders, zones
+        return self._zones[1]
+
+    def zone_of(self, node_id: str) -> str | None:
+        """The zone of a member; None if it is not known, or there are no `zones`."""
+        member = self.cluster.member(NodeId(node_id)) if self.cluster and self.zones() else None
+        return None if member is None else member.meta.zone
+
+    def is_in_zone(self, node_id: str) -> bool:
+        """Whether a node is in this node's zone, unless the gossip says otherwise."""
+        return self.zone_of(node_id) in (None, self._config.zone)
+
+    def needs_nearest_zone(self, origin: str) -> bool:
+        """Whether there is a choice between zones for ``origin``."""
+        zones = self.zones() if self._config.origin_copies == "cluster" else None
+        return zones is not None and len(zones.seeders) > 1 and self.shares(origin)
+
+    def _nearest_zone(self, origin: str) -> str | None:
+        if self._config.origin_copies == "zone":
+            return self._config.zone
+        return self.nearest_zones.get(origin)
+
+    def trackers_for(self, origin: str) -> list[Address]:
+        """The elected trackers, in the order to ask them for the nearest zone of ``origin``."""
+        elected = self.cluster.holders.addresses[Role.TRACKER] if self.cluster else frozenset()
+        return rendezvous(origin, elected)
 
     def is_member(self, node: Address) -> bool:
         """Whether the gossip has a node at this address as alive. Threads may call it."""

@@ -18,6 +18,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
+from eagle_node.download.nearest_zones import NearestZones
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.sources import FIRST_PLAN_S, Choice, Sources, Timeouts
 from eagle_node.peer.client import SeederClient
@@ -80,6 +81,7 @@ class Peers(Struct, frozen=True, kw_only=True):
     torrents: Torrents | None = None
     replicas_of: Callable[[BlobRef], Sequence[Address]] = lambda _: ()
     """The other nodes that should hold an imported blob."""
+    nearest_zones: NearestZones | None = None
 
     @property
     def can_stream(self) -> bool:
@@ -102,7 +104,7 @@ class BlobRoles(Struct, frozen=True):
         """See `Roles.seeders`. An imported blob has none: its holders are called."""
         if self.peers.authorizations.imports.has(self.blob):
             return []
-        return self.permitted(self.peers.own_node.owners(self._key))
+        return self.permitted(self.peers.own_node.owners(self._key, self.blob.registry))
 
     def fallback_seeders(self) -> Sequence[Address]:
         """See `Roles.fallback_seeders`."""

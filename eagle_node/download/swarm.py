@@ -58,6 +58,10 @@ class Swarm:
         self._is_anonymous = await forwarding.is_anonymous(registry, self.request.credentials)
         if self._would_reveal_private_roots():
             raise NotShared("without a cluster key, only public blobs are repaired by peers")
+        if self.peers.nearest_zones is not None and self._roles.seeders():
+            size = self.download.file.size if self.download.file is not None else None
+            request = self.request
+            await self.peers.nearest_zones.prepare(request.blob, request.credentials, size)
 
     def next_wanted(self, run: ByteRange | None) -> ByteRange | None:
         """The first pieces that are wanted and missing, of ``run`` or else of the whole blob."""
@@ -81,10 +85,15 @@ class Swarm:
         self.add_holders([each.peer for each in found if each.segments is None])
 
     async def holders_of(self, file: BlobFile, run: ByteRange) -> list[PeerAddress]:
-        """The nodes that have ``run``. Ranges share an answer of the tracker for `BACK_OFF_S`."""
+        """The nodes of this zone that have ``run``. Ranges share a look-up for `BACK_OFF_S`.
+
+        From other zones a range comes through its seeder, which sends it to each zone once.
+        """
         async with self._looking_up:
             if monotonic() - self._holders_at > BACK_OFF_S:
-                self._holders = await self._find_holders()
+                found = await self._find_holders()
+                is_in_zone = self.peers.own_node.is_in_zone
+                self._holders = [each for each in found if is_in_zone(each.peer.node_id)]
                 self._holders_at = monotonic()
         segments = file.layout.covering(run.start, run.stop)
         return [

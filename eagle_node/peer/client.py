@@ -40,6 +40,8 @@ from eagle_node.peer.protocol import (
     HubCall,
     ManifestCall,
     ManifestReply,
+    NearestZone,
+    NearestZoneCall,
     PageCall,
     Permission,
     PrefetchBlob,
@@ -186,6 +188,12 @@ class SeederClient:
         return BlobPermission(
             size=reply.size, age_s=reply.age_s, stale=reply.stale, rate_limited=reply.rate_limited
         )
+
+    async def nearest_zone(
+        self, tracker: Address, call: NearestZoneCall, credentials: Credentials
+    ) -> NearestZone:
+        """Ask which zone should fetch from an origin. Raises `Denied` if that refuses the blob."""
+        return await self._ask(tracker, call, credentials, NearestZone)
 
     async def seed(self, parent: Address, digest: Digest, root: bytes) -> None:
         """Return once ``parent`` runs the torrent of a blob. It may have to hash the blob first."""

@@ -8,14 +8,16 @@ tracker have their own messages. This file has the two protocols of the data pat
 and one `Reply` per line. A second without a reply is filled with a `Heartbeat`. An `Error` is the
 last line. Unknown fields and unknown replies are skipped.
 
-    FetchCall     Header, Roots unless it is streamed, and at last a Verdict; or a Referral
-    PrefetchCall  nothing, so that it does not reveal what is cached
-    ManifestCall  ManifestReply
-    HubCall       ManifestReply
-    PageCall      ManifestReply
-    CheckCall     Permission
-    ResolveCall   Resolved
-    SeedCall      nothing, once the torrent runs
+    FetchCall        Header, Roots unless it is streamed, and at last a Verdict; or a Referral
+    PrefetchCall     nothing, so that it does not reveal what is cached
+    ManifestCall     ManifestReply
+    HubCall          ManifestReply
+    PageCall         ManifestReply
+    CheckCall        Permission
+    ResolveCall      Resolved
+    SeedCall         nothing, once the torrent runs
+    ProbeCall        a Timing for each range
+    NearestZoneCall  NearestZone; it asks a tracker
 
 Every node answers a `FetchCall` for the blobs that it has whole, and a `SeedCall` if it runs
 BitTorrent.
@@ -242,6 +244,22 @@ class SeedCall(Call, frozen=True, kw_only=True):
     """That of the first segment. It shows that a seeder has let the caller in."""
 
 
+class NearestZoneCall(Call, frozen=True, kw_only=True):
+    """Asks which zone should fetch from the origin of a blob. Probes may read the blob."""
+
+    PATH = "/v1/seeder/nearest-zone"
+    blob: BlobName
+    is_small: bool = False
+    """The blob is known to be too small to show the rate of a line."""
+
+
+class ProbeCall(Call, frozen=True, kw_only=True):
+    """Asks a seeder to time small ranges of a blob from its origin."""
+
+    PATH = "/v1/seeder/probe"
+    blob: BlobName
+
+
 class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A line of a response. Its field ``type`` has the name of its class."""
 
@@ -308,7 +326,7 @@ class Verdict(Reply, frozen=True, kw_only=True):
 
 @from_anybody("holders")
 class Referral(Reply, frozen=True, kw_only=True):
-    """The seeder lacks the blob, and these nodes have it whole."""
+    """These nodes have the whole blob. The seeder lacks it, or has just sent it to their zone."""
 
     holders: Peers
 
@@ -339,6 +357,23 @@ class Resolved(Reply, frozen=True, kw_only=True):
     size: Size
     body: Annotated[bytes, Meta(max_length=MAX_BODY)] = b""
     """A small git blob that the origin has just sent for this call. It saves a `FetchCall`."""
+
+
+@from_anybody("zone", "is_provisional")
+class NearestZone(Reply, frozen=True, kw_only=True):
+    """The zone that has reached an origin best."""
+
+    zone: Text
+    is_provisional: bool = False
+    """The probes had only a small blob."""
+
+
+@from_anybody("seconds", "size")
+class Timing(Reply, frozen=True, kw_only=True):
+    """The origin has sent so many bytes in this time, over a connection that was open."""
+
+    seconds: Age
+    size: Size
 
 
 _ERRORS: dict[str, type[EagleError]] = {
@@ -409,6 +444,8 @@ _REPLIES: dict[str, type[Reply]] = {
         Permission,
         ManifestReply,
         Resolved,
+        NearestZone,
+        Timing,
         Error,
     )
 }

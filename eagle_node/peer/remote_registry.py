@@ -286,11 +286,16 @@ class FilesViaSeeder(Struct, frozen=True):
     order: Callable[[str], Sequence[Address]]
     calls: SeederCalls
     traffic: PeerTraffic
+    prepare: Callable[[BlobRef, Credentials, int | None], Awaitable[None]] | None = None
+    """Gets a blob and its size, and returns when ``order`` is right for its origin."""
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
+        if self.prepare is not None and self.seeder_client.trust.believes_nodes:
+            size = file.git_blob.size if file.git_blob else None
+            await self.prepare(file.blob(digest_of(file.name.encode())), credentials, size)
         question = Question(file.registry, file.url_path, credentials)
         heartbeats = deque([Heartbeat()], maxlen=1)
         inquiry = Inquiry(question, file, self._seeders(file))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -64,7 +65,10 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     A failed request is not retried. Its blobs are fetched when a client requests them.
     """
 
-    order: Callable[[Digest], Sequence[Address]]
+    order: Callable[[Digest, str], Sequence[Address]]
+    """The seeders for a blob of a registry."""
+    pending_order: Callable[[str], asyncio.Task[object] | None] = lambda _: None
+    """What to wait for before `order` is right for a registry."""
     notify: Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
     has_blob: Callable[[Digest], bool]
     authorizations: AuthorizationCache
@@ -115,10 +119,16 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     def _ask_seeders(
         self, repository: Repository, blobs: Iterable[BlobDescriptor], credentials: Credentials
     ) -> None:
+        if (pending := self.pending_order(repository.registry)) is not None:
+            if len(self._tasks) < _MAX_PARALLEL:
+                later = self._ask_after(pending, repository, blobs, credentials)
+                self._tasks.spawn(later, name="prefetch-notice")
+            return
         by_seeder: dict[Address, list[BlobDescriptor]] = {}
         for blob in blobs:
-            seeders = () if self.has_blob(blob.digest) else self.order(blob.digest)
-            if seeders:
+            if self.has_blob(blob.digest):
+                continue
+            if seeders := self.order(blob.digest, repository.registry):
                 by_seeder.setdefault(seeders[0], []).append(blob)
 
         async def send(seeder: Address) -> None:
@@ -129,6 +139,16 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
 
         for seeder in list(by_seeder)[: _MAX_PARALLEL - len(self._tasks)]:
             self._tasks.spawn(send(seeder), name=f"prefetch-notice-{seeder}")
+
+    async def _ask_after(
+        self,
+        pending: asyncio.Task[object],
+        repository: Repository,
+        blobs: Iterable[BlobDescriptor],
+        credentials: Credentials,
+    ) -> None:
+        await asyncio.wait([pending])
+        self._ask_seeders(repository, blobs, credentials)
 
 
 class ManifestHandler(Struct, frozen=True):

@@ -191,6 +191,10 @@ class RegistryClient(RegistryApi):
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
 
+    def known_size(self, digest: Digest) -> int | None:
+        """What `remember_size` has got."""
+        return self._sizes.get(digest)
+
     def forget_sizes(self) -> None:
         """Take back all of `remember_size`."""
         self._sizes.clear()

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.api.rollouts import (
+    MAX_BORDERS,
     MAX_HOSTS,
     MAX_ROLLOUTS,
     MAX_SAMPLES,
+    Border,
     Bottleneck,
     Cause,
     Rollout,
@@ -72,8 +74,13 @@ class _Entry(Struct, frozen=True, gc=False):
     """The latest report of one host about one image."""
 
     image: ImageReport
+    """Without its blobs and senders."""
     at: float
     stale_at: float
+    borders: tuple[Border, ...] = ()
+    """The bytes from other zones."""
+    earlier_borders: tuple[Border, ...] = ()
+    """The same from before a pause, after which the host has begun to count anew."""
 
     def state(self, now: float) -> str:
         if self.image.ended_s is not None:
@@ -135,9 +142,13 @@ class _Rollout:
 
 
 class Board:
-    """The roll-outs that one tracker knows. Times are those of a monotonic clock."""
+    """The roll-outs that one tracker knows. Times are those of a monotonic clock.
 
-    def __init__(self) -> None:
+    ``zone_of`` tells the zone of a node; None if it is not known.
+    """
+
+    def __init__(self, zone_of: Callable[[str], str | None] = lambda _: None) -> None:
+        self._zone_of = zone_of
         self._nodes: BoundedDict[str, _Node] = BoundedDict(2 * MAX_HOSTS)
         self._rollouts: dict[str, _Rollout] = {}
         """By id, the oldest first."""
@@ -159,7 +170,9 @@ class Board:
         node_id = report.node_id
         self._nodes[node_id] = _Node(replace(report, images=(), origins=()), now, stale_at)
         for image in report.images:
-            self._add_image(node_id, _Entry(replace(image, blobs=()), now, stale_at), image.blobs)
+            borders = self._borders_of(image, report.zone)
+            entry = _Entry(replace(image, blobs=(), senders=()), now, stale_at, borders)
+            self._add_image(node_id, entry, image.blobs)
         for each in report.origins:
             fetch = _Fetch(node_id, each, now - each.age_s, stale_at)
             self._fetches[node_id, each.blob, each.number] = fetch
@@ -187,6 +200,11 @@ class Board:
             interval_s=rollout.interval_s,
             rates=tuple(rate for rate, _ in rollout.rates),
             origin_rates=tuple(rate for _, rate in rollout.rates),
+            borders=_summed(
+                border
+                for each in rollout.entries.values()
+                for border in (*each.earlier_borders, *each.borders)
+            ),
         )
 
     def kept_of(self, node_id: str) -> list[object]:
@@ -202,6 +220,14 @@ class Board:
                 self._remove(rollout)
 
     # Keeping reports
+
+    def _borders_of(self, image: ImageReport, to_zone: str) -> tuple[Border, ...]:
+        senders = ((self._zone_of(each.node), each.bytes) for each in image.senders)
+        return _summed(
+            Border(from_zone=zone, to_zone=to_zone, bytes=sent)
+            for zone, sent in senders
+            if zone is not None and zone != to_zone
+        )
 
     def _add_image(self, node_id: str, entry: _Entry, blobs: tuple[str, ...]) -> None:
         image = entry.image
@@ -219,6 +245,10 @@ class Board:
         if (before := rollout.entries.get(node_id)) is not None:  # it may have paused
             earlier_s = _seconds(entry.last_at - before.last_at + before.image.seconds)
             entry = replace(entry, image=replace(image, seconds=max(image.seconds, earlier_s)))
+            earlier = before.earlier_borders
+            if before.image.ended_s is not None and started_at > before.last_at:
+                earlier = _summed((*earlier, *before.borders))
+            entry = replace(entry, earlier_borders=earlier)
         rollout.entries[node_id] = entry
         rollout.image = image.image or rollout.image
         rollout.size = max(rollout.size, image.size)
@@ -420,6 +450,17 @@ def _lateness(entry: _Entry, now: float) -> tuple[bool, float]:
     if (eta_s := entry.eta_s(now)) is not None:
         return True, eta_s
     return True, math.inf if entry.image.seconds >= _MIN_RUN_S else -1.0
+
+
+def _summed(borders: Iterable[Border]) -> tuple[Border, ...]:
+    """One for each pair of zones, the most bytes first."""
+    totals = Counter[tuple[str, str]]()
+    for each in borders:
+        totals[each.from_zone, each.to_zone] += each.bytes
+    return tuple(
+        Border(from_zone=from_zone, to_zone=to_zone, bytes=min(_LARGEST, total))
+        for (from_zone, to_zone), total in totals.most_common(MAX_BORDERS)
+    )
 
 
 def _origin_rate(fetches: list[_Fetch], now: float) -> int:

@@ -24,6 +24,13 @@ BlobDigest = Annotated[str, Meta(max_length=71)]
 ShortDigest = Annotated[str, Meta(max_length=12)]
 
 
+class SenderReport(Struct, frozen=True, kw_only=True, gc=False):
+    """Bytes that have come from one node."""
+
+    node: Id = ""
+    bytes: Count = 0
+
+
 class ImageReport(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """How far a node is with an image that it wants."""
 
@@ -43,6 +50,8 @@ class ImageReport(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     parent: Id = ""
     wait: Bottleneck | None = None
     """What it has waited for most: in the last seconds, or in all once it has ended."""
+    senders: Annotated[tuple[SenderReport, ...], Meta(max_length=MAX_ROWS)] = ()
+    """Only a node with a zone names them."""
 
 
 class OriginReport(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -21,6 +21,7 @@ from eagle_node.rollouts.messages import (
     ImageReport,
     NodeReport,
     OriginReport,
+    SenderReport,
     UploadReport,
 )
 from eagle_node.rollouts.waits import Observer, Timeline, foremost, ranked
@@ -139,7 +140,7 @@ class _Image:
         if now - last >= IDLE_S or (self._have_bytes >= self._size and not self._error):
             self.ended_at = last
 
-    def report(self, now: float, *, has_texts: bool) -> ImageReport:
+    def report(self, now: float, *, has_texts: bool, has_zone: bool) -> ImageReport:
         seconds = max(0.001, (self.ended_at or now) - self.timeline.started_at)
         is_running = self.ended_at is None
         error = "" if is_running else self._error
@@ -159,7 +160,15 @@ class _Image:
             error=without_secrets(error)[:MAX_TEXT] if has_texts else "",
             parent=largest.node_id if largest else "",
             wait=next(iter(waits), None),
+            senders=self._senders() if has_zone else (),
         )
+
+    def _senders(self) -> tuple[SenderReport, ...]:
+        sent = Counter[str]()
+        for trace in (each.trace for each in self.blobs.values()):
+            for peer, use in trace.peers().items():
+                sent[peer.node_id] += use.bytes
+        return tuple(SenderReport(node=node, bytes=n) for node, n in sent.most_common(MAX_ROWS))
 
     @property
     def _size(self) -> int:
@@ -251,7 +260,10 @@ class Progress:
             upload_rate=int(self._upload_rate),
             upload_limit=observer.traffic.limits.upload,
             waits=tuple(self._waits.ranked()[:MAX_WAITS]),
-            images=tuple(each.report(now, has_texts=has_texts) for each in self._images[:MAX_ROWS]),
+            images=tuple(
+                each.report(now, has_texts=has_texts, has_zone=bool(node.zone))
+                for each in self._images[:MAX_ROWS]
+            ),
             origins=tuple(_origin_report(each, now) for each in self._from_origin()),
             uploads=tuple(_upload_reports(self._uploads))[:MAX_ROWS],
         )

@@ -51,9 +51,11 @@ _RESTART_S = 30.0
 _MAX_NAMES = 256
 
 
-def serve_board(app: web.Application) -> None:
+def serve_board(
+    app: web.Application, zone_of: Callable[[str], str | None] = lambda _: None
+) -> None:
     """Add the routes of a `Board` to a tracker's ``app``, which checks the cluster key."""
-    board = Board()
+    board = Board(zone_of)
     claims: dict[str, Claim] = {}
 
     def forget(node_id: str) -> None:

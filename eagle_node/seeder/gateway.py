@@ -93,6 +93,34 @@ class RegistryGateway(RegistryApi):
             raise Unavailable(str(error)) from error
 
 
+@dataclass(frozen=True, slots=True)
+class ZoneGateway(RegistryApi):
+    """The gateway for the nodes of this node's zone. It raises as a `RegistryGateway` does.
+
+    It is their relay if another zone is nearer to the origin (`download.zones`). Nodes of other
+    zones get the ``direct`` gateway, so no request is relayed twice.
+    """
+
+    direct: RegistryApi
+    relay: RegistryApi
+    is_relayed: Callable[[Repository], bool]
+
+    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """See `RegistryGateway.check_blob`."""
+        return await self._gateway_for(blob.repository).check_blob(blob, credentials)
+
+    async def manifest(self, query: ManifestQuery) -> Manifest:
+        """See `RegistryGateway.manifest`."""
+        return await self._gateway_for(query.repository).manifest(query)
+
+    async def document(self, query: DocumentQuery) -> Manifest:
+        """See `RegistryGateway.document`."""
+        return await self._gateway_for(query.repository).document(query)
+
+    def _gateway_for(self, repository: Repository) -> RegistryApi:
+        return self.relay if self.is_relayed(repository) else self.direct
+
+
 class FileResolver:
     """Resolves file URLs to digests. Concurrent callers share one download.
 

@@ -78,7 +78,9 @@ _TRANSFER_S = SILENCE_S + HEARTBEAT_S
 class SeederService(Struct, frozen=True):
     """The calls that only a seeder answers."""
 
-    registries: RegistryApi
+    gateway_for: Callable[[str], RegistryApi]
+    """The gateway for the node with this id."""
+    is_in_zone: Callable[[str], bool]
     files: FileResolverApi
     prefetcher: Prefetcher
     traffic: PeerTraffic
@@ -111,17 +113,19 @@ class SeederService(Struct, frozen=True):
             credentials=caller.credentials,
             no_cache=call.no_cache,
         )
-        yield _manifest_reply(await self.registries.manifest(query), is_head=call.is_head)
+        found = await self.gateway_for(call.node_id).manifest(query)
+        yield _manifest_reply(found, is_head=call.is_head)
 
     async def _document(self, call: HubCall, caller: Caller) -> Replies:
         registry = caller.registry(call.registry)
         query = DocumentQuery(registry, call.prefix, call.path, caller.credentials, is_page=False)
         if isinstance(call, PageCall):
             query = structs.replace(query, is_page=True, body=call.body, no_cache=call.no_cache)
-        yield _manifest_reply(await self.registries.document(query), is_head=False)
+        yield _manifest_reply(await self.gateway_for(call.node_id).document(query), is_head=False)
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:
-        found = await self.registries.check_blob(caller.blob(call.blob), caller.credentials)
+        gateway = self.gateway_for(call.node_id)
+        found = await gateway.check_blob(caller.blob(call.blob), caller.credentials)
         yield Permission(
             size=found.size,
             age_s=age_on_wire(found.age_s),
@@ -135,11 +139,11 @@ class SeederService(Struct, frozen=True):
             async for reply in replies:
                 if isinstance(reply, Heartbeat):
                     yield reply
-                elif isinstance(reply, SmallFile):
+                elif isinstance(reply, SmallFile) and self.is_in_zone(call.node_id):
                     await self.traffic.upload.take(reply.size)
                     self.traffic.metrics.peer_upload_bytes.inc(reply.size)
                     yield Resolved(digest=reply.digest, size=reply.size, body=reply.body)
-                else:
+                else:  # other zones make a `FetchCall`, which sends a blob to each of them once
                     yield Resolved(digest=reply.digest, size=reply.size)
 
 
@@ -169,7 +173,9 @@ class RootService:
         announcer: Announcer,
         traffic: PeerTraffic,
         prefetcher: Prefetcher | None,
+        is_origin_up: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_origin_up = is_origin_up
         self._manager = manager
         self._cache = manager.cache
         self._own_node = own_node
@@ -194,7 +200,10 @@ class RootService:
         )
         log.debug("node %s requests %s", call.node_id, blob)
         await self._cache.wait_for_external(blob.digest)
-        if not self._manager.has_copy_for(request):
+        if call.only_cached and not self._manager.has_copy_for(request):
+            await self._wait_for_small_blob(blob.digest)
+        is_cached = self._manager.has_copy_for(request)
+        if not is_cached:
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
             if call.accepts_referral and (holders := await self._holders(call)):
@@ -206,6 +215,9 @@ class RootService:
                 self._prefetcher.requested(blob.digest)
             wanted = _wanted(call, opened.file)
             has_body = call.accepts_body and is_whole and 0 < opened.file.size <= MAX_BODY
+            if has_body and (near := await self._in_callers_zone(call, opened.file, is_cached)):
+                yield Referral(holders=near)
+                return
             if has_body:
                 answer = self._with_body(call, caller, opened)
             else:
@@ -214,10 +226,34 @@ class RootService:
                 async for reply in replies:
                     yield reply
 
+    async def _in_callers_zone(
+        self, call: FetchCall, file: BlobFile, is_cached: bool
+    ) -> tuple[PeerAddress, ...]:
+        """Who has or gets a small blob in another zone. It has no plan that would say so."""
+        own = self._own_node
+        if call.node.zone == own.info().zone or not call.accepts_referral:
+            return ()
+        earlier = self._readers.add(call, file, file.range)
+        if earlier or not is_cached:
+            return earlier
+        whole = await self._whole_holders(call)
+        return _first_holders(each for each in whole if own.zone_of(each.node_id) == call.node.zone)
+
+    async def _wait_for_small_blob(self, digest: Digest) -> None:
+        """A seeder refers callers to this node while the blob is still on its way here."""
+        running = (each for each in self._manager.downloads.running() if each.digest == digest)
+        small = [e.finished for e in running if e.file is None or e.file.size <= MAX_BODY]
+        if small:
+            await asyncio.wait(small, timeout=SILENCE_S)
+
     async def _with_roots(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Replies:
-        """Plans must know this node. For the first call they do if the trackers know its role."""
+        """Plans must know this node. For the first call they do if the trackers know its role.
+
+        Trackers that know of zones also believe a caller that names its seeder.
+        """
+        is_known = self._announcer.is_known_as_seeder or self._own_node.zones() is not None
         needs_plan = call.stop is None and len(opened.file.layout.segments) > 1
-        if needs_plan and (call.start > 0 or not self._announcer.is_known_as_seeder):
+        if needs_plan and (call.start > 0 or not is_known):
             await self._announcer.report_soon(call.blob.digest)
         stream = _RootStream(call, opened, wanted, self._scheduler)
         async with aclosing(stream.replies(self._header(call, opened, wanted))) as replies:
@@ -246,9 +282,17 @@ class RootService:
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
         if any(each.file is None or each.file.window.wants_all for each in running):
             return ()
-        found = await find_holders(self._tracker, digest, call.node)
+        own = self._own_node
+        whole = await self._whole_holders(call)
+        if self._is_origin_up(call.origin):  # then it is nearer than a third zone
+            near = (None, call.node.zone, own.info().zone)
+            whole = [each for each in whole if own.zone_of(each.node_id) in near]
+        return _first_holders(whole)
+
+    async def _whole_holders(self, call: FetchCall) -> list[PeerAddress]:
+        found = await find_holders(self._tracker, call.blob.digest, call.node)
         whole = (each.peer for each in found if each.segments is None)
-        return tuple(islice((p for p in whole if p.node_id != self._own_node.node_id), MAX_HOLDERS))
+        return [each for each in whole if each.node_id != self._own_node.node_id]
 
     def _header(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Header:
         return Header(
@@ -259,6 +303,10 @@ class RootService:
             peers=() if call.stop is None else self._readers.add(call, opened.file, wanted),
             is_streamed=call.accepts_stream,
         )
+
+
+def _first_holders(holders: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
+    return tuple(islice(holders, MAX_HOLDERS))
 
 
 class _RootStream:
@@ -393,7 +441,7 @@ def _in_replies(roots: Sequence[Root]) -> Iterator[Roots]:
 
 
 class RangeReaders:
-    """Who has asked for which range. The readers of a range form a binary tree below the seeder."""
+    """Who has asked for which range. In each zone, its readers form a binary tree."""
 
     _MAX_SEGMENTS = 4096
     _MAX_READERS = 128
@@ -403,14 +451,14 @@ class RangeReaders:
     other."""
 
     def __init__(self) -> None:
-        self._readers: BoundedDict[tuple[str, Digest, int], deque[_Reader]] = BoundedDict(
+        self._readers: BoundedDict[tuple[str, str, Digest, int], deque[_Reader]] = BoundedDict(
             self._MAX_SEGMENTS
         )
 
     def add(self, call: FetchCall, file: BlobFile, wanted: ByteRange) -> tuple[PeerAddress, ...]:
         """Record a request. Returns the caller's parent, then another reader, if any."""
         now = monotonic()
-        key = call.node.group, file.digest, file.layout.at(wanted.start).index
+        key = call.node.group, call.node.zone, file.digest, file.layout.at(wanted.start).index
         readers = self._readers[key] = self._readers.get(key) or deque(maxlen=self._MAX_READERS)
         earlier: list[PeerAddress] = []
         for each in readers:

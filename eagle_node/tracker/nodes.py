@@ -221,6 +221,11 @@ class LiveNodes:
         faster = (other.info for other in others if is_slow(rate, other.rate))
         return list(islice(faster, max(0, _MAX_PROBES - successes)))
 
+    @property
+    def has_zones(self) -> bool:
+        """Whether the nodes are in several zones, or isolation groups."""
+        return len(self._rings) > 1
+
     def seems_slow(self, record: NodeRecord) -> bool:
         """Whether a node is slower than those around it, as far as is known."""
         rates = sorted(other.rate for other in self._neighbours(record.info))

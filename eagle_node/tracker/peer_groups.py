@@ -67,10 +67,10 @@ class SourceRank(Struct, order=True, kw_only=True, gc=False):
     """A possible source of a peer group. The first field that differs decides; less is better."""
 
     complaints: int = 0
-    is_slower: bool
-    """It is slow, and the group is not."""
     is_remote: bool
     """It is in another zone."""
+    is_slower: bool
+    """It is slow, and the group is not."""
     capacity: SpareCapacity
     is_busy: bool
     kind: SourceKind

@@ -234,6 +234,11 @@ class TrackerServer:
             self._end_long_polls()
             await asyncio.sleep(0)
 
+    def zone_of(self, node_id: str) -> str | None:
+        """The zone of a live node; None if there is no such node."""
+        record = self._nodes.by_id.get(NodeId(node_id))
+        return None if record is None else record.info.zone
+
     async def _plan(self, request: web.Request) -> web.Response:
         asked = self._with_checked_address(await _decoded(request, PlanRequest), request)
         plan = await self.plan(asked)

@@ -163,6 +163,7 @@ class TrackerState:
         swarm = self.load(key, (), now)
         record = self._register(request.node, now)
         unreachable = self._report_unreachable(record, request.unreachable, now, key)
+        self._expect_named_seeder(swarm, request, unreachable, now)
         if not swarm.has_seeder_for(request.node.node_id):
             self._expect_seeder(swarm, request, unreachable)
         failed = frozenset((*request.stalled, *unreachable))
@@ -298,6 +299,25 @@ class TrackerState:
             if wanted is not None and wanted in record.swarms:
                 self.swarms[wanted].drop(node_id)
         return reported
+
+    def _expect_named_seeder(
+        self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId], now: float
+    ) -> None:
+        """In a site with zones, the node that the request names is a seeder, also without a role.
+
+        Each zone has seeders, and only some are elected.
+        """
+        named = self.record_in(request.node.group, NodeId(request.seeder))
+        if named is None or not self.nodes.has_zones:
+            return
+        is_unreachable = request.seeder in unreachable or request.seeder in self.nodes.unreachable
+        if is_unreachable or request.seeder == request.node.node_id:
+            return
+        member = swarm.members.get(named.info.node_id)
+        if member is None:
+            swarm.hold(named, b"", now, from_registry=True)
+        elif not (member.is_seeder or member.is_downloading or member.segments is None):
+            swarm.hold(named, member.segments, now, from_registry=True)
 
     def _expect_seeder(
         self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId]

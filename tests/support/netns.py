@@ -117,6 +117,14 @@ class Network:
             ends.append((self._switch, f"c{self._ports[name]}"))
         await asyncio.gather(*(_shape(namespace, device, rate) for namespace, device in ends))
 
+    async def cut(self, name: str) -> None:
+        """Drop all packets on a host's link, or ``zone:NAME``'s, until `heal`."""
+        await _ip_batch(self._switch, [f"link set {self._ports[name]} down"])
+
+    async def heal(self, name: str) -> None:
+        """Undo `cut`."""
+        await _ip_batch(self._switch, [f"link set {self._ports[name]} up"])
+
     async def traffic(self) -> dict[str, Traffic]:
         """Per host, and per ``zone:NAME``, what it sent to and received from the rest."""
         output = await run(["ip", "-n", self._switch, "-s", "-j", "link"])
@@ -139,6 +147,7 @@ async def network(
     rate: int | None = None,
     rtt_ms: float = 0.0,
     distant: Sequence[str] = (),
+    border_rtt_ms: float = 0.0,
     congestion_control: str = CONGESTION_CONTROL,
 ) -> AsyncIterator[Network]:
     """Create hosts by zone, or by name in one zone. Each link is shaped to ``rate`` bits/s.
@@ -146,7 +155,8 @@ async def network(
     Zone uplinks are unshaped until `Network.shape` is called. CAP_NET_ADMIN is required.
     ``congestion_control`` is the kernel's name of the algorithm for all connections between hosts.
     ``rtt_ms`` is added to the round trip between any two hosts, over IPv4. If ``distant``
-    names hosts, it is added only between these and the others.
+    names hosts, it is added only between these and the others. ``border_rtt_ms`` is added only
+    between zones, and excludes ``rtt_ms``.
     """
     by_zone = zones if isinstance(zones, Mapping) else {"": zones}
     prefix = f"eagle-{os.getpid()}-{next(_sequence)}"
@@ -171,6 +181,9 @@ async def network(
         elif rtt_ms:
             for host in hosts:
                 await stack.enter_async_context(_delayed(host, rtt_ms / 2))
+        for host in hosts if border_rtt_ms else ():
+            remote = [each.address for each in hosts if each.zone != host.zone]
+            await stack.enter_async_context(_delayed(host, border_rtt_ms / 2, remote))
         yield made
 
 
@@ -229,8 +242,10 @@ async def _shape(namespace: str, device: str, rate: int | None) -> None:
 
 
 @asynccontextmanager
-async def _delayed(host: Host, delay_ms: float) -> AsyncIterator[None]:
-    """Delay the IPv4 packets that ``host`` receives, after the shapers.
+async def _delayed(
+    host: Host, delay_ms: float, senders: Sequence[str] = ("0.0.0.0/0",)
+) -> AsyncIterator[None]:
+    """Delay the IPv4 packets that ``host`` receives from ``senders``, after the shapers.
 
         eth0 ──tc-mirred(8)── delay0 ──netem or wirefilter── delay1 ── the host's IP stack
 
@@ -248,8 +263,9 @@ async def _delayed(host: Host, delay_ms: float) -> AsyncIterator[None]:
         no_check = "echo 0 | tee /proc/sys/net/ipv4/conf/{all,delay1}/rp_filter"
         await run(["bash", "-c", no_check], namespace=host.namespace)
         await _tc(host, "qdisc add dev eth0 ingress")
-        redirect = "u32 match u32 0 0 action mirred egress redirect dev delay0"
-        await _tc(host, f"filter add dev eth0 ingress protocol ip {redirect}")
+        for sender in senders:
+            redirect = f"u32 match ip src {sender} action mirred egress redirect dev delay0"
+            await _tc(host, f"filter add dev eth0 ingress protocol ip {redirect}")
         yield
 
 

@@ -128,6 +128,17 @@ def rates(rollout: Rollout) -> Line:
     )
 
 
+def borders(rollout: Rollout, cells: int, rows: int) -> list[Line]:
+    """The bytes that have crossed each border between zones, in up to ``rows`` lines."""
+    lines = []
+    for each in rollout.borders[:rows]:
+        name = f"{each.from_zone or 'no zone'} → {each.to_zone or 'no zone'}"
+        copies = Style.PEERS(f"{each.bytes / max(1, rollout.size):.2f}")
+        figures = line(f"{text.size(each.bytes)}  ", copies, Style.MUTED(" copies"))
+        lines.append(spread(line(name), figures, cells))
+    return lines
+
+
 def causes(rollout: Rollout, cells: int, rows: int) -> list[Line]:
     """What the running hosts wait for; afterwards what all have waited for."""
     running = [host for host in rollout.hosts if host.state == "running"]

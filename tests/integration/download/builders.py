@@ -277,7 +277,7 @@ class ScriptedRoles(OwnNode):
         self.fallbacks: list[Address] = []
         self._has_elections = has_elections
 
-    def owners(self, key: str) -> list[Address]:
+    def owners(self, key: str, origin: str) -> list[Address]:
         return self.order
 
     def fallback_seeders(self, key: str) -> list[Address]:

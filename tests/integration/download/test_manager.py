@@ -161,7 +161,7 @@ def test_all_nodes_ask_the_same_seeder_first() -> None:
     for order in (seeders, seeders[::-1]):
         config = Config(seeder=order)
         own = OwnNode(config, node_id=NodeId("0" * 32), host=LOOPBACK, ports=ports, cluster=None)
-        firsts.append([own.owners(digest_of(bytes([n])))[0] for n in range(32)])
+        firsts.append([own.owners(digest_of(bytes([n])), "")[0] for n in range(32)])
     assert firsts[0] == firsts[1]
     assert set(firsts[0]) == set(seeders)
 

@@ -13,6 +13,7 @@ import pytest
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import Digest
+from eagle_node.download.nearest_zones import SAMPLE_SIZE
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.storage import HolderStorage
 from tests.support import MIB, ROOT, write
@@ -69,8 +70,10 @@ async def test_two_zones_take_one_copy_over_their_border(tmp_path: Path) -> None
         after = await net.traffic()
         for zone in ("zone:a", "zone:b"):  # one copy, manifests and gossip; not one for each node
             assert (after[zone].received - before[zone].received) / image.size < 1.8, zone
-        sent = await registry.blob_requests()
-        assert {sent[layer.digest] for layer in image.layers} == {1}, sent
+        gets = [each for each in await registry.accesses() if each.method == "GET"]
+        for layer in image.layers:
+            sent = [e.bytes for e in gets if e.path.endswith(layer.digest) and e.status < 300]
+            assert [each for each in sent if each > SAMPLE_SIZE] == [layer.size], "one, and probes"
 
 
 @pytest.mark.slow

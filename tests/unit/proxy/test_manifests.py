@@ -192,7 +192,7 @@ class Seeders:
         self.requests: list[tuple[Address, Repository, Sequence[BlobDescriptor], Credentials]] = []
         owners = {blob.digest: addresses[blob.size % 2 :] for blob in BLOBS}
         self.notifier = PrefetchNotifier(
-            order=owners.__getitem__,
+            order=lambda digest, _: owners[digest],
             notify=self.record,
             has_blob=self.cached.__contains__,
             authorizations=AuthorizationCache(Source(), Config()),

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 
 from eagle_node.api.rollouts import MAX_ROLLOUTS, Bottleneck, Cause, Rollout, Rollouts
 from eagle_node.rollouts.board import KEEP_S, Board
-from eagle_node.rollouts.messages import ImageReport, NodeReport, OriginReport, UploadReport
+from eagle_node.rollouts.messages import (
+    ImageReport,
+    NodeReport,
+    OriginReport,
+    SenderReport,
+    UploadReport,
+)
 from eagle_node.rollouts.waits import ORIGIN, Timeline
 from eagle_node.security.trust import Trust
 from eagle_node.tracker.messages import decode, encode
@@ -193,3 +199,24 @@ def test_a_timeline_keeps_all_time_in_a_bounded_number_of_intervals(
     timeline.replace(peer("a"), ORIGIN)
     assert timeline.totals() == {ORIGIN: pytest.approx(now - 100.0)}
     assert len(timeline.shares([ORIGIN])) <= 160
+
+
+def test_bytes_from_other_zones_add_up_by_border_also_across_a_pause() -> None:
+    board = Board({"a1": "a", "a2": "a", "b1": "b"}.get)
+
+    def report(name: str, at: float, ended_s: float | None = None, **sent: int) -> None:
+        senders = tuple(SenderReport(node=node, bytes=count) for node, count in sent.items())
+        made = host(name, ORIGIN, senders=senders, ended_s=ended_s, seconds=1.0)
+        board.add(replace(made, zone=name[0]), at)
+
+    report("b1", 1.0, a1=10)
+    report("b1", 2.0, ended_s=0.0, a1=30, a2=20)
+    report("b1", 3.0, ended_s=1.0, a1=30, a2=20)
+    report("b1", 9.0, a1=50)
+    report("b2", 9.0, b1=100, unknown=7)
+    report("c1", 9.0, b1=25)
+    lines = view.borders(only(board, 9.0), 40, 8)
+    assert ["".join(part for part, _ in each).split() for each in lines] == [
+        ["a", "→", "b", "100", "B", "1.00", "copies"],
+        ["b", "→", "c", "25", "B", "0.25", "copies"],
+    ]

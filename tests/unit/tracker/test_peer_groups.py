@@ -56,7 +56,7 @@ def test_a_node_serves_as_many_slow_children_as_its_uplink_allows(rate: int, chi
     assert fan_out(rate, 1000) == children
 
 
-def test_sources_rank_by_complaints_speed_zone_capacity_load_kind_and_distance() -> None:
+def test_sources_rank_by_complaints_zone_speed_capacity_load_kind_and_distance() -> None:
     best = SourceRank(
         is_slower=False,
         is_remote=False,
@@ -74,8 +74,8 @@ def test_sources_rank_by_complaints_speed_zone_capacity_load_kind_and_distance()
         replace(best, is_busy=True),
         replace(best, capacity=SpareCapacity.SLOW),
         replace(best, capacity=SpareCapacity.NONE),
-        replace(best, is_remote=True),
         replace(best, is_slower=True),
+        replace(best, is_remote=True),
         replace(best, complaints=1),
     ]
     assert all(better < worse for better, worse in pairwise(ranks))

@@ -25,6 +25,7 @@ from eagle_node.tracker.state import (
 )
 from tests.unit.tracker.builders import (
     BLOB,
+    NOTHING,
     SEEDER,
     SEGMENTS,
     SIZE,
@@ -340,3 +341,23 @@ class AnyHistory(RuleBasedStateMachine):
 
 AnyHistory.TestCase.settings = settings(stateful_step_count=40)
 TestAnyHistory = AnyHistory.TestCase
+
+
+@pytest.mark.parametrize("has_announced", [False, True])
+def test_with_zones_a_named_seeder_needs_no_role(has_announced: bool) -> None:
+    """The elected seeder is in another zone, and knows nothing of the blob."""
+    tracker = Tracker()
+    for each in (node(1, zone="b", seeder=True), node(2)):
+        tracker.announce(each)
+    if has_announced:
+        tracker.state.load(("", BLOB, SIZE), [Holding(node_id=node_id(2), segments=NOTHING)], 0.0)
+    assert tracker.peers(3, seeder=node_id(2)) == [[2]]
+
+
+def test_each_zone_downloads_from_the_seeder_that_it_has_called() -> None:
+    tracker = Tracker()
+    for each in (node(1, seeder=True), node(2, zone="b")):
+        tracker.announce(each)
+    tracker.plan(3, seeder=node_id(1))
+    tracker.plan(node(4, zone="b"), seeder=node_id(2))
+    assert tracker.parents(3, 4) == [1, 2]

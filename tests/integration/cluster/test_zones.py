@@ -1,0 +1,140 @@
+"""Bytes take the cheapest way between zones, and a zone that is cut off goes on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.bench.installed import READER, first_node, joining, until_elected
+from tests.support import KIB, MIB, http
+from tests.support.images import Image, push, random_image
+from tests.support.netns import network
+from tests.support.node import PATIENT, UNMEASURED, Node
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
+from tests.support.registry import Registry, docker_registry
+from tests.support.site import Site
+from tests.support.waiting import until_value
+
+LAYERS = (2 * MIB, *[200 * KIB] * 5)
+"""A third of the image is in blobs that are too small for a plan."""
+LINE = 8_000_000
+"""Bits/s between the zones."""
+
+
+@asynccontextmanager
+async def zones(
+    directory: Path, hosts: Mapping[str, Sequence[str]], *flags: str
+) -> AsyncIterator[Site[Registry]]:
+    """The registry is on the host ``origin``, and zone b is behind a thin line."""
+    async with (
+        network(hosts) as net,
+        docker_registry(directory / "registry", on=net["origin"]) as registry,
+        AsyncExitStack() as stack,
+    ):
+        await net.shape("zone:b", LINE)
+        yield Site(directory, registry, (PATIENT, UNMEASURED, *flags), stack, net)
+
+
+async def start(here: Site[Registry], *batches: Sequence[str], reader: str = "") -> list[Node]:
+    """Earlier batches of hosts get the roles. A host's name begins with its zone."""
+    (name, *others), *later = batches
+    nodes = [await first_node(here, name, f"--zone={name[0]}")]
+    for batch in (others, *later):
+        starts = [
+            here.node(each, *joining(nodes[0]), f"--zone={each[0]}", *[READER] * (each == reader))
+            for each in batch
+        ]
+        nodes += await asyncio.gather(*starts)
+        await until_elected(nodes)
+    return nodes
+
+
+async def pushed(here: Site[Registry], name: str, sizes: Sequence[int]) -> Image:
+    image = random_image(here.directory / name, sizes, seed=name)
+    await push(image, here.registry, REPOSITORY)
+    return image
+
+
+async def until_measured(here: Site[Registry], nodes: Sequence[Node]) -> None:
+    """A busy machine may not finish the probes while the first blob waits for them."""
+    image = await pushed(here, "first", [300 * KIB] * len(nodes))
+    for node, layer in zip(nodes, image.layers, strict=True):
+        await pull_blob(node, layer.digest)
+    for node in nodes:
+        await node.until_logged("the seeders of zone 'a' fetch from it")
+
+
+async def copies_on_line(here: Site[Registry], nodes: Sequence[Node], image: Image) -> float:
+    """Pull on ``nodes``. Both directions count."""
+    before = await here.net.traffic()
+    await asyncio.gather(*(pull_image(node, image) for node in nodes))
+    after = await here.net.traffic()
+    ends = ("zone:a", "zone:b")
+    return sum(after[z].received_payload - before[z].received_payload for z in ends) / image.size
+
+
+async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
+    tmp_path: Path,
+) -> None:
+    """Both elected seeders are behind the line."""
+    async with zones(tmp_path, {"a": ["origin", "a1", "a2"], "b": ["b1", "b2"]}) as here:
+        nodes = await start(here, ["b1", "b2"], ["a1", "a2"])
+        far, near = nodes[:2], nodes[2:]
+        await until_measured(here, nodes)
+        image = await pushed(here, "image", LAYERS)
+
+        assert await copies_on_line(here, near, image) < 0.1, "plans and gossip"
+        assert 1 <= await copies_on_line(here, far, image) < 1.2
+        sent = await here.registry.blob_bytes()
+        assert [sent[each.digest] for each in image.layers] == [each.size for each in image.layers]
+
+        async def borders() -> Any:
+            listed = (await near[0].api("/v1/rollouts"))["rollouts"]
+            ids = [each["id"] for each in listed if each["digest"] == image.digest]
+            return ids and (await near[0].api(f"/v1/rollouts/{ids[0]}"))["borders"]
+
+        size = sum(each.size for each in image.blobs)
+        expected = [{"from_zone": "a", "to_zone": "b", "bytes": size}]
+        await until_value(borders, lambda found: found == expected)
+
+
+async def test_a_zone_that_is_cut_off_serves_what_it_has_and_fetches_what_it_can(
+    tmp_path: Path,
+) -> None:
+    """It loses the registry, the quorum, and all seeders and trackers. It has a second registry."""
+    hosts = {"a": ["origin", "a1", "a2", "a3"], "b": ["local", "b1", "b2", "b3"]}
+    async with zones(tmp_path, hosts, "--tag-ttl=1", "--authorization-ttl=1") as here:
+        local = await here.enter(docker_registry(tmp_path / "local", on=here.net["local"]))
+        here.flags = (*here.flags, f"--registry=local.test={local.url}")
+        *_, holder, second, third = await start(
+            here, hosts["a"][1:], ["b1", "b2", "b3"], reader="b1"
+        )
+        await until_measured(here, [holder])
+        image = await pushed(here, "image", [MIB, 100 * KIB])
+        await pull_image(holder, image)
+        new = random_image(tmp_path / "new", [MIB], seed="new")
+        await push(new, local, REPOSITORY)
+
+        await here.net.cut("zone:b")
+        for node in (holder, second, third):
+            await node.until_status(is_cut_off, timeout=90)
+        (tracker, *_) = [
+            node for node in (second, third) if "tracker" in (await node.status())["node"]["roles"]
+        ]
+        await tracker.until_holders(image.layers[0].digest, 1)
+        await asyncio.gather(pull_image(second, image), pull_image(third, image))
+
+        layer = new.layers[0]
+        for node in (holder, second, third):
+            url = blob_url(node, layer.digest, ns="local.test")
+            await http.download(url, digest=layer.digest, namespace=node.namespace)
+        assert (await local.blob_bytes())[layer.digest] == layer.size
+
+
+def is_cut_off(status: dict[str, Any]) -> bool:
+    cluster = status["cluster"]
+    zones = {each["zone"] for each in cluster["members"] if each["state"] in ("alive", "suspect")}
+    return zones == {"b"} and cluster["leader"] is None
