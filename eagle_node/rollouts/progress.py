@@ -95,6 +95,12 @@ class _Blob:
         self.ended_at: float | None = None
         self.has_image = False
 
+    @property
+    def is_unassigned(self) -> bool:
+        """Whether all of it has come from a node, and it is in no image."""
+        is_whole = self.ended_at is not None and self.have_bytes == self.size
+        return is_whole and self.trace.parent is not None and not self.has_image
+
     def sample(self, download: Download, now: float) -> None:
         if download.file is not None:
             self.size = download.file.size
@@ -238,6 +244,7 @@ class Progress:
                     waits[blob.digest] = self._observer.of_download(download)
                 if blob.trace.is_for_this_host and not blob.has_image:
                     self._add_to_image(blob)
+        self._add_small_blobs()
         self._waits.add(now, foremost(waits.values()))
         self._rate.add(now, self._received)
         idle = self._observer.here(Cause.CLIENT)
@@ -245,7 +252,7 @@ class Progress:
             if image.ended_at is None:
                 image.sample(now, foremost(w for d, w in waits.items() if d in image.blobs), idle)
         self._sample_uploads(now)
-        self._forget(before=now - _UNSENT_S)
+        self._forget(now)
         return waits
 
     def report(self, node: NodeInfo, now: float, *, has_texts: bool) -> NodeReport:
@@ -296,6 +303,14 @@ class Progress:
         image.add(blob, subject, self._observer.cache)
         blob.has_image = True
 
+    def _add_small_blobs(self) -> None:
+        """No client has waited for them, so they begin no roll-out. Their bytes count in one."""
+        for image in (each for each in self._images if each.ended_at is None):
+            for blob in self._blobs:
+                if blob.is_unassigned and blob.digest in image.subject.sizes:
+                    image.blobs.setdefault(blob.digest, blob)
+                    blob.has_image = True
+
     def _sample_uploads(self, now: float) -> None:
         traffic = self._observer.traffic
         self._upload_rate.add(now, total(traffic.metrics.peer_upload_bytes))
@@ -304,13 +319,16 @@ class Progress:
         while self._uploads and now - self._uploads[0][0] > WINDOW_S:
             self._uploads.popleft()
 
-    def _forget(self, before: float) -> None:
+    def _forget(self, now: float) -> None:
         """Drop what has ended long ago, and the ended downloads that no report needs."""
+        before = now - _UNSENT_S
         self._images = [each for each in self._images if not _has_ended(each.ended_at, before)]
         self._blobs = [
             each
             for each in self._blobs
-            if each.ended_at is None or (each.trace.origin and each.ended_at > before)
+            if each.ended_at is None
+            or (each.trace.origin and each.ended_at > before)
+            or (each.is_unassigned and each.ended_at > now - WINDOW_S)
         ]
 
 
