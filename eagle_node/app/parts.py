@@ -253,7 +253,9 @@ class Parts:
             session=await self.open(self._member_session()),
         )
         self.replica_finder = ReplicaFinder(self._catalog_index, members)
-        self.scheduler = OriginScheduler(link_rate=lambda: self.probe.rate)
+        self.scheduler = OriginScheduler(
+            link_rate=lambda: self.probe.rate, from_peers=lambda: self.traffic.received
+        )
         self.bittorrent = await self._open_bittorrent() if config.uses_bittorrent else None
         attempts_s = (config.registry_retries + 1) * (config.registry_timeout + _LONGEST_PAUSE_S)
         self.downloads: Downloads = await self.open(

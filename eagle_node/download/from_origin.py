@@ -141,7 +141,8 @@ class OriginFetch:
         needed = file.window.needed(file.range)
         left = sum(run.length for run in needed)
         is_saturated = self._scheduler.is_link_full or clock.is_overloaded()
-        parallelism.update(monotonic(), left=left, is_saturated=is_saturated)
+        from_peers = self._scheduler.from_peers()
+        parallelism.update(monotonic(), left=left, is_saturated=is_saturated, from_peers=from_peers)
         while parallelism.limit > max(1, parallelism.connections):
             if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
                 return

@@ -38,8 +38,15 @@ _CHECK_S = 0.1
 class OriginScheduler:
     """The downloads of one node that read from the registry or the blob store."""
 
-    def __init__(self, link_rate: Callable[[], int] = int, clock: Clock = monotonic) -> None:
+    def __init__(
+        self,
+        link_rate: Callable[[], int] = int,
+        clock: Clock = monotonic,
+        from_peers: Callable[[], int] = int,
+    ) -> None:
         """``link_rate`` returns bytes/s of this node's link; 0: unknown, or too fast to matter."""
+        self.from_peers = from_peers
+        """Returns the bytes that peers have sent over the same link so far."""
         self._link_rate = link_rate
         self._clock = clock
         self._active: dict[Download, float] = {}

@@ -1,7 +1,8 @@
 """Finds out how many connections an origin needs. It does no I/O.
 
 Object stores limit each connection, but elsewhere more connections only put the bytes out of order.
-So their number doubles for as long as the total rate grows by a quarter.
+So their number doubles for as long as the total rate grows by a quarter. Bytes that they only take
+from this node's transfers with peers are no gain.
 """
 
 from __future__ import annotations
@@ -34,13 +35,25 @@ _RANGE_SIZES = (1 << 20, 64 << 20)
 class _Measurement(Struct, frozen=True):
     since: float
     received: int
+    from_peers: int
+
+
+class _Rates(Struct, frozen=True):
+    """Bytes/s that have arrived in one measurement."""
+
+    origin: float = 0.0
+    peers: float = 0.0
+
+    def is_gain_over(self, before: _Rates) -> bool:
+        lost = max(0.0, before.peers - self.peers)
+        return self.origin - lost >= _GAIN * before.origin
 
 
 class _Trial(Struct, frozen=True):
     """What the trial has to beat."""
 
     limit: int
-    rate: float
+    rates: _Rates
 
 
 class Parallelism:
@@ -58,6 +71,7 @@ class Parallelism:
         """Whether a trial was interrupted, and will be made again after the next measurement."""
         self._rate = 0.0
         """Bytes/s of one connection."""
+        self._latest = _Rates()
         self._measurement: _Measurement | None = None
         self._trial: _Trial | None = None
         self._changed_at = -math.inf
@@ -72,34 +86,40 @@ class Parallelism:
         seconds = 2 * _MEASURE_S if is_first_trial else _RANGE_S  # a failure must cost little
         return int(max(smallest, min(self._rate * seconds, left / self.limit, largest)))
 
-    def update(self, now: float, *, left: int, is_saturated: bool) -> None:
+    def update(self, now: float, *, left: int, is_saturated: bool, from_peers: int = 0) -> None:
         """Adjust `limit`. A download calls this many times a second, with its missing bytes.
 
-        No trial begins while this host's link or CPU ``is_saturated``.
+        ``from_peers`` counts the bytes of this node's transfers. No trial begins while this host's
+        link or CPU ``is_saturated``, or while the downloads of an image still gather speed.
         """
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
             self._pause_s = _PAUSES_S[0]
+            self._latest = _Rates()
             self.is_trial_pending = False
         elif now - self._updated_at > _MEASURE_S * 2:
             self.is_trial_pending |= self._trial is not None
             self._set_limit(now, self._trial.limit if self._trial else self.limit)
         self._updated_at = now
-        if (rate := self._measure(now)) is None:
+        if (rates := self._measure(now, from_peers)) is None:
             return
+        is_rising = self.connections > self.limit and rates.is_gain_over(self._latest)
+        self._latest = rates
         self.is_trial_pending = False
         trial = self._trial
-        if trial is not None and rate < _GAIN * trial.rate:
+        if trial is not None and not rates.is_gain_over(trial.rates):
             self._set_limit(now, trial.limit)
             self._no_trial_until = now + self._pause_s
             self._pause_s = min(4 * self._pause_s, _PAUSES_S[1])
             return
         self._trial = None
+        rate = rates.origin
         self._rate = rate / max(1, self.delivering)
         is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_saturated
+        may_begin = not is_rising and now >= self._no_trial_until
         doubled = min(MAX_CONNECTIONS, 2 * self.connections)
-        if is_worth_it and rate and doubled > self.limit and now >= self._no_trial_until:
-            before = _Trial(self.limit, rate)
+        if is_worth_it and rate and doubled > self.limit and may_begin:
+            before = _Trial(self.limit, rates)
             self._set_limit(now, doubled)
             self._trial = before
 
@@ -114,14 +134,17 @@ class Parallelism:
         self._measurement = None
         self._changed_at = now
 
-    def _measure(self, now: float) -> float | None:
-        """The total rate, whenever a measurement ends."""
-        measurement = self._measurement
-        if measurement is None:
+    def _measure(self, now: float, from_peers: int) -> _Rates | None:
+        """The rates, whenever a measurement ends."""
+        begun = self._measurement
+        if begun is None:
             if self.delivering >= self.limit or now - self._changed_at > _START_S:
-                self._measurement = _Measurement(now, self.received)
+                self._measurement = _Measurement(now, self.received, from_peers)
             return None
-        if now - measurement.since < _MEASURE_S:
+        if (seconds := now - begun.since) < _MEASURE_S:
             return None
-        self._measurement = _Measurement(now, self.received)
-        return (self.received - measurement.received) / (now - measurement.since)
+        self._measurement = _Measurement(now, self.received, from_peers)
+        return _Rates(
+            origin=(self.received - begun.received) / seconds,
+            peers=(from_peers - begun.from_peers) / seconds,
+        )

@@ -65,6 +65,8 @@ class PeerTraffic:
         """Called after `change`."""
         self.uploads: set[UploadState] = set()
         """Those that have a thread. Only the event loop uses the set."""
+        self.received = 0
+        """Bytes of all transfers to this node."""
         self._lock = threading.Lock()
         self._recent = PeerBytes(Counter(), Counter())
 
@@ -80,6 +82,7 @@ class PeerTraffic:
         """``count`` bytes of a blob have arrived."""
         self.metrics.peer_download_bytes.inc(count)
         with self._lock:
+            self.received += count
             self._recent.received[digest, peer] += count
 
     def count_sent(self, digest: Digest, peer: Address, count: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from statistics import median
 
 import pytest
 
@@ -19,16 +20,25 @@ class Run:
         self.parallelism = Parallelism()
         self.rate = rate
         self.now = 0.0
+        self.downloads = 1
+        self.link = 0.0
+        """Bytes/s; peers send what the origin leaves of it."""
+        self.from_peers = 0
 
     def limits(self, seconds: float, *, left: int = 10**12, is_full: bool = False) -> list[int]:
         """The limit at each tick."""
         parallelism = self.parallelism
         limits = []
         for _ in range(round(seconds / TICK_S)):
-            parallelism.connections = parallelism.delivering = parallelism.limit
-            parallelism.received += int(self.rate(parallelism.limit) * TICK_S)
+            connections = max(self.downloads, parallelism.limit)
+            parallelism.connections = parallelism.delivering = connections
+            rate = self.rate(connections)
+            parallelism.received += int(rate * TICK_S)
+            self.from_peers += int(max(0.0, self.link - rate) * TICK_S)
             self.now += TICK_S
-            parallelism.update(self.now, left=left, is_saturated=is_full)
+            parallelism.update(
+                self.now, left=left, is_saturated=is_full, from_peers=self.from_peers
+            )
             limits.append(parallelism.limit)
         return limits
 
@@ -46,6 +56,22 @@ def test_it_settles_where_more_connections_gain_little(link: int, best: int) -> 
     later = run.limits(120)
     assert min(later) == best
     assert later.count(best) > 0.97 * len(later), "trials become rare"
+
+
+def test_a_larger_share_of_a_link_that_peers_fill_is_no_gain() -> None:
+    run = Run(lambda connections: 60 * MB * connections / (connections + 3))
+    run.link = 60 * MB
+    limits = run.limits(60)
+    assert max(limits) == 2
+    assert limits[-1] == 1
+
+
+@pytest.mark.parametrize(("each", "best"), [(60 * MB, 1), (2 * MB, MAX_CONNECTIONS)])
+def test_the_layers_of_an_image_that_gather_speed_prove_no_gain(each: int, best: int) -> None:
+    run = limited(each)
+    run.downloads = 4
+    run.rate = lambda connections: min(60 * MB, connections * each) * min(1, 2 ** (2 * run.now - 4))
+    assert median(run.limits(10)) == best
 
 
 def test_a_trial_that_failed_by_chance_is_repeated_soon() -> None:
