@@ -89,7 +89,13 @@ def activate(pending: Pending) -> None:
     if _is_same_invocation(pending):
         if _show(pending.unit, "NeedDaemonReload") == ["yes"]:
             read_unit_files()
-        _systemctl(pending.activation.verb, pending.unit)
+        try:
+            _systemctl(pending.activation.verb, pending.unit)
+        except EagleError:
+            if pending.activation.verb != "reload":
+                raise
+            # Debian 12's unit of Docker runs /bin/kill, which a minimal system lacks.
+            _systemctl("kill", "--kill-who=main", "--signal=HUP", pending.unit)
     _write([each for each in _read() if each.unit != pending.unit])
 
 
