@@ -12,6 +12,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 
+from eagle_node.app.identity import stored_node_id
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common import ticks
 from eagle_node.common.errors import EagleError, Finding, UsageError, warning
@@ -90,6 +91,7 @@ class SettingsSync:
         version = file_version(self._data_dir / FILE_NAME)
         if version == self._file_version:
             return
+        await self._stop_if_replaced()
         self._file_version = version
         self.own = await asyncio.to_thread(read_settings, self._data_dir)
         self._publish_at = 0.0
@@ -102,7 +104,13 @@ class SettingsSync:
             self._has_changed = False
             await self._on_change()
 
+    async def _stop_if_replaced(self) -> None:
+        """After a ``join`` the copy belongs to another cluster, and waits for the next process."""
+        if await asyncio.to_thread(stored_node_id, self._data_dir) != self._node_id:
+            await asyncio.Event().wait()
+
     async def _adopt(self) -> None:
+        await self._stop_if_replaced()
         try:
             await asyncio.to_thread(write_settings, self._data_dir, self.stored)
         except OSError as error:

@@ -255,18 +255,22 @@ def _masked(value: Any) -> Any:
 def _check(files: ConfigFiles) -> None:
     loaded = files.load()
     check_usable(loaded)
-    _check_files(loaded)
+    _require_files(_needed_files(loaded))
     sources = [layer.source for layer in files.layers() if layer.values]
     print(f"the configuration is valid: {', '.join(sources) or 'nothing is set'}")
 
 
-def _check_files(loaded: Config) -> None:
-    """Raise `UsageError` if a file is missing without which no node starts."""
+def _needed_files(loaded: Config) -> set[Path]:
+    """The keys, tokens and certificates that the configuration names."""
     named = [loaded.cluster_key_file, loaded.api_token_file, loaded.webhook_token_file]
     for registry in (*loaded.registry, loaded.other_registries):
         for server in (registry, *registry.mirror):
             named += [server.ca_file, server.client_cert_file, server.client_key_file]
-    for path in filter(None, named):
+    return set(filter(None, named))
+
+
+def _require_files(paths: set[Path]) -> None:
+    for path in sorted(paths):
         try:
             path.stat()
         except FileNotFoundError:
@@ -287,7 +291,7 @@ def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     after = files.load()
     check_usable(after)
     if arguments.action == "set":
-        _check_files(after)
+        _require_files(_needed_files(after) - _needed_files(before or Config()))
     has_changes = files.has_changes
     files.write()
     _print_result(files, changes, str(files.drop_in(SET_FILE)), has_changed=has_changes)

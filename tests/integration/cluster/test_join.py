@@ -226,6 +226,18 @@ async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts:
     await node.until_status(lambda status: status["cluster"]["settings"] == before != [])
 
 
+async def test_a_host_brings_no_settings_from_its_former_cluster(hosts: Hosts) -> None:
+    """Its node runs during the join, and has the later revision."""
+    (first,), (moving,) = await asyncio.gather(hosts.cluster("a"), hosts.cluster("b"))
+    for name, size in (("a", "1GB"), ("b", "2GB"), ("b", "3GB")):
+        await hosts.run(name, "config", "set", "--cluster", "cache-size", size)
+    await hosts.run("b", "join", *await hosts.invitation("a"), "--force")
+    await moving.until_status(lambda status: status["node"]["key_id"] == hosts.keys("a").key_id())
+    await moving.restart()
+    await until_converged(first, moving)
+    assert [(await settings_of(node))["cache-size"] for node in (first, moving)] == ["1GB"] * 2
+
+
 async def test_a_node_that_cannot_start_with_a_change_goes_on_without_it(hosts: Hosts) -> None:
     """A listener whose address is not there yet is waited for."""
     (node,) = await hosts.cluster("a")
