@@ -161,8 +161,8 @@ NATIVE := $(shell uname -m)
 ARCH ?= $(NATIVE)
 ifeq ($(ARCH),$(NATIVE))
 ARTEFACTS := $(KINDS)
-PROVEN := wheel pex pyz executable deb rpm image engines systemd hosts installer
-PROOF_TOOLS := packaging/apt/package.txt
+PROVEN := wheel pex pyz executable deb rpm image engines systemd hosts second-day ansible dnf installer
+PROOF_TOOLS := packaging/apt/package.txt packaging/apt/release.txt
 DIST ?= dist
 else
 ARTEFACTS := wheel pex pyz sbom
@@ -199,11 +199,12 @@ CONDA_CREATE = $(or $(shell command -v micromamba),$(error a release needs micro
 	create --quiet --yes --override-channels --channel conda-forge --prefix $(CURDIR)/$@
 
 .PHONY: release release-files
-release: | $(RELEASE_PYTHON) ## all artefacts, checksums and notes, in dist/release (docs/release.md)
+release: | $(RELEASE_PYTHON) ## all artefacts, checksums, notes and repositories, in dist/release (docs/release.md)
 	@git diff --quiet HEAD || { echo "error: commit your changes first; the version names the commit" >&2; exit 1; }
 	$(MAKE) release-files $(AS_RELEASE)
 
 release-files: $(PACK_STAMP)
+	@.ci/apt-install $(shell sed 's/\#.*//' packaging/apt/release.txt)
 	$(EAGLE_PACKAGING) --release dist/release $(KINDS)
 
 .PHONY: release-test
@@ -220,8 +221,20 @@ $(NFPM_BUILT): | $(PACK_STAMP)
 	@.ci/install $(PACK) tests/chart/requirements.txt 300
 	GOBIN=$(@D) CGO_ENABLED=0 $(PACK)/bin/go install github.com/goreleaser/nfpm/v2/cmd/nfpm@$(NFPM_VERSION)
 
+# The package of the former release, from which a test upgrades. It is built once.
+FORMER_RELEASE := f99575b2
+FORMER := build/packaging/former
+
+$(FORMER): | $(NFPM)
+	rm -rf $@.part
+	git clone --quiet --no-checkout . $@.part
+	git -C $@.part checkout --quiet $(FORMER_RELEASE)
+	env -u MAKEFLAGS -u DIST -u PACK -u PYTHON make -C $@.part package-deb NFPM=$(abspath $(NFPM))
+	mv $@.part/dist $@
+	rm -rf $@.part
+
 .PHONY: package-test
-package-test: $(STAMP) test-tools ## pull a real image through each artefact in dist/ (root)
+package-test: $(STAMP) test-tools $(if $(filter second-day,$(PROVEN)),$(FORMER)) ## pull a real image through each artefact in dist/ (root)
 	@.ci/apt-install $(shell sed 's/\#.*//' $(PROOF_TOOLS))
 	@command -v docker >/dev/null || .ci/apt-install docker-cli
 	$(AS_ROOT) $(BIN)/python -m tests.artefacts --arch $(ARCH) --dist $(DIST) $(PROVEN)

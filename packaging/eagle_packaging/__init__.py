@@ -15,6 +15,7 @@
     image        the OCI image around that directory, with the C library that it needs
     sbom         eagle-node.cdx.json: the bill of materials, in CycloneDX
     release      the chart's archive; names, notes and checksums of a release
+    repository   signed repositories for apt and dnf; only their signatures have the present time
 
 ``start`` and ``frozen_start`` run inside the executable. ``elf`` finds its system libraries.
 ``twice`` builds twice, and ``difference`` lists what differs. ``manifests`` validates Kubernetes

@@ -17,6 +17,7 @@ from eagle_packaging.image import build_image
 from eagle_packaging.packages import build_package
 from eagle_packaging.pex import build_pex
 from eagle_packaging.place import DEBIAN_ARCHITECTURES, NAME, BuildError, Place, epoch_of
+from eagle_packaging.repository import build_repositories, signing_key
 from eagle_packaging.sbom import build_sbom
 from eagle_packaging.wheels import build_project
 from eagle_packaging.zipapp import build_zipapp
@@ -91,6 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 built.append(path)
         if arguments.release:
             release.collect(place, built, arguments.release)
+            build_repositories(built, arguments.release / "repository", signing_key(os.environ))
             print(f"{NAME} {place.version} is in {arguments.release}")
     except BuildError as error:
         print(f"error: {error}", file=sys.stderr)

@@ -10,6 +10,8 @@ bundles Python runs on a file system without one.
     engines        the image by docker-compose and by podman
     systemd        the Debian package under systemd, and the installer on three hosts
     first_cluster  the README's commands on three hosts with containerd and Docker
+    second_day     the former release is upgraded during pulls; hosts come and go
+    fleet          the signed repositories, and the Ansible role on three hosts
     machine        a Debian with systemd as PID 1, in namespaces
     system         what they share: the built files, bare Pythons, root file systems
 """

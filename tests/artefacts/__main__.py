@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from eagle_node import __version__
-from tests.artefacts import engines, first_cluster, systemd
+from tests.artefacts import engines, first_cluster, fleet, second_day, systemd
 from tests.artefacts.end_to_end import check_program
 from tests.artefacts.environments import ARTEFACTS, Environment, environments, scratch
 from tests.artefacts.system import Dist
@@ -32,6 +32,12 @@ DEPLOYMENTS = {
         first_cluster.first_cluster,
         "the README on three machines: one copy of a private image; rotated, reloaded, removed",
     ),
+    "second-day": (
+        second_day.second_day,
+        "the former release is upgraded during pulls; a host is added, one removed; purged",
+    ),
+    "ansible": (fleet.ansible, "three machines from the apt repository: no change in a second run"),
+    "dnf": (fleet.dnf, "the repository's index and package are signed"),
     "installer": (systemd.installer, "three machines over ssh: installed twice, one cluster"),
 }
 """Further checks by name, and what they prove."""

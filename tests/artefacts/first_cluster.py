@@ -53,27 +53,29 @@ class Site:
 async def first_cluster(dist: Dist, directory: Path) -> None:
     """Install and join, pull, do it again, rotate the key, reload, restart, remove."""
     async with site(dist, directory) as here:
-        await _pull_everywhere(here, "without")
-        before = [await _files(host, *RUNTIME_FILES) for host in here.hosts]
+        await pull_everywhere(here, "without")
+        before = [await list_files(host, *RUNTIME_FILES) for host in here.hosts]
         await _follow_readme(here.hosts)
-        await _check_one_copy(here, "first")
+        await check_one_copy(here, "first", bypassing=3)
         await _check_second_run(here.hosts)
+        await _choose_https_proxy(here.hosts)
+        await check_one_copy(here, "proxied", bypassing=0)
         await _check_rotation(here.hosts)
         await _check_reload(here.hosts[1])
         await _check_api_token(here.hosts[2])
         await _check_restart_without_multicast(here.hosts)
-        await _check_one_copy(here, "second")
+        await check_one_copy(here, "second", bypassing=0)
         await _interrupt_removal(here.hosts[0])
         await asyncio.gather(*map(_remove, here.hosts))
-        assert [await _files(host, *RUNTIME_FILES) for host in here.hosts] == before
-        await _pull_everywhere(here, "third")
+        assert [await list_files(host, *RUNTIME_FILES) for host in here.hosts] == before
+        await pull_everywhere(here, "third")
 
 
 @asynccontextmanager
-async def site(dist: Dist, directory: Path) -> AsyncIterator[Site]:
-    """Three hosts. Two have the registry's CA in the system store, one in the runtimes' files."""
+async def site(dist: Dist, directory: Path, names: Sequence[str] = "abc") -> AsyncIterator[Site]:
+    """The last host has the registry's CA in the runtimes' files, the others in the system's."""
     base = await debian_with_runtimes(dist.work)
-    async with network(["a", "b", "c", "registry"]) as net, AsyncExitStack() as stack:
+    async with network([*names, "registry"]) as net, AsyncExitStack() as stack:
         enter = stack.enter_async_context
         *places, there = net.hosts
         tls = issue(directory / "tls", there.address, REGISTRY)
@@ -117,7 +119,7 @@ def documented(document: str, heading: str) -> list[str]:
 
 async def _type(host: Machine, command: str) -> str:
     """Run a documented command in root's home, and answer its question with yes."""
-    asks = ("apt ", "eagle-node init", "eagle-node join", "eagle-node mirror uninstall")
+    asks = ("apt ", "eagle-node init", "eagle-node join", "eagle-node uninstall")
     if command.startswith(asks):
         command += " --yes"
     return await host.run("sh", "-c", f"cd /root && {command} 2>&1", timeout=300)
@@ -136,13 +138,24 @@ async def _follow_readme(hosts: Sequence[Machine]) -> None:
         await _type(host, install)
         outputs.append(await _type(host, join))
     for output in outputs:
-        for runtime in ("containerd", "docker"):
-            proof = f"✓ {runtime} images of {REGISTRY} are pulled through the node"
+        for runtime, registry in (("containerd", REGISTRY), ("docker", "docker.io")):
+            proof = f"✓ {runtime} images of {registry} are pulled through the node"
             assert proof in " ".join(output.split()), output
     await until_members(hosts)
 
 
-async def _pull_everywhere(here: Site, tag: str) -> dict[str, int]:
+async def _choose_https_proxy(hosts: Sequence[Machine]) -> None:
+    """The choice of the first host is in the line for the others."""
+    first, *others = hosts
+    outputs = [await _type(first, "eagle-node init --https-proxy")]
+    line = outputs[0].splitlines()[-1].strip()
+    outputs += [await _type(host, line) for host in others]
+    for output in outputs:
+        proof = f"✓ docker images of {REGISTRY} are pulled through the node"
+        assert proof in " ".join(output.split()), output
+
+
+async def pull_everywhere(here: Site, tag: str) -> dict[str, int]:
     """All runtimes of all hosts pull a new image at once. Returns its layers' sizes by digest."""
     image = files_image(here.directory / tag, (8 * MIB, MIB), seed=tag)
     await push(image, here.registry, "team/app", tag)
@@ -152,23 +165,20 @@ async def _pull_everywhere(here: Site, tag: str) -> dict[str, int]:
     return {layer.digest: layer.size for layer in image.layers}
 
 
-async def _check_one_copy(here: Site, tag: str) -> None:
-    sizes = await _pull_everywhere(here, tag)
+async def check_one_copy(here: Site, tag: str, *, bypassing: int) -> None:
+    """The registry sends each layer of a new image once, and to ``bypassing`` Dockers too."""
+    sizes = await pull_everywhere(here, tag)
     sent = await here.registry.blob_bytes()
-    assert {digest: sent[digest] for digest in sizes} == sizes, f"{sent} for {sizes}"
+    copies = {sent[digest] / size for digest, size in sizes.items()}
+    assert copies == {1 + bypassing}, f"{sent} for {sizes}"
 
 
 async def _check_second_run(hosts: Sequence[Machine]) -> None:
     """The same commands change no file and restart no service."""
-
-    async def state(host: Machine) -> list[str]:
-        files = await _files(host, "/etc", "/usr/local", details="%i %T@")
-        return [*files, *await _invocations(host)]
-
-    before = [await state(host) for host in hosts]
+    before = [await host_state(host) for host in hosts]
     await _follow_readme(hosts)
     for host, old in zip(hosts, before, strict=True):
-        changed = set(await state(host)) ^ set(old)
+        changed = set(await host_state(host)) ^ set(old)
         assert not changed, sorted(changed)
 
 
@@ -185,13 +195,14 @@ async def _check_rotation(hosts: Sequence[Machine]) -> None:
 async def _check_reload(host: Machine) -> None:
     """``systemctl status`` shows the result of a reload. An invalid file changes nothing."""
     before = await _invocations(host)
-    for line, result in (
-        ("cache-sise = 1\n", "configuration not reloaded: "),
-        ('upload-limit = "1GB"\nrack = "r1"\n', "upload-limit; a restart is needed for rack"),
-    ):
-        old = configure(host, line, first=True)
-        await reload(host, result)
-        (host.root / CONFIG).write_text(old)
+    old = configure(host, "cache-sise = 1\n", first=True)
+    await host.refuses("systemctl", "reload", NAME)
+    shown = await host.run("systemctl", "status", "--full", NAME)
+    assert f"/{CONFIG}:1: cache-sise" in shown, shown
+    (host.root / CONFIG).write_text(old)
+    configure(host, 'upload-limit = "1GB"\nrack = "r1"\n')
+    await reload(host, "upload-limit; a restart is needed for rack")
+    (host.root / CONFIG).write_text(old)
     await reload(host, 'applied upload-limit"')
     assert await _invocations(host) == before
 
@@ -233,12 +244,18 @@ async def _remove(host: Machine) -> None:
     assert left in ([], ["etc/eagle-node"]), f"a purge leaves {left}"
 
 
+async def host_state(host: Machine) -> list[str]:
+    """Values that change whenever a file of the configuration is written, or a service starts."""
+    files = await list_files(host, "/etc", "/usr/local", details="%i %T@")
+    return [*files, *await _invocations(host)]
+
+
 async def _invocations(host: Machine) -> list[str]:
     """Values that change whenever a service starts."""
     return [f"{unit} {await host.shows(unit, 'InvocationID')}" for unit in UNITS]
 
 
-async def _files(host: Machine, *directories: str, details: str = "%s") -> list[str]:
+async def list_files(host: Machine, *directories: str, details: str = "%s") -> list[str]:
     """A line for each file, with owner, mode, and these directives of find(1)."""
     find = shlex.join(["find", *directories, "-type", "f", "-printf", f"%p %u %m {details}\\n"])
     return sorted((await host.run("sh", "-c", f"{find} 2>/dev/null || true")).splitlines())

@@ -33,7 +33,8 @@ PACKAGES = "dbus,iproute2,systemd-sysv"
 KEPT_DEBS = ("adduser", "ca-certificates")
 """eagle-node's dependencies, downloaded but not installed, because apt is offline there."""
 DOCKER_CLIENT = () if RELEASE == "bookworm" else ("docker-cli",)
-RUNTIMES = ("ca-certificates", "containerd", "docker.io", *DOCKER_CLIENT)
+RUNTIMES = ("ca-certificates", "containerd", "docker.io", *DOCKER_CLIENT, "python3-apt")
+"""The last one is for Ansible."""
 DOCKER_WITHOUT_NETWORK = {"bridge": "none", "iptables": False, "ip-forward": False}
 LAYER_STORES = "tmpfs /var/lib/containerd tmpfs\ntmpfs /var/lib/docker tmpfs\n"
 """For fstab. Runtimes unpack layers with overlayfs, which cannot write to another overlayfs."""
@@ -102,7 +103,7 @@ async def debian_with_systemd(work: Path) -> Path:
 async def debian_with_runtimes(work: Path) -> Path:
     """`debian_with_systemd` with Debian's containerd and Docker, built once."""
     base = await debian_with_systemd(work)
-    root = work / f"runtimes-{RELEASE}"
+    root = work / f"hosts-{RELEASE}"
     if root.exists():
         return root
     part = root.with_suffix(".part")

@@ -189,7 +189,7 @@ class TestDefaults:
         assert refusal.status == 403
         only = "--only-configured-registries"  # Docker Hub is out of reach
         assert "/run/eagle-node/config.toml is read" in await release.execute(
-            "host1", "doctor", only
+            "host1", "doctor", "--all", only
         )
         said = await release.cluster.tool(
             "sh", "-c", f"kubectl -n {NAME} exec daemonset/{NAME} -- eagle-node version 2>&1"

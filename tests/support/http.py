@@ -170,7 +170,7 @@ async def answers(url: str, *, namespace: str | None = None, status: int = 200) 
 
 @asynccontextmanager
 async def web_server(
-    *routes: web.RouteDef,
+    *routes: web.AbstractRouteDef,
     tls: ssl.SSLContext | None = None,
     port: int = 0,
     namespace: str | None = None,
