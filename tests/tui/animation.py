@@ -28,7 +28,7 @@ from tests.support.node import EAGLE_NODE
 from tests.support.waiting import until
 
 README = ROOT / "docs" / "rollout.svg"
-COLUMNS, ROWS = 122, 36
+COLUMNS, ROWS = 122, 32
 WIDTH, HEIGHT = 8, 18
 """Of a cell."""
 RECORDED_S = 1.0
@@ -41,7 +41,7 @@ BACKGROUND = PALETTES[DARK].background
 BARS: dict[str, tuple[float, float]] = {"━": (7, 4), "─": (8.5, 1), "█": (-0.5, HEIGHT + 1)}
 """Top and height of the signs that fill their cell's width."""
 BARS |= {sign: (HEIGHT * (7 - n) / 8, HEIGHT * (n + 1) / 8) for n, sign in enumerate("▁▂▃▄▅▆▇")}
-BARS["▀"] = (0, HEIGHT / 2)
+BARS |= {"▀": (0, HEIGHT / 2), "┄": BARS["─"]}
 SHAPES = {
     "│": "m3.5 0h1v18h-1z",
     "├": "m3.5 0h1v8.5h3.5v1h-3.5v8.5h-1z",
@@ -98,7 +98,7 @@ def _box(column: int, row: int, cells: int, top: float, height: float) -> str:
     return f"M{column * WIDTH} {row * HEIGHT + top:g}h{width}v{height:g}h-{width}z"
 
 
-def animated(frames: Sequence[set[Part]]) -> str:
+def animated(frames: Sequence[set[Part]], columns: int = COLUMNS, rows: int = ROWS) -> str:
     """The SVG. Parts that appear and vanish together form a group."""
     groups: defaultdict[tuple[int, int, int], list[Part]] = defaultdict(list)
     for part in sorted(set().union(*frames)):
@@ -109,7 +109,7 @@ def animated(frames: Sequence[set[Part]]) -> str:
     looks = sorted({(part.colour, part.is_bold) for frame in frames for part in frame})
     classes = {look: f"c{number}" for number, look in enumerate(looks)}
     rules = [f".{n}{{fill:{c}{';font-weight:700' * bold}}}" for (c, bold), n in classes.items()]
-    width, height = COLUMNS * WIDTH + 16, ROWS * HEIGHT + 16
+    width, height = columns * WIDTH + 16, rows * HEIGHT + 16
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="-8 -8 {width} {height}">',
         f"<style>text{{font:13.29px {FONTS}}}{''.join(rules)}</style>",
@@ -142,10 +142,8 @@ async def record(directory: Path) -> list[set[Part]]:
         ApiClient(wave.api_url) as api,
     ):
         app = Dashboard(api, PAGES, first_page="rollouts")
-        async with app.run_test(size=(COLUMNS, ROWS)) as pilot:
+        async with app.run_test(size=(COLUMNS, ROWS)):
             await until(lambda: app.node.rollouts, timeout=60)
-            app.show()
-            await pilot.press("enter")
             frames: list[set[Part]] = []
             is_last = False
             while not is_last:

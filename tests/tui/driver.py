@@ -14,6 +14,7 @@ from eagle_tui.widgets import VirtualTable
 from textual.events import Key
 from textual.keys import _character_to_key
 from textual.pilot import Pilot
+from textual.strip import Strip
 from textual.widget import Widget
 from textual.widgets import Input
 
@@ -37,9 +38,12 @@ class Driver:
         return self.app.page.query_one(VirtualTable)
 
     @property
+    def strips(self) -> list[Strip]:
+        return self.app.screen._compositor.render_strips()  # noqa: SLF001 - no public way
+
+    @property
     def text(self) -> str:
-        strips = self.app.screen._compositor.render_strips()  # noqa: SLF001 - no public way
-        return "".join(f"{strip.text.rstrip()}\n" for strip in strips)
+        return "".join(f"{strip.text.rstrip()}\n" for strip in self.strips)
 
     @property
     def row(self) -> str:

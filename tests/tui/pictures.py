@@ -7,7 +7,6 @@ texts, and the picture in the documents. Look at their difference before you com
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +15,7 @@ from eagle_tui.palette import DARK, LIGHT
 
 from tests.support import ROOT, write
 from tests.support.fake_node import FakeNode, IdleNode
+from tests.tui.animation import animated, parts_of
 from tests.tui.driver import dashboard
 
 GOLDENS = Path(__file__).parent / "screens"
@@ -76,10 +76,9 @@ async def drawn(picture: Picture) -> tuple[str, str]:
 
 async def first_page_picture() -> str:
     """The SVG of the first page, in fonts that readers have: pages with it load no others."""
-    _, svg = await drawn(Picture("1", (100, 30)))
-    svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)
-    fonts = "ui-monospace, SFMono-Regular, Menlo, Consolas, 'DejaVu Sans Mono', monospace"
-    return svg.replace("font-family: Fira Code, monospace", f"font-family: {fonts}") + "\n"
+    size = (100, 32)
+    async with dashboard(size=size) as ui:
+        return animated([set(parts_of(ui.strips))], *size)
 
 
 async def main(target: str = "build/screenshots") -> None:

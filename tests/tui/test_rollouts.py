@@ -54,14 +54,14 @@ async def test_without_its_tracker_the_page_shows_its_age_and_takes_keys() -> No
 
 
 def test_a_chain_through_zones_stands_in_one_column() -> None:
-    """No zone seems to lie inside another."""
+    """No zone seems to lie inside another, and each stands below its source."""
     hosts = [
-        RolloutHost(id=f"n{n}", zone=f"z{n // 2}", parent=f"n{n - 1}", state="running")
+        RolloutHost(id=f"n{n}", zone=f"z{2 - n // 2}", parent=f"n{n - 1}", state="running")
         for n in range(6)
     ]
     rows = Tree(Rollout(hosts=tuple(hosts)), 160, is_folded=False).rows(0)
     starts = [plain(row.draw()).split("  ")[0] for row in rows if not row.host]
-    assert starts == ["zone z0", "zone z1", "zone z2"]
+    assert starts == ["zone z2", "zone z1", "zone z0"]
     assert {plain(row.draw()).index("●") for row in rows if row.host} == {2}
 
 

@@ -240,9 +240,22 @@ class Tree:
         return spaced if len(spaced) <= height else list(self._unfolded(is_spaced=False))
 
     def _in_order(self) -> list[tuple[str, dict[str, RolloutHost]]]:
-        """The zones by name, but those that the registry sends to first."""
-        zones = self._zones.items()
-        return sorted(zones, key=lambda zone: not any(h.origin_bytes for h in zone[1].values()))
+        """The zones in the order in which the bytes reach them."""
+        senders = {
+            host.zone: parent.zone
+            for host in self._hosts.values()
+            if (parent := self._hosts.get(host.parent)) and parent.zone != host.zone
+        }
+        first = {host.zone for host in self._hosts.values() if host.origin_bytes}
+
+        def distance(zone: str) -> int:
+            passed = set()
+            while zone in senders and zone not in first and zone not in passed:
+                passed.add(zone)
+                zone = senders[zone]
+            return len(passed)
+
+        return sorted(self._zones.items(), key=lambda zone: distance(zone[0]))
 
     # Every host
 

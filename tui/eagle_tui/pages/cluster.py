@@ -233,7 +233,7 @@ def _summary(rollout: Rollout, cells: int) -> Line:
         failed = Style.BAD(f"{rollout.failed:,} failed, ") if rollout.failed else ()
         age = Style.MUTED(f"{text.roughly(rollout.ended_s)} ago") if rollout.ended_s else ()
         return spread(left + failed + Style.MUTED(", ".join(parts)), age, cells)
-    done = line(f"  {rollout.done:,} of {nodes}") if cells >= 70 else ()
+    done = line(f"  {rollout.done:,} of {rollout.host_count:,} done") if cells >= 70 else ()
     right = join((done, fit(line(rollouts.time_of(rollout)), 11, right=True)), gap=" ")
     room = cells - text.width(left) - text.width(right)
     return left + text.progress(rollouts.share_of(rollout), room, Style.ACCENT) + right

@@ -70,7 +70,8 @@ def _facts(node: NodeState, status: Status, cells: int) -> list[Line]:
     state += line(Style.MUTED(", up "), text.span(own.uptime_s + node.age_s))
     roles = " ".join(role for role in own.roles if role in ("seeder", "tracker"))
     place = "/".join(filter(None, (own.zone, own.rack)))
-    about = join(map(Style.MUTED, (roles, place, own.address, own.version)))
+    release = own.version.partition("+")[0]
+    about = join(map(Style.MUTED, (roles, place, own.address, release)))
     used = line(Style.MUTED("cache "), text.size(cache.used_bytes))
     if cache.limit_bytes:
         used += Style.MUTED(f" of {text.size(cache.limit_bytes)}  ")

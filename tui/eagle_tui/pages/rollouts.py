@@ -206,7 +206,9 @@ class RolloutsPage(TablePage[Row]):
             return ""
         many = len(self.node.rollouts)
         parts = [] if self._folds(rollout) else [_LEGEND]
-        return " · ".join([*parts, f"roll-out {self._position + 1} of {many}"])
+        if many > 1:
+            parts.append(f"roll-out {self._position + 1} of {many}")
+        return " · ".join(parts)
 
     def _headline(self, cells: int, _: int) -> list[Line]:
         if (rollout := self.rollout) is None:
