@@ -22,7 +22,7 @@ async def test_the_demo_shows_a_wave_to_its_end(tmp_path: Path) -> None:
         await screen.shows("3 running", "the bottleneck is the download limit of oslo-02")
         await screen.shows("3 done", "registry sent 4.0 MiB")
         await screen.type("w")
-        await screen.shows("% for the registry")
+        await screen.shows("% for the download limit")
         await screen.type("q", "q")
         await screen.shows("verified digests", "[0]")
 
