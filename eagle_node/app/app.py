@@ -192,6 +192,9 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.work["cluster"] = own.cluster.run
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
     preheater = await start_preheating(parts)
+    parts.idle_checks.append(preheater.is_idle)
+    if imports is not None:
+        parts.idle_checks.append(imports.is_idle)
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
@@ -424,7 +427,7 @@ async def start_proxy(
             mirror_listener=parts.listeners.get("mirror"),
         )
     )
-    parts.is_proxy_idle = proxy.is_idle
+    parts.idle_checks.append(proxy.is_idle)
 
 
 async def _prefetch(

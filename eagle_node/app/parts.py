@@ -105,7 +105,8 @@ class Parts:
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
         self.images = KnownImages()
-        self.is_proxy_idle: Callable[[], bool] = lambda: True
+        self.idle_checks: list[Callable[[], bool]] = []
+        """Each says whether a service could stop now without harm."""
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
@@ -120,7 +121,8 @@ class Parts:
 
     def is_idle(self) -> bool:
         """Whether no client and no other node waits for this one."""
-        return self.is_proxy_idle() and not (self.downloads.running() or self.traffic.uploads)
+        is_moving = self.downloads.running() or self.traffic.uploads
+        return not is_moving and all(is_idle() for is_idle in self.idle_checks)
 
     @property
     def has_catalog(self) -> bool:

@@ -67,6 +67,10 @@ class ImportService(Struct, frozen=True, kw_only=True):
         holders = await self.replicas.count(found)
         return schema.Imports(imports=tuple(_status(each, holders[each.id]) for each in found))
 
+    def is_idle(self) -> bool:
+        """Whether no import is being uploaded."""
+        return not self._one_upload.locked()
+
     def is_held_here(self, name: str) -> bool:
         """Whether this node is a replica of an import of this name."""
         imported = self.catalog.imported.get(self._full_name(name))

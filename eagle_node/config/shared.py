@@ -30,7 +30,7 @@ SHARED_OPTIONS = (
     "origin-copies",
     *("https-proxy", "http-proxy", "no-proxy"),
     *("cache-size", "cache-reserve", "upload-limit", "download-limit", "prefetch", "scrub-rate"),
-    *("authorization-ttl", "tag-ttl", "stale-if-error", "log-level"),
+    *("authorization-ttl", "tag-ttl", "stale-if-error", "origin-copies", "log-level"),
 )
 """What the cluster may set. None of these opens a port, or names a file of a host."""
 _HOST_KEYS = ("client-cert-file", "client-key-file", "docker-config", "token-file", "selector")

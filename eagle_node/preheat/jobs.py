@@ -266,6 +266,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel()
 
+    def is_idle(self) -> bool:
+        """Whether no job runs. One that resumes after a restart has lost its caller's login."""
+        return not self._running
+
     def jobs(self) -> Sequence[PreheatJob]:
         """The running and the remembered jobs, the newest first."""
         return sorted(self._jobs.values(), key=lambda job: -job.id)

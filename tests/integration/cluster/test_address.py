@@ -8,7 +8,7 @@ import pytest
 
 from eagle_node.app.identity import advertised_host
 from eagle_node.config.load import load
-from tests.support import MIB
+from tests.support import MIB, http
 from tests.support.dns import dns_server
 from tests.support.fleet import until_converged_at
 from tests.support.http import entered
@@ -110,3 +110,17 @@ async def test_hosts_behind_nat_advertise_the_address_that_leads_to_the_join_nam
             nodes[host.address] = await here.node(host.name, *flags, advertise=False)
             assert f"advertising {host.address};" in nodes[host.address].log()
         await until_converged_at(nodes)
+
+
+async def test_the_port_for_models_waits_for_a_bridge_that_comes_later(tmp_path: Path) -> None:
+    """As Docker's does at boot."""
+    async with (
+        network(["host"]) as net,
+        eagle_node(tmp_path, "--models-listen=10.99.0.1", on=net["host"]) as node,
+    ):
+        (waiting,) = problems(await node.status())
+        assert "models-listen waits for 10.99.0.1" in waiting["text"]
+        await net["host"].ip(*SECOND_INTERFACE[:3])
+        answer = await http.get("http://10.99.0.1:14308/api/models/a/b", namespace=node.namespace)
+        assert "HF_ENDPOINT=http://10.99.0.1:14308/hf" in answer.text
+        assert problems(await node.status()) == []

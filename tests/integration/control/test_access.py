@@ -9,10 +9,11 @@ import pytest
 from yarl import URL
 
 from eagle_node.api.routes import PUBLIC_PATHS, ROUTES
-from tests.support import http, write
+from tests.support import MIB, http, write
 from tests.support.fleet import until_converged
 from tests.support.node import EAGLE_NODE, ELECTED, cluster_key, eagle_node
 from tests.support.process import CommandFailed, run
+from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import scripted_site
 
 
@@ -91,3 +92,21 @@ async def test_sighup_applies_what_it_can_and_names_what_needs_a_restart(tmp_pat
         assert (await http.get(f"{node.api_url}/v1/status", headers=bearer("old"))).status == 401
         assert "cache-sise" in (await reload("cache-sise = 1\n", "not reloaded"))[0]
         assert await reload(valid, "applied no change") == []
+
+
+async def test_a_change_of_the_registries_waits_for_the_running_pull(tmp_path: Path) -> None:
+    file = write(tmp_path / "config.toml", "")
+    async with scripted_site(tmp_path, f"--config={file}") as here:
+        node = await here.node("a")
+        digest = here.registry.add_random(64 * MIB)
+        async with http.client() as session, session.get(blob_url(node, digest)) as response:
+            first = await response.content.readexactly(MIB)
+            write(file, 'default-registry = "ghcr.io"')
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("default-registry will change when no pull runs")
+            await node.until_cached(1)
+            assert "starts again" not in node.log()
+            assert first + await response.content.read() == here.registry.content(digest)
+        await node.until_logged("the node starts again to apply default-registry")
+        await pull_blob(node, digest)
+        assert here.registry.sent(digest) == 64 * MIB

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -19,7 +20,7 @@ from tests.support.certificates import issue
 from tests.support.clients.dockerd import Dockerd
 from tests.support.images import files_image, push
 from tests.support.netns import network
-from tests.support.node import Node, eagle_node
+from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.process import Process
 from tests.support.pulls import traffic
 from tests.support.registry import USER, Registry, docker_registry
@@ -159,6 +160,23 @@ async def test_a_ca_that_root_has_not_installed_is_replaced(site: Site) -> None:
     document = json.loads(await site.machine.mirror(*site.install(), "--json"))
     changes = {each["path"]: each["change"] for each in document["changes"]}
     assert changes[str(site.data / "local-ca.pem")] == "changed"
+
+
+@pytest.mark.parametrize("answer", ["", "--yes"])
+async def test_init_gives_docker_no_proxy_unless_that_is_chosen_first(
+    site: Site, tmp_path: Path, answer: str
+) -> None:
+    """On a terminal it asks before it writes. Neither Enter nor ``--yes`` says yes to that."""
+    config = write(tmp_path / "own" / "config.toml", 'data-dir = "data"\n')
+    init = [*EAGLE_NODE, "init", f"--config={config}", f"--registry={site.registry.address}"]
+    on_terminal = ["script", "-qec", f"{shlex.join(init)} {answer}", "/dev/null"]
+    output = await site.machine.run("sh", "-c", f"echo | {shlex.join(on_terminal)}")
+    before_writing = " ".join(output.partition(": created")[0].split())
+    assert ("while the node is down, Docker cannot pull" in before_writing) == (not answer)
+    assert "left to do: " in output
+    assert "--https-proxy" not in output.strip().splitlines()[-1]
+    assert "prox" not in (site.machine.etc / "docker/daemon.json").read_text()
+    assert not (site.machine.etc / DROP_IN.removeprefix("/etc/")).exists()
 
 
 @pytest.mark.slow
