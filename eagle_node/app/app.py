@@ -30,7 +30,7 @@ from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
-from eagle_node.app.reload import Reloader, alone, is_removed
+from eagle_node.app.reload import Reloader, alone, check_usable, is_removed
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import yamux
@@ -44,6 +44,7 @@ from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.threads import started_executor
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
+from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import Role
 from eagle_node.download.peers import find_holders
 from eagle_node.download.prefetcher import Prefetcher
@@ -86,15 +87,16 @@ _GC_DELAY = 5000
 async def run_node(
     config: Config,
     *,
-    load: Callable[[], Config],
+    load: Callable[[SharedSettings | None], Config],
     ready: Callable[[Reloader, Mapping[str, socket.socket]], None],
     listeners: Mapping[str, socket.socket],
 ) -> None:
     """Run a node until cancelled. ``ready`` gets its listeners once it serves.
 
     Those, and the ``listeners`` that are open already, have the names of ``ports.json``.
-    ``load`` reads the configuration again. Raises `StartError` or `UsageError` if the node cannot
-    start. While it runs, ``ports.json`` in the data directory lists its ports.
+    ``load`` reads the configuration again, with the cluster's settings that it is given or else
+    with the node's copy. Raises `StartError` or `UsageError` if the node cannot start. While it
+    runs, ``ports.json`` in the data directory lists its ports.
 
     A clone that takes a new id is built again with the same listeners, and so is a node for some
     changes of its configuration; ``ready`` is called again. If it cannot start with such a change,
@@ -104,16 +106,15 @@ async def run_node(
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
-        loaded = config
-        config = alone(config) if is_removed(config) else config
+        loaded, refusal = _usable(config, load)
+        config = alone(loaded) if is_removed(loaded) else loaded
         former: Config | None = None
-        refusal = ""
         may_replace_id = True
         while True:
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
                 parts = Parts(config, stack, listeners)
-                reloader = Reloader(parts, load, loaded, refusal)
+                reloader = Reloader(parts, partial(load, None), loaded, refusal)
                 clones = CloneWatch(parts, may_replace=may_replace_id)
                 try:
                     await _start(parts, reloader, clones)
@@ -133,6 +134,20 @@ async def run_node(
                     former = reloader.applied()
                     config = reloader.next_config()
                 listeners = _kept_listeners(parts, config)
+
+
+def _usable(config: Config, load: Callable[[SharedSettings], Config]) -> tuple[Config, str]:
+    """``config``, or that of this host alone and the reason. Raises `UsageError`.
+
+    A later release may set something for the cluster that would keep this node from starting.
+    """
+    try:
+        check_usable(config)
+    except UsageError as error:
+        own = load(SharedSettings())
+        check_usable(own)
+        return own, f"the cluster's settings are ignored: {error}"
+    return config, ""
 
 
 async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:

@@ -29,6 +29,7 @@ from eagle_node.common.text import escaped, without_secrets
 from eagle_node.common.tracing import request_id
 from eagle_node.config.config import Config, deprecated_in
 from eagle_node.config.load import load
+from eagle_node.config.shared import SharedSettings
 
 if TYPE_CHECKING:
     from eagle_node.app.reload import Reloader
@@ -57,9 +58,10 @@ def run(arguments: argparse.Namespace) -> Exit:
     manager = ServiceManager(os.environ)
     ports = ProxyPorts(manager, os.environ)
 
-    def read() -> Config:
+    def read(shared: SharedSettings | None = None) -> Config:
         options = given_options(arguments)
-        return ports.applied_to(load(options, file=arguments.config, environment=os.environ))
+        loaded = load(options, file=arguments.config, environment=os.environ, shared=shared)
+        return ports.applied_to(loaded)
 
     config = read()
     _configure_logging(config)

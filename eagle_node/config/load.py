@@ -288,8 +288,11 @@ def _from_cluster(settings: SharedSettings, data_dir: Path) -> Layer:
 
 def parse_shared(settings: SharedSettings, name: str, value: object, data_dir: Path) -> object:
     """The value that the cluster gives an option. Raises `UsageError`."""
-    settings.check_option(name, value)
-    return _from_key(name, value, "", data_dir.absolute() / FILE_NAME)
+    try:
+        settings.check_option(name, value)
+        return _from_key(name, value, "", data_dir.absolute() / FILE_NAME)
+    except RecursionError:
+        raise UsageError(f"{name}: its value is nested too deeply") from None
 
 
 def read_file(path: Path) -> str:

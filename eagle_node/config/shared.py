@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import UsageError
 from eagle_node.common.files import write_atomically
+from eagle_node.config.values import parse_registry_name
 
 FILE_NAME = "cluster-settings.json"
 CHUNK_PREFIX = "config/"
@@ -61,6 +62,10 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     """Whether the operator has chosen Docker's HTTPS proxy for them."""
     removed: tuple[str, ...] = ()
     """The ids of the latest nodes that have left for good, or were removed."""
+
+    def __post_init__(self) -> None:
+        for name in self.registries:  # root makes paths of them
+            parse_registry_name(name)
 
     @property
     def revision(self) -> str:

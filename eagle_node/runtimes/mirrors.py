@@ -282,6 +282,7 @@ def _replace_file(files: HostFiles, path: str, content: bytes | None, *, mode: i
     if content is not None:
         for parent in _missing_parents(files, path):
             files.resolve(parent).mkdir(mode=0o755, exist_ok=True)
+            files.resolve(parent).chmod(0o755)  # whatever the umask: the node's user reads some
         template = target if target.exists() else None
         write_atomically(target, content, mode=mode, template=template, is_durable=True)
     elif target.exists():

@@ -21,6 +21,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
+from eagle_node.config.shared import SharedSettings, write_settings
 from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
@@ -236,6 +237,14 @@ async def test_a_host_brings_no_settings_from_its_former_cluster(hosts: Hosts) -
     await moving.restart()
     await until_converged(first, moving)
     assert [(await settings_of(node))["cache-size"] for node in (first, moving)] == ["1GB"] * 2
+
+
+async def test_no_setting_of_the_cluster_keeps_a_node_from_starting(hosts: Hosts) -> None:
+    await hosts.run("a", "init")
+    of_later_release = SharedSettings().changed(options={"keep": ["new://KIND/of/name"]})
+    write_settings(hosts.config("a").with_name("data"), of_later_release)
+    node = await hosts.start("a")
+    assert "the cluster's settings are ignored: keep" in str((await node.status())["problems"])
 
 
 async def test_a_node_that_cannot_start_with_a_change_goes_on_without_it(hosts: Hosts) -> None:

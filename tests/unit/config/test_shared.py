@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from eagle_node.cluster.raft.messages import MAX_TEXT
 from eagle_node.common.errors import UsageError
-from eagle_node.config.shared import SharedSettings, certificate_name, from_chunks
+from eagle_node.config.shared import SharedSettings, certificate_name, from_chunks, parse_settings
 
 
 def keeping(count: int, before: SharedSettings | None = None) -> SharedSettings:
@@ -40,6 +40,13 @@ def test_settings_that_are_half_written_count_as_none() -> None:
 @given(st.dictionaries(st.sampled_from(["config/0", "config/1"]), st.text()))
 def test_other_entries_count_as_none(entries: dict[str, str]) -> None:
     assert from_chunks(entries).version == 0
+
+
+def test_settings_with_a_path_for_a_registry_count_as_none() -> None:
+    """``join`` runs as root, and makes directories of these names."""
+    text = SharedSettings().changed(registries=("r.example",)).text()
+    assert parse_settings(text).version == 1
+    assert parse_settings(text.replace("r.example", "../../cron.d")).version == 0
 
 
 def test_only_a_change_makes_a_later_revision() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tomllib
 from pathlib import Path
 
@@ -100,6 +101,18 @@ def test_the_tables_of_release_0_2_0_move_out_of_the_nodes_file(tmp_path: Path) 
     installed(tmp_path)
     assert config.read_text() == THEIRS
     assert [x.url for x in load({}, file=str(config), environment={}).registry][1:] == ["http://r"]
+
+
+def test_the_nodes_user_can_read_the_tables_whatever_the_umask(tmp_path: Path) -> None:
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
+    before = os.umask(0o077)
+    try:
+        installed(tmp_path)
+    finally:
+        os.umask(before)
+    path = tmp_path / TABLES.lstrip("/")
+    assert [each.stat().st_mode & 0o777 for each in (path.parent, path)] == [0o755, 0o644]
 
 
 def test_tables_stay_until_the_last_runtime_is_uninstalled(tmp_path: Path) -> None:
