@@ -65,12 +65,12 @@ async def _check_dashboard(program: Sequence[str], node: Node, directory: Path) 
     """Check the dashboard in a terminal and in a browser, where each page is a subprocess."""
     dashboard = [*program, "tui", "--api", node.api_url]
     async with terminal(directory, dashboard) as screen:
-        await screen.shows("● connected", "last pull")
+        await screen.shows("● connected", "clients pulled")
         await screen.type("q")
         await screen.shows("[0]")
     web = [*dashboard, "--web", "127.0.0.1:0"]
     async with served(web, log=directory / "web.log") as address, admitted(*address) as (page, _):
-        await page_shows(page, address[0], "last pull")
+        await page_shows(page, address[0], "clients pulled")
 
 
 async def _check_schemes(program: Sequence[str], data: Path) -> None:
