@@ -133,8 +133,8 @@ def borders(rollout: Rollout, cells: int, rows: int) -> list[Line]:
     lines = []
     for each in rollout.borders[:rows]:
         name = f"{each.from_zone or 'no zone'} → {each.to_zone or 'no zone'}"
-        copies = Style.PEERS(f"{each.bytes / max(1, rollout.size):.2f}")
-        figures = line(f"{text.size(each.bytes)}  ", copies, Style.MUTED(" copies"))
+        whole = Style.MUTED(f" of {text.size(rollout.size)}")
+        figures = Style.PEERS(text.size(each.bytes)) + whole
         lines.append(spread(line(name), figures, cells))
     return lines
 
@@ -337,6 +337,9 @@ class Tree:
             if (parent := self._hosts.get(host.parent)) and parent.zone != zone:
                 sources[parent.zone or _name(parent, 24)] = None
         facts = text.count(len(hosts), "node") + (f", from {' and '.join(sources)}" * bool(sources))
+        crossed = sum(each.bytes for each in self._rollout.borders if each.to_zone == zone)
+        if crossed:
+            facts += f": {text.size(crossed)}"
         label = line(
             Style.STRONG(f"zone {zone}" if zone else "no zone"), Style.MUTED(f"  {facts} ")
         )

@@ -217,6 +217,6 @@ def test_bytes_from_other_zones_add_up_by_border_also_across_a_pause() -> None:
     report("c1", 9.0, b1=25)
     lines = view.borders(only(board, 9.0), 40, 8)
     assert ["".join(part for part, _ in each).split() for each in lines] == [
-        ["a", "→", "b", "100", "B", "1.00", "copies"],
-        ["b", "→", "c", "25", "B", "0.25", "copies"],
+        ["a", "→", "b", "100", "B", "of", "100", "B"],
+        ["b", "→", "c", "25", "B", "of", "100", "B"],
     ]
