@@ -27,19 +27,26 @@ nav:
       - first-cluster.md
       - kubernetes.md
   - Guides:
+      - cluster.md
+      - operations.md
+      - rollouts.md
       - runtimes.md
       - registries.md
       - models.md
       - preheat.md
       - sites.md
-      - operations.md
-      - rollouts.md
       - Advanced:
+          - runtime-details.md
+          - advanced.md
           - large-site.md
   - Reference:
       - commands.md
       - options.md
+      - troubleshooting.md
+      - api.md
+      - outages.md
       - clients.md
+      - tested.md
       - stability.md
       - glossary.md
       - changelog.md

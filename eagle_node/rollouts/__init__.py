@@ -1,4 +1,4 @@
-"""Shows roll-outs and explains pulls. No pull depends on it. ``docs/rollouts.md`` explains it.
+"""Shows roll-outs and explains pulls. No pull depends on it. ``docs/tracker.md`` explains it.
 
 On each node:
 

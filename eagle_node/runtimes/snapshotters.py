@@ -52,7 +52,7 @@ def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> l
             notes.append(
                 f"the {each.name} snapshotter reads layers from the registries, not through the "
                 f"node: it has mirrors of its own ({each.config}); see Lazy pulling in "
-                "docs/runtimes.md"
+                "docs/runtime-details.md"
             )
     return notes
 

@@ -56,7 +56,7 @@ KNOWN = frozenset(
         "sha512 blobs/empty/blob-post-put",
     )
 )
-"""These fail only through a node: this zot deletes an empty blob at a HEAD (docs/registries.md)."""
+"""These fail only through a node: this zot deletes an empty blob at a HEAD (docs/tested.md)."""
 
 Configure = Callable[[Path, str], Sequence[str]]
 """A registry's arguments, for a directory and a ``host:port``."""

@@ -27,7 +27,7 @@ DOCUMENTS = [
 LINKING = sorted(
     {*DOCUMENTS, *ROOT.glob("*.md"), *ROOT.glob("examples/**/*.md"), *ROOT.glob("packaging/*.md")}
 )
-OPERATIONS = ROOT / "docs" / "operations.md"
+TROUBLESHOOTING = ROOT / "docs" / "troubleshooting.md"
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
 THREATS = ROOT / "docs" / "threat-model.md"
 OF_OTHERS = {
@@ -94,15 +94,17 @@ def test_each_finding_is_listed() -> None:
     assert sorted(listed) == sorted(path.name for path in (ROOT / "findings").glob("*.sh"))
 
 
-def test_operations_names_options_that_exist() -> None:
-    named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", OPERATIONS.read_text()))
+def test_the_pages_for_operators_name_options_that_exist() -> None:
+    pages = ("operations.md", "cluster.md", "api.md", "troubleshooting.md")
+    text = "".join((ROOT / "docs" / page).read_text() for page in pages)
+    named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", text))
     assert named - {"eagle-node"} <= set(OPTIONS), named - set(OPTIONS)
     assert {"cache-size", "upload-limit", "stale-if-error"} <= named
 
 
 def test_every_symptom_has_a_command_and_a_remedy() -> None:
     """Each row of the troubleshooting tables has three cells with words in them."""
-    text = OPERATIONS.read_text().partition("## Troubleshooting")[2]
+    text = TROUBLESHOOTING.read_text().partition("## Damaged state files")[0]
     rows = [line for line in text.splitlines() if line.startswith("| ") and "---" not in line]
     assert len(rows) > 25
     for row in rows:
@@ -112,7 +114,7 @@ def test_every_symptom_has_a_command_and_a_remedy() -> None:
 def test_quoted_messages_are_the_programs_own() -> None:
     """Who searches the page for a message finds it: it says the same words as the program."""
     texts = "\n".join(_texts(ROOT / "eagle_node"))
-    tables = OPERATIONS.read_text().partition("## Troubleshooting")[2]
+    tables = TROUBLESHOOTING.read_text().partition("## Damaged state files")[0]
     symptoms = re.findall(r"^\| ([^|]*) \|", tables, re.MULTILINE)
     quoted = {each for symptom in symptoms for each in re.findall(r'"([^"]+)"', symptom)}
     assert quoted >= OF_OTHERS
