@@ -21,7 +21,7 @@ A cluster works without any option. Most sites set two or three of the common on
 Each option is a key of the configuration file, a flag of `eagle-node run`, and an environment
 variable: `upload-limit = "50MB"`, `--upload-limit 50MB`, `EAGLE_NODE_UPLOAD_LIMIT=50MB`. A flag
 wins over a variable, a variable over the files, and those over the
-[cluster's settings](first-cluster.md#change-the-configuration).
+[cluster's settings](cluster.md#change-the-configuration).
 
 Sizes are like `50MB` (powers of 1000), `50M` or `50MiB` (powers of 1024). Rates are sizes per
 second. Times are seconds, or like `500ms`, `5m`, `1h30m` and `7d`.
