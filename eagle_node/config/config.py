@@ -509,7 +509,7 @@ COMMON = _named(
 ADVANCED = {
     "cluster": _named(
         "name rack isolation-group cluster cluster-key-file join dns-server exclude-role "
-        "origin-copies measure-bandwidth"
+        "origin-copies source-timeout measure-bandwidth"
     ),
     "registries": _named(
         "default-registry hub-url only-configured-registries docker-config preheat-docker-config "
@@ -529,9 +529,7 @@ ADVANCED = {
     "BitTorrent": _named("transport torrent-port seeder-port max-torrents"),
 }
 """The other options, under their headings."""
-DEPRECATED = _named(
-    "announce-interval denial-ttl parallel-segments registry-retries source-timeout unchoke-slots"
-)
+DEPRECATED = _named("announce-interval denial-ttl parallel-segments registry-retries unchoke-slots")
 """They work in 0.3, and may go in the release after it (docs/stability.md)."""
 
 

@@ -67,10 +67,10 @@ def test_help_of_run_has_the_common_options_and_on_request_all(cli: Cli) -> None
 
 
 def test_a_deprecated_option_works_and_is_named() -> None:
-    arguments = parse_arguments(["run", "--source-timeout", "9", "--tag-ttl", "9"])
+    arguments = parse_arguments(["run", "--denial-ttl", "9", "--tag-ttl", "9"])
     config = load(given_options(arguments), file=None, environment={})
-    assert config.source_timeout == 9
-    assert deprecated_in(config) == [OPTIONS["source-timeout"]]
+    assert config.denial_ttl == 9
+    assert deprecated_in(config) == [OPTIONS["denial-ttl"]]
 
 
 @pytest.mark.parametrize(
