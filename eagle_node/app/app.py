@@ -288,7 +288,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         announcer=parts.announcer,
         traffic=parts.traffic,
         prefetcher=prefetcher,
-        is_origin_up=parts.registry.health.is_up,
+        is_origin_failing=parts.registry.health.is_failing,
     )
     server.add(FetchCall, roots.fetch)
     if parts.runs(Role.TRACKER):

@@ -45,8 +45,8 @@ ASK_AGAIN_S = 60.0
 """A node that uses an origin asks again after this time, and does not wait for the answer."""
 MEASURE_AGAIN_S = 3600.0
 """The age at which a result is replaced, though the same nodes would probe."""
-_SAMPLES = 2
-"""Timed ranges of one probe. The better one counts, because a host may be busy for a moment."""
+_SAMPLES = 3
+"""Timed ranges of one probe. The best one counts, because a host may be busy for a moment."""
 _PROBE_S = 10.0
 """A zone that needs longer cannot be the nearest."""
 _PATIENCE = 10

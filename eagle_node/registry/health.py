@@ -89,9 +89,9 @@ class RegistryHealth:
         if self._silent.pop(registry, None) is not None:
             self._failing.pop(registry, None)
 
-    def is_up(self, registry: str) -> bool:
-        """Whether the registry has answered this node, and has not failed since."""
-        return registry in self._heard_at and registry not in self._failing
+    def is_failing(self, registry: str) -> bool:
+        """Whether the registry is among the `failures`."""
+        return registry in self._failing
 
     def heard_at(self, registry: str) -> float:
         """The time of the last response."""

@@ -173,9 +173,9 @@ class RootService:
         announcer: Announcer,
         traffic: PeerTraffic,
         prefetcher: Prefetcher | None,
-        is_origin_up: Callable[[str], bool] = lambda _: False,
+        is_origin_failing: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        self._is_origin_up = is_origin_up
+        self._is_origin_failing = is_origin_failing
         self._manager = manager
         self._cache = manager.cache
         self._own_node = own_node
@@ -206,7 +206,7 @@ class RootService:
         if not is_cached:
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
-            if call.accepts_referral and (holders := await self._holders(call)):
+            if call.accepts_referral and (holders := await self._holders(call, is_imported)):
                 self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
                 yield Referral(holders=holders)
                 return
@@ -276,7 +276,7 @@ class RootService:
             self._traffic.count_sent(call.blob.digest, address_of(call.node).address, size)
             yield msgspec.structs.replace(self._header(call, opened, opened.file.range), body=body)
 
-    async def _holders(self, call: FetchCall) -> tuple[PeerAddress, ...]:
+    async def _holders(self, call: FetchCall, is_imported: bool) -> tuple[PeerAddress, ...]:
         """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
         digest = call.blob.digest
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
@@ -284,7 +284,8 @@ class RootService:
             return ()
         own = self._own_node
         whole = await self._whole_holders(call)
-        if self._is_origin_up(call.origin):  # then it is nearer than a third zone
+        has_origin = not (self._is_origin_failing(call.origin) or is_imported)
+        if has_origin:  # it is nearer than a third zone
             near = (None, call.node.zone, own.info().zone)
             whole = [each for each in whole if own.zone_of(each.node_id) in near]
         return _first_holders(whole)

@@ -13,7 +13,7 @@ from tests.support import KIB, MIB, http
 from tests.support.images import Image, push, random_image
 from tests.support.netns import network
 from tests.support.node import PATIENT, UNMEASURED, Node
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, traffic
 from tests.support.registry import Registry, docker_registry
 from tests.support.site import Site
 from tests.support.waiting import until_value
@@ -99,6 +99,20 @@ async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
         size = sum(each.size for each in image.blobs)
         expected = [{"from_zone": "a", "to_zone": "b", "bytes": size}]
         await until_value(borders, lambda found: found == expected)
+
+
+async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
+    """It does so although the other zone has the blobs already."""
+    hosts = {"a": ["a1"], "b": ["b1", "b2"], "cloud": ["origin"]}
+    async with zones(tmp_path, hosts, "--origin-copies=zone") as here:
+        first, *others = await start(here, ["a1"], ["b1", "b2"])
+        image = await pushed(here, "image", [MIB, 100 * KIB])
+        await pull_image(first, image)
+        await first.until_holders(image.layers[0].digest, 1)
+        await asyncio.gather(*(pull_image(node, image) for node in others))
+        assert (await traffic(first))["peer_upload_bytes"] == 0
+        sent = await here.registry.blob_bytes()
+        assert [sent[each.digest] / each.size for each in image.layers] == [2, 2]
 
 
 async def test_a_zone_that_is_cut_off_serves_what_it_has_and_fetches_what_it_can(
