@@ -91,6 +91,8 @@ class Fetcher:
         self._fell_back = fell_back
         self._swarm: Swarm | None = None
         self._peers_failed_at = -math.inf
+        self._has_origin = True
+        self._has_skipped_holders = False
 
     async def fetch(self) -> None:
         """Fetch until nothing that is wanted is missing. Raises the errors of origin and file."""
@@ -106,6 +108,13 @@ class Fetcher:
                 text = "%s continues with another client's credentials: %s"
                 log.info(text, download.digest, error)
                 self._swarm = None
+            except Unavailable as error:
+                if not self._has_skipped_holders:
+                    raise
+                log.info("%s: %s; asking its holders in other zones", download.digest, error)
+                self._has_origin = False
+                self._has_skipped_holders = False
+                self._peers_failed_at = -math.inf
 
     async def _from_peers(self) -> bool:
         """False if the origin has to send the rest."""
@@ -113,7 +122,7 @@ class Fetcher:
         if self._peers is None or clock.now() - self._peers_failed_at < _AVOID_PEERS_S:
             return False
         try:
-            self._swarm = self._swarm or Swarm(self._peers, download)
+            self._swarm = self._swarm or Swarm(self._peers, download, has_origin=self._has_origin)
             await _Fetches(self._swarm).run()
             return True
         except NotShared as reason:
@@ -124,6 +133,7 @@ class Fetcher:
             raise
         except Exception as error:  # noqa: BLE001 - a runtime does not fall back after a 200
             self._note_fallback(unexpected(download, error))
+        self._has_skipped_holders = self._swarm is not None and self._swarm.has_skipped_holders
         self._swarm = None
         self._peers_failed_at = clock.now()
         return False

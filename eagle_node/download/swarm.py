@@ -33,7 +33,11 @@ _MAX_ROOTS_OF_SEGMENT = 16
 class Swarm:
     """The other nodes of one download, for one client's credentials."""
 
-    def __init__(self, peers: Peers, download: Download) -> None:
+    def __init__(self, peers: Peers, download: Download, *, has_origin: bool = True) -> None:
+        """``has_origin`` is False once the origin has failed this download."""
+        self._has_origin = has_origin
+        self.has_skipped_holders = False
+        """Whether holders in other zones were left out, because the origin is nearer."""
         self.peers = peers
         self.download = download
         self.request = download.request
@@ -80,9 +84,11 @@ class Swarm:
         self.sources.add_holders(self._roles.permitted(addresses), replicas)
 
     async def look_up_holders(self) -> None:
-        """`add_holders` with those that a tracker names."""
-        found = await self._find_holders()
-        self.add_holders([each.peer for each in found if each.segments is None])
+        """`add_holders` with those that a tracker names. A seeder takes only those of its zone."""
+        whole = [each.peer for each in await self._find_holders() if each.segments is None]
+        near = [each for each in whole if self.peers.own_node.is_in_zone(each.node_id)]
+        self.has_skipped_holders = near != whole and self._has_origin and self.sources.is_own_turn
+        self.add_holders(near if self.has_skipped_holders else whole)
 
     async def holders_of(self, file: BlobFile, run: ByteRange) -> list[PeerAddress]:
         """The nodes of this zone that have ``run``. Ranges share a look-up for `BACK_OFF_S`.

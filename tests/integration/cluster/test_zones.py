@@ -102,7 +102,7 @@ async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
 
 
 async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
-    """It does so although the other zone has the blobs already."""
+    """It takes the blobs of another zone only if the registry is down."""
     hosts = {"a": ["a1"], "b": ["b1", "b2"], "cloud": ["origin"]}
     async with zones(tmp_path, hosts, "--origin-copies=zone") as here:
         first, *others = await start(here, ["a1"], ["b1", "b2"])
@@ -113,6 +113,13 @@ async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
         assert (await traffic(first))["peer_upload_bytes"] == 0
         sent = await here.registry.blob_bytes()
         assert [sent[each.digest] / each.size for each in image.layers] == [2, 2]
+
+        later = await pushed(here, "later", [100 * KIB])
+        await pull_image(first, later)
+        await first.until_holders(later.layers[0].digest, 1)
+        await here.registry.process.kill()
+        for node in others:
+            await pull_blob(node, later.layers[0].digest)
 
 
 async def test_a_zone_that_is_cut_off_serves_what_it_has_and_fetches_what_it_can(
