@@ -358,6 +358,8 @@ class _Fetch:
             if self._download.trace.awaits_whole_blob:
                 return False
             self._choice.plan_requested(clock.now())
+            if self._peers.starts_without_plan(file.digest, header.node):
+                self._choice.note_plan(())
             self._request_plan(file)
             if torrents is not None:
                 self._torrent = self._start(self._fetch_torrent(torrents, file, header), "torrent")

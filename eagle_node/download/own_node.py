@@ -209,6 +209,14 @@ class OwnNode:
         """Whether a node is in this node's zone, unless the gossip says otherwise."""
         return self.zone_of(node_id) in (None, self._config.zone)
 
+    def is_remote_tracker(self, url: str) -> bool:
+        """Whether this is the base URL of an elected tracker in another zone."""
+        if self.cluster is None or self.zones() is None:
+            return False
+        elected = map(self.cluster.member, self.cluster.holders.holders[Role.TRACKER])
+        remote = (each for each in elected if each and each.meta.zone != self._config.zone)
+        return any(url == self._tracker_url(f"http://{each.address}") for each in remote)
+
     def needs_nearest_zone(self, origin: str) -> bool:
         """Whether there is a choice between zones for ``origin``."""
         zones = self.zones() if self._config.origin_copies == "cluster" else None

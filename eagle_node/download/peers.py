@@ -88,6 +88,13 @@ class Peers(Struct, frozen=True, kw_only=True):
         """Whether whole blobs can come without roots. BitTorrent needs them."""
         return self.receiver.can_stream and self.torrents is None
 
+    def starts_without_plan(self, digest: Digest, seeder: PeerAddress) -> bool:
+        """Whether ``seeder`` is in this zone and the tracker is not. Its line may be full."""
+        own = self.own_node
+        if own.zones() is None or not own.is_in_zone(seeder.node_id):
+            return False
+        return any(map(own.is_remote_tracker, self.tracker.order(digest)[:1]))
+
     def dialable(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
         """Those of ``peers`` that are other nodes, at addresses where a node can be."""
         own = self.own_node

@@ -115,7 +115,7 @@ async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
         assert [sent[each.digest] / each.size for each in image.layers] == [2, 2]
 
         later = await pushed(here, "later", [100 * KIB])
-        await pull_image(first, later)
+        await pull_blob(first, later.layers[0].digest)
         await first.until_holders(later.layers[0].digest, 1)
         await here.registry.process.kill()
         for node in others:
