@@ -18,6 +18,8 @@ HANDSHAKE_BYTES = 256 << 10
 """OpenSSL's state, with the longest hello and certificates that it accepts."""
 _MAX_UNSENT = 1 << 20
 """Bytes that the kernel takes beyond those in flight. It would take 4 MiB."""
+_TCP_NOTSENT_LOWAT = 25
+"""linux/tcp.h. The Python of a release is built for an old system, and lacks the name."""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 _TCP_INFO = struct.Struct("=4xB19xI92xQQ8xI")
@@ -62,7 +64,7 @@ def limit_unread_time(connection: socket.socket, timeout_s: float = UNREAD_S) ->
     """Have the kernel keep little for a connection that is not read, and end it (tcp(7))."""
     with suppress(OSError):  # it is closed, or is not TCP
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * timeout_s))
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT)
+        connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT)
 
 
 def reset(transport: asyncio.Transport) -> None:
