@@ -216,7 +216,9 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     keeper = start_keeper(parts)
     shared = None
     if own.cluster is not None and parts.key_file is not None:
-        shared = SettingsSync(config, own.node_id, own.cluster, reloader.follow_cluster)
+        shared = SettingsSync(
+            config, own.node_id, own.cluster, parts.key_file, reloader.follow_cluster
+        )
         parts.work["cluster settings"] = shared.run
     control = NodeControl(
         parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared, imports

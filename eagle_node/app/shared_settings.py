@@ -1,7 +1,8 @@
 """Keeps this node's copy of the cluster's settings and the lease store at the later revision.
 
 A command changes the settings by writing the copy of its host. A lease store that has lost them,
-as raft does when most voters are replaced, gets them back from any copy.
+as raft does when most voters are replaced, gets them back from any copy. So does one in which
+they lack the MAC of a present cluster key.
 """
 
 from __future__ import annotations
@@ -23,13 +24,15 @@ from eagle_node.config.load import parse_shared
 from eagle_node.config.shared import (
     FILE_NAME,
     SharedSettings,
-    from_chunks,
+    from_signed_chunks,
     read_settings,
     write_settings,
 )
+from eagle_node.security.cluster_key import ClusterKeyFile, KeyRing
 
 log = logging.getLogger(__name__)
 _TICK_S = 1.0
+_KEY_LABEL = "cluster settings"
 _REPAIR_AFTER_S = (5.0, 30.0)
 """A node waits between these times before it repairs the store: another one may be writing."""
 
@@ -42,11 +45,14 @@ class SettingsSync:
         config: Config,
         node_id: str,
         cluster: Cluster,
+        key_file: ClusterKeyFile,
         on_change: Callable[[], Awaitable[object]],
     ) -> None:
         self._data_dir = config.data_dir
         self._node_id = node_id
         self._cluster = cluster
+        self._key_file = key_file
+        self._keys = key_file.keys
         self._has_changed = False
         self._on_change = on_change
         self._file_version: tuple[int, ...] | None = None
@@ -63,11 +69,10 @@ class SettingsSync:
         while True:
             await self._read_copy()
             if (state := self._cluster.state) is not None:
-                if state.settings != self._entries:
-                    self._entries = dict(state.settings)
-                    self.stored = from_chunks(state.settings)
-                if self.stored.revision > self.own.revision:
-                    await self._adopt()
+                self._read_store(state.settings, self._key_file.keys)
+                differs = self.stored.version > 0 and self.stored != self.own
+                if self.stored.revision >= self.own.revision and differs:
+                    await self._adopt()  # of the same revision, if the copy is damaged
                 if self.stored.revision >= self.own.revision:
                     self._publish_at = math.inf
                 elif state.is_available:
@@ -86,6 +91,15 @@ class SettingsSync:
             except UsageError as error:
                 text = f"a setting of the cluster is ignored: {error}"
                 yield warning("configuration", text, "upgrade this host, or unset it")
+
+    def _read_store(self, entries: Mapping[str, str], keys: KeyRing) -> None:
+        if (entries, keys) == (self._entries, self._keys):
+            return
+        if keys != self._keys:
+            self._publish_at = 0.0
+        self._entries = dict(entries)
+        self._keys = keys
+        self.stored = from_signed_chunks(entries, (each.derive(_KEY_LABEL) for each in keys.ring()))
 
     async def _read_copy(self) -> None:
         version = file_version(self._data_dir / FILE_NAME)
@@ -127,7 +141,7 @@ class SettingsSync:
         if not is_due:
             return
         try:
-            for key, value in self.own.chunks().items():
+            for key, value in self.own.signed_chunks(self._keys.derive(_KEY_LABEL)).items():
                 if self._entries.get(key) != value:
                     await self._cluster.set_setting(key, value)
         except EagleError as error:

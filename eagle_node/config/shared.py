@@ -8,9 +8,11 @@ directory, and reads it at its start like a configuration file. The copies meet 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import json
 import secrets
-from collections.abc import Mapping
+import time
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -28,7 +30,6 @@ CHUNK_PREFIX = "config/"
 """Of the chunks' keys in the lease store."""
 SHARED_OPTIONS = (
     *("registry", "default-registry", "only-configured-registries", "hub-url", "keep"),
-    "origin-copies",
     *("https-proxy", "http-proxy", "no-proxy"),
     *("cache-size", "cache-reserve", "upload-limit", "download-limit", "prefetch", "scrub-rate"),
     *("authorization-ttl", "tag-ttl", "stale-if-error", "origin-copies", "log-level"),
@@ -41,12 +42,16 @@ _CHUNK_LENGTH = 960
 _MAX_CHUNKS = 32
 """The whole document fits into the answer to a join."""
 _MAX_REMOVED = 64
+_MAX_AHEAD = 10**6
+"""A version is below the Unix time in seconds plus this. The limit moves, so that no member can
+write a revision that has no later one."""
+_MAC_KEY = f"{CHUNK_PREFIX}mac"
 
 
 class SharedSettings(Struct, frozen=True, kw_only=True):
     """One revision of the cluster's settings."""
 
-    version: Annotated[int, Meta(ge=0, lt=10**9)] = 0
+    version: Annotated[int, Meta(ge=0)] = 0
     """0: nothing was ever set."""
     writer: Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,16}\Z")] = ""
     """Random. It orders two revisions that were made at the same time."""
@@ -64,13 +69,15 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     """The ids of the latest nodes that have left for good, or were removed."""
 
     def __post_init__(self) -> None:
+        if self.version > time.time() + _MAX_AHEAD:
+            raise ValueError("the version is too high")
         for name in self.registries:  # root makes paths of them
             parse_registry_name(name)
 
     @property
     def revision(self) -> str:
         """A later revision is the greater string."""
-        return f"{self.version:09}-{self.writer}"
+        return f"{self.version:010}-{self.writer}"
 
     def changed(self, **fields: Any) -> SharedSettings:
         """The next revision, or this one if no field differs.
@@ -118,6 +125,11 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
         head = f"{self.revision} {len(parts)} "
         return {f"{CHUNK_PREFIX}{number}": head + part for number, part in enumerate(parts)}
 
+    def signed_chunks(self, key: bytes) -> dict[str, str]:
+        """A MAC under ``key``, then the `chunks`: hosts without a key may write to an etcd."""
+        chunks = self.chunks()
+        return {_MAC_KEY: _mac(key, chunks.values()), **chunks}
+
 
 def parse_settings(text: str | bytes) -> SharedSettings:
     """The opposite of `SharedSettings.text`. Anything else counts as no settings."""
@@ -127,16 +139,32 @@ def parse_settings(text: str | bytes) -> SharedSettings:
 
 
 def from_chunks(entries: Mapping[str, str]) -> SharedSettings:
-    """The document in a lease store's entries. One that is half written counts as none."""
+    """The document in a lease store's entries, whoever has written it.
+
+    One that is half written counts as none.
+    """
+    return parse_settings("".join(each.split(" ", 2)[2] for each in _whole_chunks(entries)))
+
+
+def from_signed_chunks(entries: Mapping[str, str], keys: Iterable[bytes]) -> SharedSettings:
+    """As `from_chunks`, but a document without the MAC of one of ``keys`` counts as none."""
+    chunks = _whole_chunks(entries)
+    stated = entries.get(_MAC_KEY, "").encode(errors="replace")
+    is_signed = any(hmac.compare_digest(stated, _mac(key, chunks).encode()) for key in keys)
+    return from_chunks(entries) if is_signed else SharedSettings()
+
+
+def _whole_chunks(entries: Mapping[str, str]) -> list[str]:
     revision, _, rest = entries.get(f"{CHUNK_PREFIX}0", "").partition(" ")
     count = rest.partition(" ")[0]
-    head = f"{revision} {count} "
     if count not in map(str, range(_MAX_CHUNKS + 1)):
-        return SharedSettings()
+        return []
     values = [entries.get(f"{CHUNK_PREFIX}{number}", "") for number in range(int(count))]
-    if not all(value.startswith(head) for value in values):
-        return SharedSettings()
-    return parse_settings("".join(value.removeprefix(head) for value in values))
+    return values if all(each.startswith(f"{revision} {count} ") for each in values) else []
+
+
+def _mac(key: bytes, chunks: Iterable[str]) -> str:
+    return hmac.digest(key, json.dumps(list(chunks)).encode(), "sha256").hex()
 
 
 def read_settings(data_dir: Path) -> SharedSettings:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from eagle_node.cluster.raft.messages import MAX_TEXT
 from eagle_node.common.errors import UsageError
-from eagle_node.config.shared import SharedSettings, certificate_name, from_chunks, parse_settings
+from eagle_node.config.shared import (
+    SharedSettings,
+    certificate_name,
+    from_chunks,
+    from_signed_chunks,
+    parse_settings,
+)
 
 
 def keeping(count: int, before: SharedSettings | None = None) -> SharedSettings:
@@ -40,6 +48,21 @@ def test_settings_that_are_half_written_count_as_none() -> None:
 @given(st.dictionaries(st.sampled_from(["config/0", "config/1"]), st.text()))
 def test_other_entries_count_as_none(entries: dict[str, str]) -> None:
     assert from_chunks(entries).version == 0
+
+
+def test_only_settings_with_the_mac_of_a_present_key_count() -> None:
+    settings = keeping(100)
+    entries = settings.signed_chunks(b"key")
+    assert from_signed_chunks(entries, [b"new", b"key"]) == settings
+    assert from_signed_chunks(entries, [b"new"]).version == 0
+    assert from_signed_chunks(settings.chunks(), [b"key"]).version == 0
+    assert from_signed_chunks(entries | keeping(1, settings).chunks(), [b"key"]).version == 0
+
+
+def test_no_member_can_write_the_last_revision() -> None:
+    for version in (10**9 - 1, int(time.time()), 10**10 - 1, 2**63 - 1):
+        planted = parse_settings(f'{{"version": {version}}}')
+        assert parse_settings(keeping(1, planted).text()).revision > planted.revision
 
 
 def test_settings_with_a_path_for_a_registry_count_as_none() -> None:
