@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import enum
 import hmac
+import os
+import socket
+import struct
 from collections.abc import Callable
 
 from aiohttp import hdrs, web
@@ -18,6 +21,8 @@ _PUBLIC_SUBJECTS = (
     "version",
 )
 """Problems with these subjects name no image, model or file of a user. Any other one may."""
+_UCRED = struct.Struct("iII")
+"""Process, user and group; see unix(7)."""
 _HIDDEN = "the details need root"
 _HIDDEN_REMEDY = "to see them: sudo eagle-node status"
 
@@ -61,6 +66,17 @@ class AccessPolicy(Struct, frozen=True, kw_only=True):
         if self.token() is not None and hdrs.AUTHORIZATION in request.headers:
             return Access.HEALTH
         return self.anonymous
+
+    def is_operator(self, request: web.Request) -> bool:
+        """Whether the caller has a token, or is root or the node's user at the Unix socket."""
+        if self.has_token(request):
+            return True
+        connection = request.get_extra_info("socket")
+        if not self.is_socket or connection is None:
+            return False
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+        _, user, _ = _UCRED.unpack(credentials)
+        return user in (0, os.geteuid())
 
     def has_token(self, request: web.Request) -> bool:
         """Whether the request has a valid bearer token."""

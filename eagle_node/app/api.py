@@ -71,7 +71,7 @@ async def start_api(parts: Parts, control: NodeControl, imports: ImportService |
 
     def build(policy: AccessPolicy) -> web.Application:
         app = build_api(control, parts.metrics, parts.events, policy=policy, ask_node=ask_node)
-        app.router.add_put(UPLOAD_PATH, partial(take_upload, parts, imports))
+        app.router.add_put(UPLOAD_PATH, partial(take_upload, parts, imports, policy))
         return app
 
     await serve(parts, build(_port_policy(parts)), "api")

@@ -5,13 +5,16 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
+from eagle_node.api.access import AccessPolicy
 from eagle_node.api.server import ApiError
+from eagle_node.app.identity import stored_node_id
 from eagle_node.app.parts import Parts
 from eagle_node.catalog.exchange import Exchange
 from eagle_node.catalog.replicas import Replicas
 from eagle_node.catalog.service import ImportService
 from eagle_node.common.http_server import HttpProtocol
 from eagle_node.common.tasks import TaskSet
+from eagle_node.common.wire import FIRST
 from eagle_node.hub.names import hubs_of
 from eagle_node.security.cluster_key import KeyRing
 from eagle_node.security.removal import key_ids
@@ -29,7 +32,14 @@ async def start_imports(parts: Parts) -> ImportService | None:
     tasks = await parts.open(TaskSet())
 
     def record_keys(keys: KeyRing) -> None:
+        """``join`` replaces the key of a running node too, but deletes its id first."""
+        if stored_node_id(parts.config.data_dir) != parts.own.node_id:
+            tasks.spawn(catalog.abandon(), name="former catalog")
         tasks.spawn(catalog.use_keys(key_ids(keys)), name="catalog keys")
+
+    def outdated_nodes() -> list[str]:
+        outdated = [each for each in cluster.members().values() if each.meta.wire_versions == FIRST]
+        return sorted(each.meta.name or each.address.host for each in outdated)
 
     parts.key_file.on_change.append(record_keys)
     catalog.on_change.append(parts.models.forget)
@@ -47,6 +57,7 @@ async def start_imports(parts: Parts) -> ImportService | None:
         endpoints=parts.registry.endpoints,
         hubs=hubs_of(parts.config),
         default_registry=parts.config.default_registry,
+        outdated_nodes=outdated_nodes,
     )
 
 
@@ -61,9 +72,15 @@ def required(parts: Parts, service: ImportService | None) -> ImportService:
 
 
 async def take_upload(
-    parts: Parts, service: ImportService | None, request: web.Request
+    parts: Parts, service: ImportService | None, policy: AccessPolicy, request: web.Request
 ) -> web.Response:
-    """Answer a PUT to `UPLOAD_PATH`, whose caller may steer the node."""
+    """Answer a PUT to `UPLOAD_PATH`, whose caller may steer the node.
+
+    That right is not enough: an import decides what all hosts run, and can open any cached blob.
+    """
+    if not policy.is_operator(request):
+        remedy = "run this as root on the node's host without --api, or give the API's token"
+        raise ApiError(f"this caller may not import; {remedy}", status=403)
     assert isinstance(request.protocol, HttpProtocol)
     request.protocol.stream_body(request)
     imported = await required(parts, service).upload(request.content)

@@ -11,13 +11,14 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 from eagle_node.catalog.contents import check_content
-from eagle_node.catalog.messages import MAX_CONTENT, Content, Entry, SavedCatalog
+from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Content, Entry, SavedCatalog
 from eagle_node.common.errors import EagleError, StartError, Unavailable
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.text import format_size
@@ -27,6 +28,8 @@ log = logging.getLogger(__name__)
 MAX_NAMES = 10_000
 MAX_REMOVED = 50_000
 """The latest removals that are remembered."""
+_MAX_REMOVED_BYTES = MAX_ENTRIES // 2
+"""Of their JSON. The entries of `MAX_NAMES` imports fit into the other half."""
 MAX_BYTES = 256 << 20
 """Of all contents, which are in memory. Most have a few KiB."""
 _MAX_AHEAD_MS = 100 * 366 * 86_400_000
@@ -53,6 +56,8 @@ class Catalog:
         self._now = now
         self._entries: dict[str, Entry] = {}
         self._encoded: dict[Digest, bytes] = {}
+        self._written: set[Digest] = set()
+        """The contents that have a file."""
         self._key_ids: Set[str] = frozenset()
         self._writing = asyncio.Lock()
         self.imported: Mapping[str, Imported] = {}
@@ -90,6 +95,7 @@ class Catalog:
         except OSError as error:
             raise StartError(f"cannot use {self._directory}: {error.strerror}") from error
         self._key_ids = frozenset(saved.key_ids)
+        self._written = set(encoded)
         self.held = frozenset(saved.held)
         self._apply(self._with(saved.entries, encoded), encoded)
         await self.use_keys(key_ids)
@@ -100,31 +106,56 @@ class Catalog:
             self._key_ids = key_ids
             await self.save()
 
+    async def abandon(self) -> None:
+        """Start with an empty catalog, because this host has joined another cluster."""
+        async with self._writing:
+            if not self._entries:
+                return
+            self.held = frozenset()
+            self._apply({}, {})
+            with suppress(OSError):  # the next start does it, since the file names the former keys
+                why = "this host has joined a cluster"
+                await asyncio.to_thread(set_aside, self._path, why, state="foreign")
+
     async def set_held(self, content: Digest, *, is_held: bool) -> None:
         """Record that this node has become a replica, or is none any more."""
         self.held = self.held | {content} if is_held else self.held - {content}
         await self.save()
 
     async def add(self, contents: Mapping[str, Content], replicas: int) -> None:
-        """Let these names mean these contents: all of them, or none. Raises `EagleError`."""
+        """Let these names mean these contents: all of them, or none. Raises `EagleError`.
+
+        Their blobs are here, so this node is the first replica.
+        """
         encoded = {}
         entries = []
-        for name, content in contents.items():
-            check_content(name, content)
-            body = msgspec.json.encode(content)
-            if len(body) > MAX_CONTENT:
-                raise EagleError(f"the manifests of {name} exceed {format_size(MAX_CONTENT)}")
-            _decode(body)
-            encoded[digest_of(body)] = body
-            version = self._next_version(name)
-            entries.append(
-                Entry(name=name, version=version, content=digest_of(body), replicas=replicas)
-            )
-        await self.merge(entries, encoded)
+        async with self._writing:
+            for name, content in contents.items():
+                check_content(name, content)
+                body = msgspec.json.encode(content)
+                if len(body) > MAX_CONTENT:
+                    raise EagleError(f"the manifests of {name} exceed {format_size(MAX_CONTENT)}")
+                _decode(body)
+                key = digest_of(body)
+                encoded[key] = body
+                version = self._next_version(name)
+                entries.append(Entry(name=name, version=version, content=key, replicas=replicas))
+            merged, named = self._checked(entries, encoded)
+            try:
+                await asyncio.to_thread(self._write_contents, encoded)
+            except OSError as error:
+                raise Unavailable(f"cannot write in {self._directory}: {error.strerror}") from error
+            self.held = self.held | encoded.keys()
+            self._apply(merged, named)
+        await self.save()
 
     async def remove(self, name: str) -> None:
         """Leave ``name`` to its origin again."""
-        await self.merge([Entry(name=name, version=self._next_version(name))], {})
+        removal = Entry(name=name, version=self._next_version(name))
+        if name not in self._with([removal], {}):  # all remembered removals are dated later
+            latest = max(each.version for each in self._entries.values() if each.content is None)
+            removal = Entry(name=name, version=latest + 1)
+        await self.merge([removal], {})
 
     def newer(self, entries: Iterable[Entry]) -> list[Entry]:
         """Those of ``entries`` that would replace what is here."""
@@ -138,26 +169,16 @@ class Catalog:
     async def merge(self, entries: Iterable[Entry], encoded: Mapping[Digest, bytes]) -> None:
         """Take the `newer` ones of ``entries``. ``encoded`` has the contents that are not here.
 
-        Raises `EagleError`, and changes nothing, if the catalog would be too large or a content
-        cannot be written.
+        Raises `EagleError`, and changes nothing, if the catalog would be too large.
         """
         async with self._writing:
             if not (newer := self.newer(entries)):
                 return
-            known = {**encoded, **self._encoded}
-            merged = self._with(newer, known)
-            named = {each.content: known[each.content] for each in merged.values() if each.content}
-            _check_limits(merged.values(), named.values())
-            added = {key: body for key, body in named.items() if key not in self._encoded}
-            try:
-                await asyncio.to_thread(self._write_contents, added)
-            except OSError as error:
-                raise Unavailable(f"cannot write {error.filename}: {error.strerror}") from error
-            self._apply(merged, named)
+            self._apply(*self._checked(newer, encoded))
         await self.save()
 
     async def save(self) -> None:
-        """Write the file, or else set `problem`. A removal must count on a full disk too."""
+        """Write the files, or else set `problem`. A change must count on a full disk too."""
         async with self._writing:
             if not self._entries:
                 return
@@ -165,13 +186,24 @@ class Catalog:
                 entries=tuple(self.entries),
                 held=tuple(sorted(self.held)),
                 key_ids=tuple(sorted(self._key_ids)),
+                checksum=self.checksum,
             )
             try:
-                await asyncio.to_thread(self._write, saved, set(self._encoded))
+                await asyncio.to_thread(self._write, saved, self._encoded)
             except OSError as error:
-                self.problem = f"cannot write {self._path}: {error.strerror}"
+                self.problem = f"cannot write in {self._directory}: {error.strerror}"
             else:
                 self.problem = ""
+
+    def _checked(
+        self, entries: Iterable[Entry], encoded: Mapping[Digest, bytes]
+    ) -> tuple[dict[str, Entry], dict[Digest, bytes]]:
+        """All entries and contents after a change. Raises `EagleError` if they are too many."""
+        known = {**encoded, **self._encoded}
+        merged = self._with(entries, known)
+        named = {each.content: known[each.content] for each in merged.values() if each.content}
+        _check_limits(merged.values(), named.values())
+        return merged, named
 
     def _next_version(self, name: str) -> int:
         before = self._entries[name].version if name in self._entries else 0
@@ -189,9 +221,13 @@ class Catalog:
                 continue
             if _replaces(entry, merged.get(entry.name)):
                 merged[entry.name] = entry
-        removed = sorted((e.version, e.name) for e in merged.values() if e.content is None)
-        for _, name in removed[:-MAX_REMOVED]:
-            del merged[name]
+        removals = [each for each in merged.values() if each.content is None]
+        removals.sort(key=lambda each: (each.version, each.name), reverse=True)
+        size = 0
+        for count, removal in enumerate(removals, 1):
+            size += len(msgspec.json.encode(removal))
+            if count > MAX_REMOVED or size > _MAX_REMOVED_BYTES:
+                del merged[removal.name]
         return merged
 
     def _apply(self, entries: dict[str, Entry], encoded: Mapping[Digest, bytes]) -> None:
@@ -212,13 +248,16 @@ class Catalog:
     # The files. These methods block.
 
     def _read(self, key_ids: Set[str]) -> tuple[SavedCatalog, dict[Digest, bytes]]:
-        empty = SavedCatalog(entries=(), held=(), key_ids=())
+        empty = SavedCatalog(entries=(), held=(), key_ids=(), checksum="")
         try:
             saved = msgspec.json.decode(self._path.read_bytes(), type=SavedCatalog)
         except FileNotFoundError:
             return empty, {}
         except ValueError as error:
             set_aside(self._path, str(error))
+            return empty, {}
+        if _checksum(saved.entries) != saved.checksum:
+            set_aside(self._path, "its checksum is wrong")
             return empty, {}
         if key_ids.isdisjoint(saved.key_ids):
             set_aside(self._path, "it was written with another cluster key", state="foreign")
@@ -227,13 +266,16 @@ class Catalog:
         return saved, {digest_of(body): body for body in bodies}
 
     def _write_contents(self, encoded: Mapping[Digest, bytes]) -> None:
-        for key, body in encoded.items():
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            write_atomically(self._directory / f"sha256-{digest_hex(key)}", body, is_durable=True)
-
-    def _write(self, saved: SavedCatalog, contents: Set[Digest]) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)
+        for key in encoded.keys() - self._written:
+            path = self._directory / f"sha256-{digest_hex(key)}"
+            write_atomically(path, encoded[key], is_durable=True)
+            self._written.add(key)
+
+    def _write(self, saved: SavedCatalog, contents: Mapping[Digest, bytes]) -> None:
+        self._write_contents(contents)
         write_atomically(self._path, msgspec.json.encode(saved), is_durable=True)
+        self._written.intersection_update(contents)
         for path in self._directory.glob("sha256-*"):
             if path.name.replace("-", ":") not in contents:
                 path.unlink()

@@ -13,14 +13,14 @@ from msgspec import Struct
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.common.errors import EagleError
 from eagle_node.common.values import Digest, digest_hex, digest_of, looks_like_digest
-from eagle_node.hub.names import is_model, is_relative_path, model_digest, parse_model
+from eagle_node.hub.names import full_name, is_model, is_relative_path, model_digest, parse_model
 from eagle_node.registry.images import (
     ATTESTATION_PLATFORM,
     all_image_blobs,
     index_entries,
     parse_image,
 )
-from eagle_node.registry.names import DOCKER_HUB, Reference, Tag
+from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, Reference, Tag
 from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST
 
 MAX_FILES = 32768
@@ -154,6 +154,8 @@ def model_content(files: Mapping[str, tuple[Digest, int]], commit: str = "") -> 
 
 def check_content(name: str, content: Content) -> None:
     """Raise `EagleError` unless the full ``name`` can mean ``content``."""
+    if full_name(name, default_registry=DOCKER_HUB) != name:  # a removal would not find it
+        raise EagleError(f"{name} is not a full name")
     if is_model(name):
         _check_model(name, content)
         return
@@ -162,6 +164,10 @@ def check_content(name: str, content: Content) -> None:
         raise EagleError(f"{name} cannot be the name of an image with digest {content.digest}")
     if not {content.digest, *content.tags.values()} <= content.manifests.keys():
         raise EagleError(f"{name} lacks a manifest")
+    for tag in content.tags:  # any other would be served, but not listed
+        attached = REFERRERS_TAG.fullmatch(tag)
+        if not attached or f"sha256:{attached[1]}" not in content.manifests:
+            raise EagleError(f"{name} cannot bring the tag {tag[:200]!r}")
     for digest, manifest in content.manifests.items():
         if digest_of(manifest.body) != digest:
             raise EagleError(f"manifest {digest} of {name} has another digest")

@@ -25,7 +25,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from eagle_node.catalog.catalog import MAX_BYTES, Catalog
-from eagle_node.catalog.messages import MAX_CONTENT, Checksum, Entries
+from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Checksum, Entries
 from eagle_node.common import clock, json
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import Address, error_text, peer_address, read_body
@@ -39,8 +39,6 @@ S = TypeVar("S", bound=Struct)
 _PREFIX = "/v1/catalog"
 _CALL_S = 30.0
 """The called node may fetch the caller's catalog before it answers."""
-_MAX_ANSWER = 32 << 20
-"""Bytes; the most entries that a catalog can have take half of it."""
 _MAX_PARALLEL = 32
 _SUCCESSORS = 3
 _ANTI_ENTROPY_S = 30.0
@@ -75,7 +73,7 @@ class Members(Struct, frozen=True, kw_only=True):
     async def ask(self, node: Address, path: str, answer: type[S], body: Struct | None = None) -> S:
         """A GET, or the POST of ``body``. Raises `Unavailable`."""
         try:
-            return json.decode(await self.fetch(node, path, _MAX_ANSWER, body), answer, str)
+            return json.decode(await self.fetch(node, path, MAX_ENTRIES, body), answer, str)
         except ValueError as error:
             raise Unavailable(f"node {node} sent a broken answer: {error}") from error
 
@@ -200,12 +198,14 @@ class Exchange:
         catalog = self._catalog
         entries = catalog.newer((await self._members.ask(node, "entries", Entries)).entries)
         encoded: dict[Digest, bytes] = {}
+        size = 0
         for key in {each.content for each in entries if each.content is not None}:
             body = catalog.encoded(key)
             if body is None:
                 body = await self._members.fetch(node, f"contents/{key}", MAX_CONTENT)
             encoded[digest_of(body)] = body
-            if sum(map(len, encoded.values())) > MAX_BYTES:
+            size += len(body)
+            if size > MAX_BYTES:
                 raise Unavailable(f"the catalog of node {node} is too large")
         await catalog.merge(entries, encoded)
 

@@ -16,6 +16,8 @@ from eagle_node.common.values import Digest
 MAX_REPLICAS = 99
 MAX_CONTENT = 16 << 20
 """Bytes of the JSON of a `Content`."""
+MAX_ENTRIES = 32 << 20
+"""Bytes of the JSON of `Entries`."""
 UPLOAD_PATH = "/v1/imports"
 """The control API takes a PUT there: an `Upload` on one line, then for each blob a line with its
 digest, and its bytes. Only the command of the same release sends it."""
@@ -115,6 +117,8 @@ class SavedCatalog(Struct, frozen=True, kw_only=True):
     """The contents of which this node is a replica."""
     key_ids: tuple[str, ...]
     """The cluster's keys when it was written."""
+    checksum: str
+    """That of the entries. A damaged one would spread to all members as a change."""
 
 
 class UploadedName(Struct, frozen=True):

@@ -166,12 +166,6 @@ class Replicas:
             self._staged.remove(blobs)
             self._tell_cache()
 
-    async def hold_own(self, content: Digest) -> None:
-        """Become a replica of a content whose blobs are here."""
-        await self._catalog.set_held(content, is_held=True)
-        self._tell_cache()
-        self.wake()
-
     async def replicate(self, imported: Imported) -> Progress:
         """Have the copies made, and return when none is running any more."""
         while (progress := await self._ask_nodes(imported)).copying:  # noqa: ASYNC110
@@ -298,7 +292,8 @@ class Replicas:
                         await copy_external(self._cache, blob.digest, IMPORTED)
                     if missing := missing_blobs(self._cache, blobs):
                         raise Unavailable(f"its cache has not kept {missing[0]}")
-                    await self.hold_own(imported.id)
+                    await self._catalog.set_held(imported.id, is_held=True)
+                    self.wake()
         except EagleError as error:
             log.warning("import %s: this node cannot be a replica now: %s", imported.name, error)
             self._failures[imported.id] = str(error)[:_MAX_ERROR]

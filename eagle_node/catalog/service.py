@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 from aiohttp import ClientPayloadError, StreamReader
@@ -58,6 +58,8 @@ class ImportService(Struct, frozen=True, kw_only=True):
     endpoints: Endpoints
     hubs: Mapping[str, Hub]
     default_registry: str
+    outdated_nodes: Callable[[], Sequence[str]]
+    """The names of the members of release 0.2.0. They have no catalog."""
     _one_upload: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
 
     async def matching(self, text: str) -> schema.Imports:
@@ -102,9 +104,10 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 imports = await self._add(contents, count, body)
         except (asyncio.IncompleteReadError, ClientPayloadError, ConnectionError) as error:
             raise UsageError("the upload has ended early; nothing was imported") from error
-        unaware = await self.exchange.tell_all()
+        unaware = [each.name for each in await self.exchange.tell_all()]
+        unaware += [f"{name} (after its upgrade)" for name in self.outdated_nodes()]
         rows = [await self._replicated(each) for each in imports]
-        return schema.Imports(imports=tuple(rows), unaware=tuple(each.name for each in unaware))
+        return schema.Imports(imports=tuple(rows), unaware=tuple(unaware))
 
     async def _add(
         self, contents: Mapping[str, Content], count: int, body: StreamReader
@@ -118,14 +121,13 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 await self._receive(body, blobs, added)
                 await self._require_all(body, blobs)
                 await self.catalog.add(contents, count)
-                added.clear()
-            finally:
-                for digest in added:
+            finally:  # a caller may also go away just after the catalog has changed
+                contents_now = (each.content for each in self.catalog.imported.values())
+                for digest in set(added).difference(*(each.blobs for each in contents_now)):
                     await self.cache.drop(digest)
             imports = [self.catalog.imported[name] for name in contents]
             for each in imports:
                 log.info("import %s: it is %s from now on", each.name, each.content.digest)
-                await self.replicas.hold_own(each.id)
         return imports
 
     def _check_room(self, blobs: Mapping[Digest, int]) -> None:
@@ -206,9 +208,17 @@ class ImportService(Struct, frozen=True, kw_only=True):
 
     def _full_name(self, text: str) -> str:
         try:
-            return full_name(text, default_registry=self.default_registry)
+            name = full_name(text, default_registry=self.default_registry)
         except (BadName, BadDigest) as error:
             raise UsageError(str(error)) from error
+        if not is_model(name) or name in self.catalog.imported:
+            return name
+        return next((each for each in self.catalog.imported if _is_same_model(each, name)), name)
+
+
+def _is_same_model(one: str, other: str) -> bool:
+    """A hub ignores the case of a repository's name, but not that of a revision."""
+    return one.lower() == other.lower() and one.partition("@")[2] == other.partition("@")[2]
 
 
 class _CachedManifests(Struct, frozen=True):

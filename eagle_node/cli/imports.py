@@ -227,7 +227,7 @@ def _print(imported: schema.Imports, *, as_json: bool) -> None:
         print(f"imported {each.image} ({each.digest}, {format_size(each.size)})")
         print(f"  replicas: {len(each.holders)} of {each.replicas}, on {', '.join(each.holders)}")
         if len(each.holders) < each.replicas:
-            print("  the cluster has no more nodes; hosts that join get the other replicas")
+            print("  no further node can hold one; hosts that join get the other replicas")
         if each.omitted_platforms:
             print(f"  not imported: {', '.join(each.omitted_platforms)}")
     if imported.unaware:

@@ -11,7 +11,7 @@ from tests.support.process import Completed, run
 
 async def command(node: Node, *arguments: object) -> Completed:
     """Run it on the node's host. Raises `CommandFailed`."""
-    env = {"EAGLE_NODE_API": node.api_url, "EAGLE_NODE_PROXY": node.proxy_url}
+    env = {"EAGLE_NODE_DATA_DIR": str(node.directory / "data"), "EAGLE_NODE_PROXY": node.proxy_url}
     return await run([*EAGLE_NODE, *map(str, arguments)], env=env, namespace=node.namespace)
 
 

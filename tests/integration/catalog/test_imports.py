@@ -8,9 +8,11 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
+import aiohttp
 import msgspec
 import pytest
 
+from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
 from eagle_node.common.values import digest_of
@@ -183,6 +185,8 @@ async def test_a_model_keeps_its_commit_and_opens_no_other_one(
         refused = await http.get(f"{node.proxy_url}/hf/acme/model/resolve/{other}/sub/model.bin")
         assert refused.status in (401, 404)
         assert (await imported(node, snapshot, "hf://acme/copy"))[0]["digest"] == f"sha1:{commit}"
+        await imported(node, snapshot, "hf://Acme/Model")
+        assert list(await holders(node)) == ["hf://acme/copy", "hf://acme/model"]
 
 
 async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
@@ -250,14 +254,18 @@ async def test_a_failed_upload_changes_nothing(node: Node) -> None:
     content = model_content({"a": (digest_of(good), len(good)), "b": (digest_of(other), 5)})
     head = msgspec.json.encode(Upload(names=(UploadedName("hf://acme/model", content),)))
     start = b"\n".join([head, digest_of(good).encode(), good])
+    path = str(node.directory / "data" / SOCKET_FILE)
     for rest, reason in [
         (f"{digest_of(other)}\nwrong", "but the bytes are"),
         (f"{digest_of(other)}\not", "ended early"),
         (f"{digest_of(b'')}\n", "no name needs"),
         ("", "lacks"),
     ]:
-        answer = await http.request("PUT", node.api_url + UPLOAD_PATH, data=start + rest.encode())
-        assert reason in answer.json()["detail"]
+        async with (
+            aiohttp.ClientSession(connector=aiohttp.UnixConnector(path)) as session,
+            session.put(node.api_url + UPLOAD_PATH, data=start + rest.encode()) as answer,
+        ):
+            assert reason in await answer.text()
         assert await holders(node) == {}
         assert (await node.status())["cache"]["blobs"] == 0
 
@@ -273,3 +281,13 @@ async def test_imports_need_the_key_and_the_right_to_steer(
         for method, path in [("PUT", UPLOAD_PATH), ("POST", "/v1/imports/remove")]:
             assert (await http.request(method, node.api_url + path, json={})).status == 401
         await imported(node, image.layout, IMAGE, f"--api-token-file={token}")
+
+
+async def test_only_root_and_the_nodes_user_import_without_a_token(node: Node) -> None:
+    """The group of the socket may steer, as may all users at ``--api-listen``."""
+    assert (await http.request("PUT", node.api_url + UPLOAD_PATH, data=b"{}")).status == 403
+    data = node.directory / "data"
+    data.chmod(0o750)
+    curl = ["curl", "--silent", "--unix-socket", SOCKET_FILE, "-X", "PUT", f"http://n{UPLOAD_PATH}"]
+    of_group = ["setpriv", "--reuid=65534", f"--regid={data.stat().st_gid}", "--clear-groups"]
+    assert "may not import" in (await run(["env", "-C", str(data), *of_group, *curl])).stdout

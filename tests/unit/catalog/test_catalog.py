@@ -10,14 +10,14 @@ import msgspec
 import pytest
 from hypothesis import given, strategies
 
-from eagle_node.catalog.catalog import Catalog
-from eagle_node.catalog.contents import model_content
+from eagle_node.catalog.catalog import MAX_REMOVED, Catalog
+from eagle_node.catalog.contents import model_content, stored_manifest
 from eagle_node.catalog.exchange import Node
-from eagle_node.catalog.messages import Content, Entry
+from eagle_node.catalog.messages import MAX_ENTRIES, Content, Entry
 from eagle_node.catalog.replicas import placement
 from eagle_node.common.errors import EagleError
 from eagle_node.common.net import Address
-from eagle_node.common.values import NodeId, digest_of
+from eagle_node.common.values import Digest, NodeId, digest_of
 
 NAME = "hf://acme/model"
 KEYS = frozenset({"first"})
@@ -86,6 +86,84 @@ async def test_a_damaged_file_is_replaced_from_another_node(tmp_path: Path, patt
     assert here.checksum != other.checksum
     await merge(here, other)
     assert (await loaded(tmp_path / "here")).imported == other.imported
+
+
+async def test_no_flipped_bit_spreads_to_other_nodes(tmp_path: Path) -> None:
+    """Many leave valid JSON: another name, a later version, or an entry without content."""
+    other = await loaded(tmp_path)
+    await other.add({NAME: content(b"a")}, 3)
+    path = tmp_path / "entries.json"
+    whole = path.read_bytes()
+    for at, byte in enumerate(whole):
+        path.write_bytes(whole[:at] + bytes([byte ^ 1]) + whole[at + 1 :])
+        assert other.newer((await loaded(tmp_path)).entries) == []
+
+
+async def test_a_node_that_cannot_write_follows_the_changes_of_others(tmp_path: Path) -> None:
+    other = await loaded(tmp_path / "other")
+    await other.add({NAME: content(b"a"), "hf://acme/removed": content(b"a")}, 3)
+    here = await loaded(tmp_path / "here")
+    await merge(here, other)
+    await other.add({NAME: content(b"b")}, 3)
+    await other.remove("hf://acme/removed")
+    obstacle = tmp_path / "here" / other.imported[NAME].id.replace(":", "-")
+    obstacle.mkdir()
+    with pytest.raises(EagleError, match="cannot write"):
+        await here.add({NAME: content(b"b")}, 3)
+    await merge(here, other)
+    assert here.imported == other.imported
+    assert "cannot write" in here.problem
+    obstacle.rmdir()
+    await here.save()
+    assert not here.problem
+    assert (await loaded(tmp_path / "here")).imported == other.imported
+
+
+async def test_an_import_has_its_first_replica_as_soon_as_it_is_on_disk(tmp_path: Path) -> None:
+    """Only holders make replicas, and the node may be killed at once."""
+    await (await loaded(tmp_path)).add({NAME: content(b"a")}, 3)
+    restarted = await loaded(tmp_path)
+    assert restarted.held == {restarted.imported[NAME].id}
+
+
+async def test_no_name_is_hidden_from_the_list_or_from_a_removal(
+    tmp_path: Path,
+) -> None:
+    manifest = stored_manifest(b'{"schemaVersion": 2, "layers": []}')
+    digest = digest_of(manifest.body)
+    other = digest_of(b"another image")
+    signature = {f"{digest.replace(':', '-')}.sig": digest}
+    catalog = await loaded(tmp_path)
+    cases: list[tuple[str, dict[str, Digest]]] = [
+        ("docker.io/library/app:signed", signature),
+        ("app:1", {}),
+        ("docker.io/library/app:2", {"latest": digest}),
+        ("docker.io/library/app:3", {other: digest}),
+        ("docker.io/library/app:4", {f"{other.replace(':', '-')}.sig": digest}),
+    ]
+    for name, tags in cases:
+        image = Content(digest=digest, blobs={}, manifests={digest: manifest}, tags=tags)
+        body = msgspec.json.encode(image)
+        entry = Entry(name=name, version=1, content=digest_of(body))
+        await catalog.merge([entry], {digest_of(body): body})
+    assert list(catalog.imported) == ["docker.io/library/app:signed"]
+
+
+@pytest.mark.parametrize(("count", "length"), [(MAX_REMOVED, 10), (6000, 1024)])
+async def test_a_flood_of_removals_does_not_make_an_import_permanent(
+    tmp_path: Path, count: int, length: int
+) -> None:
+    """A member has dated them ahead, and has chosen characters that are long in JSON."""
+    other = await loaded(tmp_path / "other")
+    await other.add({NAME: content(b"a")}, 3)
+    names = (str(number).ljust(length, "\x01") for number in range(count))
+    await other.merge([Entry(name=name, version=10**12) for name in names], {})
+    assert len(msgspec.json.encode(other.entries)) < MAX_ENTRIES
+    here = await loaded(tmp_path / "here")
+    await merge(here, other)
+    await here.remove(NAME)
+    await merge(other, here)
+    assert other.imported == {}
 
 
 async def test_one_wrong_name_changes_nothing(tmp_path: Path) -> None:
