@@ -34,6 +34,7 @@ from eagle_node.security.trust import GET_A_KEY
 
 _TIMEOUT_S = 10.0
 _MAX_PARALLEL = 256
+_MAX_LISTED = 5
 _MAX_ANSWER = 32 << 20
 _SETTLE_S = 2.0
 """Time between two steps, in which nodes replace their connections."""
@@ -55,6 +56,41 @@ class Straggler(Struct, frozen=True, kw_only=True):
     id: str
     address: str
     reason: str
+
+
+class _Kept(Struct, frozen=True, kw_only=True):
+    """What any holder of a former key may have written, and a new key does not undo."""
+
+    settings: tuple[str, ...] = ()
+    imports: tuple[str, ...] | None = ()
+    """None: the node has not listed them."""
+
+
+async def _kept_from_members(config: Config) -> _Kept:
+    if not config.in_cluster:
+        return _Kept()
+    imports = None
+    with suppress(EagleError, TimeoutError):
+        async with asyncio.timeout(_TIMEOUT_S), own_client(config) as api:
+            imports = tuple(each.image for each in (await api.imports()).imports)
+    return _Kept(settings=tuple(read_settings(config.data_dir).options), imports=imports)
+
+
+def _print_kept(kept: _Kept) -> None:
+    if kept == _Kept():
+        return
+    print("Any host with the former key could change these. They stay; check them if in doubt:")
+    if kept.settings:
+        names = _some(kept.settings)
+        print(f"  the cluster's settings ({names}): eagle-node config show --cluster")
+    if kept.imports is None or kept.imports:
+        names = _some(kept.imports) if kept.imports else "if there are any"
+        print(f"  imports ({names}): eagle-node images --imported")
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
+    return printable(", ".join(names[:_MAX_LISTED])) + more
 
 
 async def record_removal(config: Config, node_ids: Sequence[str]) -> None:
@@ -128,6 +164,7 @@ class _Rotation:
         self._nodes: list[KeyHolder] = []
         """Those that have taken all steps so far."""
         self._stragglers: list[Straggler] = []
+        self._kept = _Kept()
         self._is_locked = False
         self._is_in_use = False
         self.is_finished = False
@@ -154,6 +191,8 @@ class _Rotation:
             if await self._take(session, Step.USE):
                 await asyncio.sleep(_SETTLE_S)
                 self.is_finished = await self._take(session, Step.FINISH)
+        if self.is_finished:
+            self._kept = await _kept_from_members(self._config)
 
     async def _spread(self, session: ClientSession) -> bool:
         """Have all nodes accept the new key. Returns whether the next step may begin.
@@ -249,7 +288,7 @@ class _Rotation:
                 for each in self._recipients
             ]
             nodes = {"sent_to": sent_to, "followed": followed, "not_followed": stragglers}
-            print_json(head | nodes)
+            print_json(head | nodes | {"kept": self._kept})
             return
         stragglers = [each for each in stragglers if each.reason != _EXCLUDED]
         for each in stragglers:
@@ -266,6 +305,7 @@ class _Rotation:
                 print("A node that was left behind needs: eagle-node join --force ADDRESS TOKEN")
             for node in self._removed:
                 print(f"{_described(node)} is removed; there, run: eagle-node uninstall")
+            _print_kept(self._kept)
         elif self._is_in_use:
             print(f"key {key_id} is in use on {count}, but the old one is still accepted. {again}")
         else:

@@ -7,9 +7,11 @@ import json
 import signal
 import stat
 import tomllib
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -21,15 +23,17 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
-from eagle_node.config.shared import SharedSettings, write_settings
+from eagle_node.config.shared import FILE_NAME, SharedSettings, write_settings
 from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, replace_key_file
 from eagle_node.security.join import JoinToken
+from tests.integration.catalog.commands import command, holders, imported
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
+from tests.support.etcd import etcd
 from tests.support.fleet import until_converged
 from tests.support.images import push, random_image
 from tests.support.listener import open_stream
@@ -108,6 +112,10 @@ class Hosts:
 
     async def rotate(self, name: str, *flags: str) -> Any:
         return json.loads(await self.run(name, "keys", "rotate", "--json", *flags))
+
+
+async def import_model(node: Node, name: str) -> None:
+    await imported(node, write(node.directory.parent / "model" / "weights", "w").parent, name)
 
 
 @pytest.fixture
@@ -227,16 +235,43 @@ async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts:
     await node.until_status(lambda status: status["cluster"]["settings"] == before != [])
 
 
-async def test_a_host_brings_no_settings_from_its_former_cluster(hosts: Hosts) -> None:
+async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Hosts) -> None:
+    """Such as a host that was removed. The node repairs the store."""
+    async with etcd(hosts.site.directory / "etcd") as (store,):
+        await hosts.run("a", "init")
+        await hosts.run("a", "config", "set", "lease-store", f"etcd://127.0.0.1:{store.port}")
+        node = await hosts.start("a")
+        await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+        ((name, text),) = SharedSettings(version=99, options={"cache-size": "7GB"}).chunks().items()
+        key = b64encode(f"eagle-node/default/setting/{name}".encode()).decode()
+        forged = b64encode(text.encode()).decode()
+        await store.call("kv/put", key=key, value=forged)
+        read = partial(http.request, "POST", f"{store.url}/v3/kv/range", json={"key": key})
+        await until_value(read, lambda answer: forged not in answer.text, timeout=90)
+        assert (await settings_of(node))["cache-size"] == "3GB"
+
+
+async def test_a_damaged_copy_of_the_settings_is_replaced(hosts: Hosts) -> None:
+    await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+    path = hosts.config("a").with_name("data") / FILE_NAME
+    whole = path.read_text()
+    path.write_text(whole.replace("3GB", "7GB"))
+    await until_value(partial(asyncio.to_thread, path.read_text), whole.__eq__)
+
+
+async def test_a_host_brings_no_settings_or_imports_from_its_former_cluster(hosts: Hosts) -> None:
     """Its node runs during the join, and has the later revision."""
     (first,), (moving,) = await asyncio.gather(hosts.cluster("a"), hosts.cluster("b"))
     for name, size in (("a", "1GB"), ("b", "2GB"), ("b", "3GB")):
         await hosts.run(name, "config", "set", "--cluster", "cache-size", size)
+    await import_model(moving, "hf://acme/model")
     await hosts.run("b", "join", *await hosts.invitation("a"), "--force")
     await moving.until_status(lambda status: status["node"]["key_id"] == hosts.keys("a").key_id())
     await moving.restart()
     await until_converged(first, moving)
     assert [(await settings_of(node))["cache-size"] for node in (first, moving)] == ["1GB"] * 2
+    assert [await holders(node) for node in (first, moving)] == [{}, {}]
 
 
 async def test_no_setting_of_the_cluster_keeps_a_node_from_starting(hosts: Hosts) -> None:
@@ -266,8 +301,8 @@ async def test_a_host_that_joins_is_set_up_as_the_first_was(hosts: Hosts) -> Non
     await hosts.run("a", "init", "--registry", registry)
     await hosts.start("a")
     await hosts.run("b", "join", *await hosts.invitation("a"), "--no-mirror")
-    for name, command in (("a", "init"), ("b", "token")):
-        assert (await hosts.run(name, command)).split()[-2:] == ["--registry", registry]
+    for name, word in (("a", "init"), ("b", "token")):
+        assert (await hosts.run(name, word)).split()[-2:] == ["--registry", registry]
 
 
 def states(status: dict[str, Any]) -> list[tuple[str, str]]:
@@ -280,7 +315,14 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     assert "has left its cluster" in await hosts.run("d", "leave")
     assert await leaving.process.wait() == 0
     assert not hosts.key_file("d").exists()
-    assert "is removed" in await hosts.run("a", "remove", "c")
+    await import_model(removed, "hf://acme/planted")
+    await hosts.run("c", "config", "set", "--cluster", "cache-size", "3GB")
+    report = await hosts.run("a", "remove", "c")
+    assert "is removed" in report
+    assert "settings (cache-size)" in report
+    assert "imports (hf://acme/planted)" in report
+    await hosts.run("b", "config", "unset", "--cluster", "cache-size")
+    await command(second, "images", "hf://acme/planted", "--remove")
     assert hosts.keys("a") == hosts.keys("b") != hosts.keys("c")
     expected = [("a", "alive"), ("b", "alive"), ("c", "left"), ("d", "left")]
     for node in (first, second):
