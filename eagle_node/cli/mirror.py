@@ -222,7 +222,7 @@ def take_back(*, assume_yes: bool) -> list[str]:
         if not (is_reload or had_proxy):
             continue  # it finds the node's port closed, and goes to the registry
         if is_reload or assume_yes or _stops_no_container(each) or _is_confirmed(each):
-            _tell(each.activation.command)
+            _tell(f"running {each.activation.command}")
             services.activate(each)
         else:
             refused.append(f"{each.activation.command} ({services.cost_of(each)})")
@@ -515,7 +515,7 @@ def _activate(operation: _Operation, *, restarts: bool, assume_yes: bool) -> dic
         return plan.activations
     chosen = [each for each in pending if assume_yes or each.unit == _NODE or _is_confirmed(each)]
     for each in chosen:
-        _tell(each.activation.command)
+        _tell(f"running {each.activation.command}")
         services.activate(each)
     left = {each.unit: each.activation for each in services.add_pending([])}
     if left and not _has_terminal():
