@@ -31,6 +31,7 @@ from typing import Any
 from eagle_node.common.check_image import CHECK_AGENT, PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.net import error_text, is_host_local, new_session
+from eagle_node.config.values import default_registry_url
 from eagle_node.runtimes import (
     buildkit,
     containerd,
@@ -238,7 +239,7 @@ class _RuntimeCheck:
             remedy = f"{self._install} --registry {name}"
             if runtime is Runtime.DOCKER and name != docker.HUB:
                 remedy = (
-                    "only if Docker may be unable to pull while the node is down: "
+                    "if you accept that Docker cannot pull while the node is down: "
                     f"{self._install} --https-proxy --registry {name} --restart"
                 )
             yield warning(runtime, f"images of {name} bypass the node", remedy)
@@ -500,8 +501,8 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
     if settings:
         return f"the node needs a [[registry]] table in {CONFIG} with {', '.join(settings)}; {then}"
     return (
-        f"check that this host reaches it (curl -v https://{registry}/v2/); if it needs a proxy: "
-        f"https-proxy in {CONFIG}; {then}"
+        f"check that this host reaches it (curl -v {default_registry_url(registry)}/v2/); "
+        "if it needs a proxy: eagle-node config set https-proxy URL"
     )
 
 

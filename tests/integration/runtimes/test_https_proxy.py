@@ -122,7 +122,7 @@ async def test_one_command_shares_private_images_and_one_takes_it_back(
         output = await machine.failing("check", *site.flags)
     for registry in (name, "r.test"):
         remedy = f"eagle-node mirror install --runtime docker --https-proxy --registry {registry}"
-        price = "only if Docker may be unable to pull while the node is down"
+        price = "if you accept that Docker cannot pull while the node is down"
         assert f"! docker images of {registry} bypass the node → {price}: {remedy}" in output
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from socket import gethostname
 
 import pytest
+from aiohttp import web
 from yarl import URL
 
 from eagle_node.common.errors import Level
@@ -15,6 +16,7 @@ from eagle_node.proxy.blobs import API_VERSION
 from eagle_node.runtimes import check
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.integration.registry.builders import respond
+from tests.support import http
 from tests.support.clients.route import short_directory
 from tests.support.origin import NAME
 from tests.support.process import running
@@ -43,6 +45,12 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
     async with proxying(tmp_path, respond(status)) as proxy:
         found = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
     assert remedy in found.remedy
+
+
+async def test_the_remedy_for_docker_hub_names_its_registry_and_not_its_web_site() -> None:
+    async with http.web_server(web.route("*", "/{path:.*}", respond(502))) as url:
+        found = await check.check_upstream(Runtime.DOCKER, url, "docker.io", "team/app:v1", [])
+    assert "curl -v https://registry-1.docker.io/v2/" in found.remedy
     assert "[[registry]]" not in found.remedy
 
 
