@@ -6,7 +6,7 @@
 #   docker load -i eagle-node.oci.tar
 services:
   eagle-node:
-    image: eagle-node:0.2.0
+    image: eagle-node:0.3.0
     command: ["run", "--role", "auto"]
     # The runtime reaches it on the host's loopback, other nodes at the host's address.
     network_mode: host

@@ -135,7 +135,7 @@ spec:
       initContainers:
         # Completes the configuration with what only this host knows.
         - name: prepare
-          image: registry.example/eagle-node:0.2.0
+          image: registry.example/eagle-node:0.3.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -164,7 +164,7 @@ spec:
             - {name: etc, mountPath: /host/etc, readOnly: true}
         # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
-          image: registry.example/eagle-node:0.2.0
+          image: registry.example/eagle-node:0.3.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -183,7 +183,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       containers:
         - name: eagle-node
-          image: registry.example/eagle-node:0.2.0
+          image: registry.example/eagle-node:0.3.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -237,7 +237,7 @@ spec:
             - {name: resolver, mountPath: /etc/resolv.conf, readOnly: true}
         # It has the token and the runtime's socket, and listens on no port.
         - name: agent
-          image: registry.example/eagle-node:0.2.0
+          image: registry.example/eagle-node:0.3.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
