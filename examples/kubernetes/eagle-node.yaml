@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart de413df427bfd6db166760ee7236cd86f61f31fc56a0bfaa503100d6914ebbeb.
+# `make chart` makes this file of the Helm chart c9f10e02f7be27bcf0960bc306551e66a863890398e85bc86cb702b5e3b3da9c.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
