@@ -12,7 +12,7 @@ from eagle_node.cli.arguments import parse_arguments
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.load import FILE_VARIABLE, load
-from eagle_node.config.values import DISK_SIZE, SIZE
+from eagle_node.config.values import CACHE_SIZE, DISK_SIZE, RATE, SIZE
 from eagle_node.runtimes.system_files import Runtime
 from tests.support import ROOT, write
 
@@ -35,7 +35,7 @@ def digest() -> str:
 def config_schema() -> Document:
     """The JSON schema of the value ``config``, made of the program's options."""
     properties = {name: _schema_of(option) for name, option in OPTIONS.items()}
-    properties["registry"] = {"type": "array", "items": {"required": ["name", "url"]}}
+    properties["registry"] = {"type": "array", "items": {"required": ["name"]}}
     del properties["keep"]  # it is a value of its own
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
@@ -46,8 +46,8 @@ def _schema_of(option: Option) -> Document:
         return {"enum": list(kind.choices)}
     types = [_JSON_TYPES[each] for each in kind.toml] + ["array"] * option.many
     schema: Document = {"type": types[0] if len(types) == 1 else types}
-    if kind in (SIZE, DISK_SIZE):
-        percent = "|%" if kind is DISK_SIZE else ""
+    if kind in (SIZE, RATE, DISK_SIZE, CACHE_SIZE):
+        percent = "|%" if kind in (DISK_SIZE, CACHE_SIZE) else ""
         schema["pattern"] = f"^[0-9.]+ ?([kKmMgGtT]i?[bB]?|[bB]{percent})?(/s)?$"
     return schema
 
