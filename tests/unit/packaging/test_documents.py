@@ -155,6 +155,8 @@ def test_the_configurations_on_the_page_of_sites_are_valid(tmp_path: Path) -> No
     for block in blocks:
         file = write(tmp_path / "config.toml", block)
         assert load({}, file=str(file), environment={}).registry
+    for block in re.findall(r"^```toml\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+        load({}, file=str(write(tmp_path / "config.toml", block)), environment={})
 
 
 def _texts(package: Path) -> Iterator[str]:
