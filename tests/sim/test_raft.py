@@ -125,6 +125,23 @@ def test_voters_that_gossip_reports_dead_are_replaced_at_once_only_by_spare_node
     assert set(dead).isdisjoint(sim.voters()) is (size > 5)
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("voters", [3, 5])
+def test_the_only_spare_node_replaces_the_dead_voter_and_no_live_one(
+    voters: int, seed: int
+) -> None:
+    """Of equal voters, the plan would keep the one with the lowest id, which is the dead one."""
+    sim = Simulation(seed, voters + 1, formed=voters, timing=RaftTiming())
+    sim.run(5.0)
+    followers = (host for host in sim.voters() if host not in sim.leaders())
+    dead = min(followers, key=lambda host: host.candidate.node_id)
+    sim.kill(dead)
+    sim.run(0.8)
+    sim.set_members([each for each in sim.members if each != dead.candidate])
+    sim.run(3.0)
+    assert set(sim.voters()) == set(sim.hosts) - {dead}
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("size", [2, 3, 5, 9])
 def test_halves_that_started_apart_merge_within_two_seconds(size: int, seed: int) -> None:

@@ -269,11 +269,14 @@ class Planner:
         """The voters that still have their log and have not been silent for too long.
 
         A voter that gossip reports dead is replaced at once if there is a spare node, because
-        further failures could cost the quorum.
+        further failures could cost the quorum. That node votes before the dead one is removed, so
+        an even number of voters has a spare one too.
         """
         voters = leadership.log.configuration.voters
         voting = {each.node for each in voters}
         spare = sum(each.node_id not in voting and VOTER in each.able_roles for each in followers)
+        if len(voters) % 2 == 0:
+            spare += 1
         kept = {}
         for voter in voters:
             if voter.member != leadership.me:
