@@ -139,6 +139,9 @@ class IntervalSet:
         """Add a range, merging it with runs that it overlaps or touches."""
         if run.stop <= run.start:
             return
+        if self._stops and self._stops[-1] == run.start:  # as for each batch of a download
+            self._stops[-1] = run.stop
+            return
         first = bisect.bisect_left(self._stops, run.start)
         last = bisect.bisect_right(self._starts, run.stop)
         start, stop = run.start, run.stop
