@@ -268,10 +268,12 @@ class OriginFetch:
         def write(data: memoryview) -> None:
             self._parallelism.received += len(data)
             trace.origin_writers += 1
+            began = monotonic()
             try:
                 writer.write(data, is_from_origin=True)
             finally:
                 trace.origin_writers -= 1
+                self._parallelism.writing_s += monotonic() - began
 
         while before := writer.left:
             await self._scheduler.pause(self._download)

@@ -17,6 +17,8 @@ MIN_SIZE = 32 << 20
 _MIN_LEFT_S = 2.0
 """Nor are those that arrive within this time: a trial and its connections take about as long."""
 _GAIN = 1.25
+_MAX_WRITING = 0.5
+"""Connections that hash and write for a larger share of their time wait for no origin."""
 _MEASURE_S = 0.3
 """The total rate is measured over this time, which outlasts one retransmission."""
 _START_S = 2.0
@@ -36,6 +38,7 @@ class _Measurement(Struct, frozen=True):
     since: float
     received: int
     from_peers: int
+    writing_s: float
 
 
 class _Rates(Struct, frozen=True):
@@ -43,6 +46,8 @@ class _Rates(Struct, frozen=True):
 
     origin: float = 0.0
     peers: float = 0.0
+    writing: float = 0.0
+    """The share of a connection's time that it has spent on these bytes."""
 
     def is_gain_over(self, before: _Rates) -> bool:
         lost = max(0.0, before.peers - self.peers)
@@ -67,6 +72,8 @@ class Parallelism:
         self.delivering = 0
         """Those that have got bytes."""
         self.received = 0
+        self.writing_s = 0.0
+        """The time that all connections have needed to hash and write their bytes."""
         self.is_trial_pending = False
         """Whether a trial was interrupted, and will be made again after the next measurement."""
         self._rate = 0.0
@@ -104,6 +111,7 @@ class Parallelism:
         if (rates := self._measure(now, from_peers)) is None:
             return
         is_rising = self.connections > self.limit and rates.is_gain_over(self._latest)
+        best = max(rates, self._latest, key=lambda each: each.origin)  # a dip ends by itself
         self._latest = rates
         self.is_trial_pending = False
         trial = self._trial
@@ -115,11 +123,12 @@ class Parallelism:
         self._trial = None
         rate = rates.origin
         self._rate = rate / max(1, self.delivering)
+        is_saturated |= rates.writing > _MAX_WRITING
         is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_saturated
         may_begin = not is_rising and now >= self._no_trial_until
         doubled = min(MAX_CONNECTIONS, 2 * self.connections)
         if is_worth_it and rate and doubled > self.limit and may_begin:
-            before = _Trial(self.limit, rates)
+            before = _Trial(self.limit, best)
             self._set_limit(now, doubled)
             self._trial = before
 
@@ -139,12 +148,13 @@ class Parallelism:
         begun = self._measurement
         if begun is None:
             if self.delivering >= self.limit or now - self._changed_at > _START_S:
-                self._measurement = _Measurement(now, self.received, from_peers)
+                self._measurement = _Measurement(now, self.received, from_peers, self.writing_s)
             return None
         if (seconds := now - begun.since) < _MEASURE_S:
             return None
-        self._measurement = _Measurement(now, self.received, from_peers)
+        self._measurement = _Measurement(now, self.received, from_peers, self.writing_s)
         return _Rates(
             origin=(self.received - begun.received) / seconds,
             peers=(from_peers - begun.from_peers) / seconds,
+            writing=(self.writing_s - begun.writing_s) / seconds / max(1, self.delivering),
         )

@@ -24,6 +24,8 @@ class Run:
         self.link = 0.0
         """Bytes/s; peers send what the origin leaves of it."""
         self.from_peers = 0
+        self.writing = 0.0
+        """The share of its time for which each connection writes."""
 
     def limits(self, seconds: float, *, left: int = 10**12, is_full: bool = False) -> list[int]:
         """The limit at each tick."""
@@ -34,6 +36,7 @@ class Run:
             parallelism.connections = parallelism.delivering = connections
             rate = self.rate(connections)
             parallelism.received += int(rate * TICK_S)
+            parallelism.writing_s += connections * self.writing * TICK_S
             self.from_peers += int(max(0.0, self.link - rate) * TICK_S)
             self.now += TICK_S
             parallelism.update(
@@ -85,6 +88,22 @@ def test_there_is_no_trial_for_a_full_link_or_for_few_bytes() -> None:
     assert set(limited(MB).limits(10, is_full=True)) == {1}
     assert set(limited(MB).limits(10, left=MIN_SIZE - 1)) == {1}
     assert set(limited(500 * MB).limits(10, left=900 * MB)) == {1}
+
+
+@pytest.mark.parametrize(("writing", "most"), [(0.3, MAX_CONNECTIONS), (0.7, 1)])
+def test_there_is_no_trial_while_the_cpu_limits_a_connection(writing: float, most: int) -> None:
+    run = limited(200 * MB)
+    run.writing = writing
+    assert max(run.limits(10)) == most
+
+
+def test_the_end_of_a_dip_is_no_gain() -> None:
+    run = limited(60 * MB, 60 * MB)
+    run.limits(1, is_full=True)
+    run.rate = lambda connections: 30 * MB if connections == 1 else 60 * MB
+    while run.limits(TICK_S) == [1]:
+        pass
+    assert run.limits(1)[-1] == 1
 
 
 def test_a_refusal_means_one_connection_for_minutes() -> None:
