@@ -26,6 +26,7 @@ from eagle_node.cache.hashes import HASH_SIZE, PieceHashes, count_equal, hash_pi
 from eagle_node.cache.pieces import Pieces
 from eagle_node.cache.window import MIN_WINDOW, Cursor, Window
 from eagle_node.common import clock
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import DigestMismatch, DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.layout import Layout
 from eagle_node.common.metrics import Source
@@ -524,14 +525,14 @@ class BlobFile:
 
     def _catch_up(self, budget: int) -> None:
         pieces = self.pieces
-        buffer = None
         while budget > 0 and self._error is None:
             run = ByteRange(pieces.digested, pieces.end_of(pieces.digested))
             if not run.length:
                 break
-            buffer = buffer or memoryview(bytearray(min(BUFFER_SIZE, self.size)))
-            count = self._read_verified(run, buffer)
-            self._sha256.update(buffer[:count])
+            with Buffer() as memory:
+                buffer = memory.take(self.buffer_size(run))
+                count = self._read_verified(run, buffer)
+                self._sha256.update(buffer[:count])
             pieces.note_digested(count)
             budget -= count
         if pieces.digested == self.size and (self._is_vouched or not self.is_verified):

@@ -14,6 +14,7 @@
 ``clock``          time and timeouts without this process's stalls; whether it is overloaded
 ``ticks``          the moments at which periodic work runs
 ``budget``         the node's memory and threads, with a share for each host
+``buffers``        large buffers, which all threads share
 ``threads``        threads for work that may block; a signal to the event loop
 ``thread_socket``  a connection that a thread uses
 ``net``            addresses, listening sockets, interfaces

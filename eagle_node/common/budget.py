@@ -37,6 +37,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 from yarl import URL
 
+from eagle_node.common.buffers import MAX_BATCH
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.layout import MAX_PIECE_SIZE
 from eagle_node.common.tasks import monotonic
@@ -203,9 +204,11 @@ class Pool:
     def buffer_size(self, wanted: int) -> int:
         """Bytes of a thread's buffer, which holds a piece. Any thread may call it.
 
-        A large one pays only while few threads share the CPU.
+        A large one pays only while few threads share the CPU. So it is halved with each eighth of
+        the pool that is in use.
         """
-        return wanted if 4 * self.used <= self.limit else min(wanted, MAX_PIECE_SIZE)
+        halvings = 8 * max(0, self.used - THREAD_BYTES) // self.limit
+        return min(wanted, max(MAX_PIECE_SIZE, MAX_BATCH >> halvings))
 
     @asynccontextmanager
     async def use(self, host: str, size: int, pace: Pace = UNKNOWN_PACE) -> AsyncIterator[Claim]:

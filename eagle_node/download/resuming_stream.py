@@ -7,9 +7,9 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
-from eagle_node.cache.files import BUFFER_SIZE
 from eagle_node.common import clock
 from eagle_node.common.budget import THREAD_BYTES, Pace, current_budget
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import Denied, EagleError, NoResponse, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
@@ -32,6 +32,7 @@ _RATE_KNOWN_S = 2.0
 """An origin's rate is known after it was waited for so long. A parallel range is meant to take that
 time, so a short pause of the origin makes no straggler."""
 InThread = Callable[..., Awaitable[None]]
+_Write = Callable[[memoryview], object]
 
 
 class ResumingStream:
@@ -67,8 +68,8 @@ class ResumingStream:
         """None while this node handles bytes. That time does not count against the origin."""
         self.has_ranges = True
         self._failures = 0
-        self._buffer = memoryview(b"")
-        """Between two turns of the thread it has only the filled bytes."""
+        self._kept = b""
+        """The filled bytes, between two turns of the thread."""
         self._filled = 0
         """Bytes at the buffer's start that are less than a unit."""
         self._skip = 0
@@ -114,34 +115,39 @@ class ResumingStream:
     async def copy(
         self,
         count: int,
-        write: Callable[[memoryview], object],
+        write: _Write,
         *,
         unit: int = 1,
         in_thread: InThread = start_thread,
     ) -> None:
         """Pass on up to ``count`` bytes: those that arrive soon. Also raises what ``write`` raises.
 
-        A thread calls ``write`` with whole units, but for the last of the ``count`` bytes. Each
-        call takes its turn in the budget, which may end it with `Overloaded`.
+        A thread calls ``write`` with whole units, but for the last of the ``count`` bytes; it must
+        keep no view of them. Each call takes its turn in the budget, which may end it with
+        `Overloaded`.
         """
         assert self._response is not None
         pace = Pace(lambda: self._received)
         pool = current_budget().downloads
         async with pool.use(self._origin, THREAD_BYTES, pace):
-            kept = self._buffer
-            size = pool.buffer_size(min(count, BUFFER_SIZE))
-            self._buffer = memoryview(bytearray(max(len(kept), size)))
-            self._buffer[: len(kept)] = kept
-            await in_thread(self._copy, self._response, count, write, unit)
-            self._buffer = memoryview(bytes(self._buffer[: self._filled]))
+            size = max(len(self._kept), pool.buffer_size(count))
+            await in_thread(self._take_turn, self._response, size, count, write, unit)
         if (error := self._error) is not None:
             self._error = None
             self._response = await self._responses.athrow(error)
 
-    def _copy(
-        self, response: ByteStream, count: int, write: Callable[[memoryview], object], unit: int
+    def _take_turn(
+        self, response: ByteStream, size: int, count: int, write: _Write, unit: int
     ) -> None:
-        buffer = self._buffer
+        with Buffer() as memory:
+            buffer = memory.take(size)
+            buffer[: len(self._kept)] = self._kept
+            self._copy(response, buffer, count, write, unit)
+            self._kept = bytes(buffer[: self._filled])
+
+    def _copy(
+        self, response: ByteStream, buffer: memoryview, count: int, write: _Write, unit: int
+    ) -> None:
         until = monotonic() + _TURN_S
         while count and monotonic() < until:
             try:

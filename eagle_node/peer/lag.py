@@ -42,11 +42,14 @@ _INTERVALS = 3
 class LagDetector:
     """Compares one upload of a blob of ``size`` bytes with its download. No I/O.
 
-    An interval lasts `_MIN_INTERVAL_S`, and until a segment of the largest size has arrived.
+    An interval lasts `_MIN_INTERVAL_S`, and until a batch and a segment of the largest size have
+    arrived.
     """
 
-    def __init__(self, size: int, now: float, *, arrived: float, sent: float) -> None:
-        self._segment_size = max(length for length, _ in segment_runs(size))
+    def __init__(
+        self, size: int, now: float, *, arrived: float, sent: float, batch_size: int = 0
+    ) -> None:
+        self._min_gain = max(batch_size, *(length for length, _ in segment_runs(size)))
         self._began = now
         self._arrived = arrived
         self._sent = sent
@@ -64,7 +67,7 @@ class LagDetector:
         ``sent`` counts the upload's bytes. ``arrived`` adds those that are ready to be sent.
         """
         gained = arrived - self._arrived
-        if now - self._began < _MIN_INTERVAL_S or gained < self._segment_size:
+        if now - self._began < _MIN_INTERVAL_S or gained < self._min_gain:
             return False
         is_lagging = sent - self._sent < _MIN_SHARE * gained
         self._began = now
@@ -114,7 +117,7 @@ class UploadWatch:
             return
         self._watched = file, request.child
         self._position = _Position(request.wanted.start, self._position.sent)
-        watching = self._watch(self._reporter, file, request.child)
+        watching = self._watch(self._reporter, file, request.child, request.batch_size)
         self._task = asyncio.create_task(watching, name="upload watch")
 
     def note_sent(self, offset: int, count: int) -> None:
@@ -127,7 +130,9 @@ class UploadWatch:
         if self._task is not None:
             self._task.cancel()
 
-    async def _watch(self, reporter: LagReporter, file: BlobFile, child: Child) -> None:
+    async def _watch(
+        self, reporter: LagReporter, file: BlobFile, child: Child, batch_size: int
+    ) -> None:
         report = LagReport(
             parent=reporter.node_id, child=child.node_id, digest=file.digest, size=file.size
         )
@@ -136,7 +141,13 @@ class UploadWatch:
             position = self._position
             arrived = position.sent + _backlog(file, child, position.offset)
             if detector is None:
-                detector = LagDetector(file.size, monotonic(), arrived=arrived, sent=position.sent)
+                detector = LagDetector(
+                    file.size,
+                    monotonic(),
+                    arrived=arrived,
+                    sent=position.sent,
+                    batch_size=batch_size,
+                )
             elif detector.observe(monotonic(), arrived=arrived, sent=position.sent):
                 log.debug("%s: node %s falls behind", file.digest, child.node_id)
                 with suppress(Unavailable):  # the client logs it, and a later report follows

@@ -52,6 +52,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from eagle_node.common import json
+from eagle_node.common.buffers import MAX_BATCH
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
@@ -72,7 +73,6 @@ from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
 from eagle_node.tracker.messages import (
-    MAX_BATCH,
     MAX_PEERS,
     BatchSize,
     CheckedDigest,
@@ -502,7 +502,7 @@ FRAME_HEAD = struct.Struct("!BI")
 """Kind and length."""
 WAITING_S = 0.5
 """A sender that waits says so at this interval. Receivers of all releases rely on that."""
-MAX_FRAME = MAX_BATCH + (2 << 10)
+MAX_FRAME = MAX_BATCH + (4 << 10)
 """Bytes of a frame's payload: a batch of the smallest pieces, and their hashes."""
 MAX_REQUEST = 64 << 10
 """The same for a request."""

@@ -23,6 +23,7 @@ from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
 from eagle_node.common import clock
 from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
 from eagle_node.common.net import Address, error_text, limit_receive_buffer
@@ -45,7 +46,7 @@ from eagle_node.peer.protocol import (
     StreamRequest,
     TransferRequest,
 )
-from eagle_node.peer.records import Buffer, TransferSocket
+from eagle_node.peer.records import TransferSocket
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.security.certificates import NodeIdentity
 
@@ -345,6 +346,8 @@ class _Stream:
                 self._batch = self._next_batch()
             while not (lacking := self._store(self._batch)) and self._runs:
                 self._batch = self._next_batch()
+        if not lacking:
+            self._replies.release_frame()
         return lacking
 
     def _next_batch(self) -> _Batch:
@@ -404,6 +407,7 @@ class _Spans:
                 self._sent.popleft()
                 self._queue.popleft()
                 self._file.changed.notify()
+        self._replies.release_frame()
 
     def _send_requests(self) -> None:
         while len(self._sent) < len(self._queue):
@@ -508,6 +512,11 @@ class _Replies:
             else:
                 return kind, payload
 
+    def release_frame(self) -> None:
+        """The payload of the latest frame is not used any more."""
+        self._body.release()
+        self._payload.release()
+
     def unexpected(self) -> Unavailable:
         """The error for a frame that does not fit."""
         return Unavailable(f"node {self.peer} sent an unexpected frame")
@@ -527,6 +536,7 @@ class _Replies:
     def _read_frame(self) -> tuple[int, memoryview]:
         if self._connection.is_closed:  # the socket may still have many frames
             raise ConnectionAbortedError("the transfer was left")
+        self.release_frame()
         self._fill(memoryview(self._head))
         head = bytes(self._head)
         kind, length = FRAME_HEAD.unpack(head)
@@ -534,7 +544,10 @@ class _Replies:
             raise self.unexpected()
         body = self._body.take(self._connection.codec.body_size(length))
         self._fill(body)
-        return kind, self._connection.codec.decode(head, body, self._payload)
+        payload = self._connection.codec.decode(head, body, self._payload)
+        if payload is not body:
+            self._body.release()
+        return kind, payload
 
     def _fill(self, buffer: memoryview) -> None:
         limit = self._traffic.download

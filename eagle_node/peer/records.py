@@ -21,6 +21,7 @@ import ssl
 
 import msgspec
 
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.thread_socket import ThreadSocket
 from eagle_node.peer.protocol import (
@@ -88,19 +89,6 @@ class RecordCipher:
         self._secret = hmac.digest(self._secret, b"update", "sha256")
         self._number = 0
         self._key_bytes = 0
-
-
-class Buffer:
-    """Memory that grows to the largest size that is asked for."""
-
-    def __init__(self) -> None:
-        self._memory = memoryview(bytearray())
-
-    def take(self, size: int) -> memoryview:
-        """So many bytes, of any content. They replace those of the previous call."""
-        if len(self._memory) < size:
-            self._memory = memoryview(bytearray(size))
-        return self._memory[:size]
 
 
 class FrameCodec:

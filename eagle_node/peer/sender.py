@@ -17,10 +17,12 @@ from contextlib import ExitStack
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.files import BUFFER_SIZE
 from eagle_node.cache.hashes import HASH_SIZE, root_of
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
 from eagle_node.common.budget import THREAD_BYTES, current_budget
+from eagle_node.common.buffers import MAX_BATCH, Buffer
 from eagle_node.common.errors import EagleError, Overloaded, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
@@ -30,10 +32,9 @@ from eagle_node.common.values import Origin
 from eagle_node.common.wire import common_version
 from eagle_node.peer.lag import LagReporter, UploadWatch
 from eagle_node.peer.protocol import WAITING_S, Frame, Request, StreamRequest, TransferRequest
-from eagle_node.peer.records import Buffer, TransferSocket
+from eagle_node.peer.records import TransferSocket
 from eagle_node.peer.traffic import PeerTraffic, UploadPhase, UploadState
 from eagle_node.security.certificates import NodeIdentity
-from eagle_node.tracker.messages import MAX_BATCH
 
 log = logging.getLogger(__name__)
 _NEXT_REQUEST_S = 0.3
@@ -109,7 +110,6 @@ class Sender:
             await start_thread(upload.send_stream, request, files, self._copy_for(request, files))
             return None
         finally:
-            upload.free_buffers()
             self._traffic.uploads.discard(upload.state)
             for handle in handles:
                 handle.close()
@@ -137,12 +137,6 @@ class _Upload:
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
-        self.free_buffers()
-
-    def free_buffers(self) -> None:
-        """The connection is idle."""
-        self._payload = Buffer()
-        self._frame = Buffer()
 
     def send_stream(
         self, request: StreamRequest, files: Sequence[BlobFile], file: BlobFile | None
@@ -218,45 +212,41 @@ class _Upload:
 
     def _send_pieces(self, file: BlobFile, cursor: Cursor, request: Request) -> None:
         """Send all that ``cursor`` has not read, a batch at a time."""
-        read = file.read_unverified if request.accepts_unverified else file.read
-        piece_size = file.layout.piece_size
         batch_size = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
-        while left := cursor.unread.length:
-            size = self._traffic.upload.step(min(batch_size, left + piece_size - 1))
-            pieces = max(1, size // piece_size)
-            payload = self._payload.take(pieces * (piece_size + HASH_SIZE))
+        while cursor.offset < cursor.stop:
             self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
-            if count := len(read(cursor, payload[: pieces * piece_size], WAITING_S)):
-                run = ByteRange(cursor.offset, cursor.offset + count)
-                self._send_batch(file, run, payload, request)
-                self._traffic.count_sent(file.digest, self.peer, count)
-                self.watch.note_sent(run.start, count)
-                file.window.advance(cursor, count)
+            if ready := file.wait_readable(cursor, WAITING_S).length:
+                # A sender that is behind need not save wake-ups. A smaller batch stays in the
+                # core's cache, and the receiver begins with it sooner.
+                size = batch_size if ready <= batch_size else min(batch_size, BUFFER_SIZE)
+                self._send_batch(file, cursor, self._traffic.upload.step(size), request)
             elif file.window.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
 
-    def _send_batch(
-        self, file: BlobFile, run: ByteRange, payload: memoryview, request: Request
-    ) -> None:
-        """``payload`` begins with the bytes of ``run``, and has room for their hashes."""
-        if isinstance(request, TransferRequest):
-            if not file.is_verified and not _has_root(file, request):
-                raise Unavailable("its pieces were replaced")
-            self._send_limited(Frame.DATA, payload[: run.length])
-            return
-        if (hashes := file.pieces.hashes(run)) is None:
-            raise Unavailable("its pieces were replaced")
-        payload = payload[: run.length + len(hashes)]
-        payload[run.length :] = hashes
-        self._send_limited(Frame.PIECES, payload)
+    def _send_batch(self, file: BlobFile, cursor: Cursor, size: int, request: Request) -> None:
+        """Send the next pieces that are here: at most ``size`` bytes, or one piece."""
+        read = file.read_unverified if request.accepts_unverified else file.read
+        piece_size = file.layout.piece_size
+        pieces = max(1, size // piece_size)
+        with Buffer() as encoded:
+            with Buffer() as plain:
+                payload = plain.take(pieces * (piece_size + HASH_SIZE))
+                if not (count := len(read(cursor, payload[: pieces * piece_size], 0.0))):
+                    return
+                run = ByteRange(cursor.offset, cursor.offset + count)
+                kind, payload = _frame_of(file, run, payload, request)
+                frame = self._connection.codec.encode(kind, payload, encoded)
+            self._send_limited(frame)
+        self._traffic.count_sent(file.digest, self.peer, count)
+        self.watch.note_sent(run.start, count)
+        file.window.advance(cursor, count)
 
     def _send_frame(self, kind: Frame, payload: bytes = b"") -> None:
-        self._connection.write(self._connection.codec.encode(kind, payload, self._frame))
+        self._connection.write(self._connection.codec.encode(kind, payload, Buffer()))
 
-    def _send_limited(self, kind: Frame, payload: memoryview) -> None:
-        data = self._connection.codec.encode(kind, payload, self._frame)
+    def _send_limited(self, data: memoryview) -> None:
         limit = self._traffic.upload
         while data:
             step = data[: limit.step(len(data))]
@@ -283,6 +273,21 @@ class _Upload:
             elif not self._connection.wait_readable(1, _WHOLE_REQUEST_S):
                 raise TimeoutError("its request is incomplete")
         return bytes(buffer)
+
+
+def _frame_of(
+    file: BlobFile, run: ByteRange, payload: memoryview, request: Request
+) -> tuple[Frame, memoryview]:
+    """``payload`` begins with the bytes of ``run``, and has room for their hashes."""
+    if isinstance(request, TransferRequest):
+        if not file.is_verified and not _has_root(file, request):
+            raise Unavailable("its pieces were replaced")
+        return Frame.DATA, payload[: run.length]
+    if (hashes := file.pieces.hashes(run)) is None:
+        raise Unavailable("its pieces were replaced")
+    payload = payload[: run.length + len(hashes)]
+    payload[run.length :] = hashes
+    return Frame.PIECES, payload
 
 
 def _move(position: ExitStack, file: BlobFile, wanted: ByteRange) -> Cursor:

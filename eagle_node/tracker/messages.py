@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import force_setattr
 
 from eagle_node.common import json
+from eagle_node.common.buffers import MAX_BATCH
 from eagle_node.common.errors import Malformed
 from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.net import Address
@@ -45,8 +46,6 @@ CheckedNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 CheckedDigest = Annotated[Digest, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 OptionalPort = Annotated[int, Meta(ge=0, le=65535)]
-MAX_BATCH = 1 << 20
-"""Bytes of the pieces in one frame of a transfer."""
 BatchSize = Annotated[int, Meta(ge=0, le=MAX_BATCH)]
 Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 """Bytes of a blob, or a number of its segments: bounds the layout that the tracker computes."""

@@ -40,3 +40,10 @@ def test_a_slow_child_is_reported_soon_and_then_ever_more_rarely(share: float) -
 )
 def test_a_healthy_child_is_not_reported(arrived: Progress, sent: Progress) -> None:
     assert not reports(arrived, sent)
+
+
+def test_a_child_whose_batches_are_larger_than_a_segment_is_not_reported() -> None:
+    """Segments of 512 KiB arrive one by one, and leave four at a time."""
+    detector = LagDetector(32 << 20, 0.0, arrived=0, sent=0, batch_size=2 << 20)
+    for count in range(1, 64):
+        assert not detector.observe(count / 10, arrived=count << 19, sent=count // 4 << 21)

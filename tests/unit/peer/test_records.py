@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.values import digest_of
 from eagle_node.peer.protocol import FRAME_HEAD, MAX_REQUEST, Frame, StreamRequest
-from eagle_node.peer.records import BadFrame, Buffer, FrameCodec, RecordCipher
+from eagle_node.peer.records import BadFrame, FrameCodec, RecordCipher
 
 OUT = b"o" * 32
 BACK = b"b" * 32
