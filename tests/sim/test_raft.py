@@ -126,20 +126,53 @@ def test_voters_that_gossip_reports_dead_are_replaced_at_once_only_by_spare_node
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("voters", [3, 5])
-def test_the_only_spare_node_replaces_the_dead_voter_and_no_live_one(
-    voters: int, seed: int
+@pytest.mark.parametrize(("voters", "deaths"), [(3, 1), (5, 1), (5, 2)])
+def test_the_last_spare_nodes_replace_the_dead_voters_and_no_live_ones(
+    voters: int, deaths: int, seed: int
 ) -> None:
-    """Of equal voters, the plan would keep the one with the lowest id, which is the dead one."""
-    sim = Simulation(seed, voters + 1, formed=voters, timing=RaftTiming())
+    """Of equal voters, the plan would keep those with the lowest ids, which are the dead ones."""
+    sim = Simulation(seed, voters + deaths, formed=voters, timing=RaftTiming())
     sim.run(5.0)
     followers = (host for host in sim.voters() if host not in sim.leaders())
-    dead = min(followers, key=lambda host: host.candidate.node_id)
-    sim.kill(dead)
+    dead = sorted(followers, key=lambda host: host.candidate.node_id)[:deaths]
+    for host in dead:
+        sim.kill(host)
     sim.run(0.8)
-    sim.set_members([each for each in sim.members if each != dead.candidate])
+    sim.set_members([host.candidate for host in sim.hosts if host not in dead])
     sim.run(3.0)
-    assert set(sim.voters()) == set(sim.hosts) - {dead}
+    assert set(sim.voters()) == set(sim.hosts) - set(dead)
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("size", [3, 4, 5])
+def test_a_growing_cluster_has_an_even_number_of_voters_only_for_a_write(
+    size: int, seed: int
+) -> None:
+    """If one of two voters stops, the cluster has no leader for ``forget_s``."""
+    sim = Simulation(seed, size, formed=1, timing=RaftTiming())
+    sim.heal()
+    sim.run(0.1)
+    even_s = 0.0
+    while sim.now < 5.0:
+        sim.run(0.001)
+        even_s += 0.001 * (len(sim.voters()) % 2 == 0)
+    assert not sim.why_unhealthy()
+    assert even_s < 0.05
+
+
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("follower", [0, 1])
+def test_two_hosts_keep_their_leader_when_the_third_voter_is_removed(
+    follower: int, seed: int
+) -> None:
+    """They go on with one voter. If the live one went first, the dead one would have to agree."""
+    sim = Simulation(seed, size=3, formed=3, timing=RaftTiming())
+    sim.run(5.0)
+    dead = [host for host in sim.hosts if host not in sim.leaders()][follower]
+    sim.kill(dead)
+    sim.set_members([each for each in sim.members if each != dead.candidate])
+    sim.run(sim.timing.dead_voter_timeout_s + 5.0)
+    assert sim.voters() == sim.leaders()
 
 
 @pytest.mark.parametrize("seed", SEEDS)

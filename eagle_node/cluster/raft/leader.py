@@ -101,6 +101,8 @@ class Leader:
         if applied:  # first, so that a node has its write when it gets the response
             self.publish(self._planner.followers)
             self.plan_soon(now)
+        if applied and len(self._raft.log.configuration.voters) % 2 == 0:
+            self.plan_at = now  # half of a change of the voters; two tolerate no failure
         for entry, state in applied:
             self._planner.finished(entry.command)
             if entry.index in self._writes:

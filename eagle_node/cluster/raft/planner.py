@@ -41,18 +41,20 @@ _MAX_MISSED_HEARTBEATS = 2.5
 
 
 def plan_voters(current: Collection[NodeId], members: Iterable[Candidate]) -> set[NodeId]:
-    """The members that should vote: one, three or five. Current voters stay if they can.
-
-    An even number tolerates no more failures than the odd one below it.
-    """
+    """The members that should vote: one, three or five. Current voters stay if they can."""
     able = {each.node_id: each for each in members if VOTER in each.able_roles}
-    count = max((odd for odd in range(1, _MAX_VOTERS + 1, 2) if odd <= len(able)), default=0)
+    count = _voter_count(len(able))
     chosen = [able.pop(node) for node in current if node in able]
     while len(chosen) > count:
         chosen.remove(max(chosen, key=lambda each: (shared_domains(each, chosen), each.node_id)))
     while len(chosen) < count:
         chosen.append(able.pop(best_spread(able.values(), chosen, VOTER)))
     return {each.node_id for each in chosen}
+
+
+def _voter_count(nodes: int) -> int:
+    """An even number tolerates no more failures than the odd one below it."""
+    return max((odd for odd in range(1, _MAX_VOTERS + 1, 2) if odd <= nodes), default=0)
 
 
 class Follower(Struct):
@@ -230,7 +232,8 @@ class Planner:
         """The configuration after one step towards the planned voters (thesis, 4.1).
 
         A set asks for a leadership transfer to one of its members, so that this leader can be
-        removed.
+        removed. No learner votes until all are ready, and failed voters go before live ones: on
+        the way from one voter to three or back, the quorum needs both of two voters.
         """
         current = leadership.log.configuration
         voters = current.voters
@@ -245,12 +248,12 @@ class Planner:
         useful = tuple(each for each in learners if each.node in missing and each.member in latest)
         if useful != learners:
             return Configuration(voters, useful)
-        for learner in learners:
-            silent_s = now - leadership.progress[learner.member].heard_at
-            if silent_s < self._timing.election_min_s and leadership.is_up_to_date(learner.member):
-                return Configuration((*voters, learner), tuple(e for e in learners if e != learner))
-        if missing and not learners:
-            return Configuration(voters, (self.followers[min(missing)].heartbeat.me,))
+        if new := sorted(missing - {each.node for each in learners}):
+            added = (self.followers[node].heartbeat.me for node in new)
+            return Configuration(voters, (*learners, *added))
+        are_ready = all(self._is_ready(leadership, each.member, now) for each in learners)
+        if learners and (are_ready or len(voters) % 2 == 0):  # that step keeps the quorum's size
+            return Configuration((*voters, learners[0]), learners[1:])
         readdressed = Configuration(
             tuple(latest.get(each.member, each) for each in voters),
             tuple(latest[each.member] for each in learners),
@@ -258,10 +261,15 @@ class Planner:
         if readdressed != current or missing or not target:
             return readdressed
         staying = {kept[node].member for node in target}
-        for voter in voters:
+        for voter in sorted(voters, key=lambda each: each in kept.values()):
             if voter.member not in staying and voter.member != leadership.me:
                 return Configuration(tuple(each for each in voters if each != voter), learners)
         return current if staying == current.voting else staying
+
+    def _is_ready(self, leadership: Leadership, learner: MemberId, now: float) -> bool:
+        """Whether a learner answers, and has the whole log."""
+        silent_s = now - leadership.progress[learner].heard_at
+        return silent_s < self._timing.election_min_s and leadership.is_up_to_date(learner)
 
     def _kept_voters(
         self, leadership: Leadership, members: Members, followers: Iterable[Candidate], now: float
@@ -270,13 +278,12 @@ class Planner:
 
         A voter that gossip reports dead is replaced at once if there is a spare node, because
         further failures could cost the quorum. That node votes before the dead one is removed, so
-        an even number of voters has a spare one too.
+        voters beyond the planned number are spare too.
         """
         voters = leadership.log.configuration.voters
         voting = {each.node for each in voters}
         spare = sum(each.node_id not in voting and VOTER in each.able_roles for each in followers)
-        if len(voters) % 2 == 0:
-            spare += 1
+        spare += len(voters) - _voter_count(len(voters))
         kept = {}
         for voter in voters:
             if voter.member != leadership.me:
