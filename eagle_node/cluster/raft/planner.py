@@ -233,7 +233,8 @@ class Planner:
 
         A set asks for a leadership transfer to one of its members, so that this leader can be
         removed. No learner votes until all are ready, and failed voters go before live ones: on
-        the way from one voter to three or back, the quorum needs both of two voters.
+        the way from one voter to three or back, the quorum needs both of two voters. An even
+        number of voters takes a learner at once, because the quorum is no larger afterwards.
         """
         current = leadership.log.configuration
         voters = current.voters
@@ -252,7 +253,7 @@ class Planner:
             added = (self.followers[node].heartbeat.me for node in new)
             return Configuration(voters, (*learners, *added))
         are_ready = all(self._is_ready(leadership, each.member, now) for each in learners)
-        if learners and (are_ready or len(voters) % 2 == 0):  # that step keeps the quorum's size
+        if learners and (are_ready or len(voters) % 2 == 0):
             return Configuration((*voters, learners[0]), learners[1:])
         readdressed = Configuration(
             tuple(latest.get(each.member, each) for each in voters),
