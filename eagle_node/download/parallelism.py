@@ -97,7 +97,8 @@ class Parallelism:
         """Adjust `limit`. A download calls this many times a second, with its missing bytes.
 
         ``from_peers`` counts the bytes of this node's transfers. No trial begins while this host's
-        link or CPU ``is_saturated``, or while the downloads of an image still gather speed.
+        link or CPU ``is_saturated``. Nor does one until the downloads of an image have kept their
+        speed for a while: they gain it in steps, and a trial would take the next one for its own.
         """
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
@@ -110,7 +111,8 @@ class Parallelism:
         self._updated_at = now
         if (rates := self._measure(now, from_peers)) is None:
             return
-        is_rising = self.connections > self.limit and rates.is_gain_over(self._latest)
+        if self.connections > self.limit and rates.is_gain_over(self._latest):
+            self._no_trial_until = max(self._no_trial_until, now + _PAUSES_S[0])
         best = max(rates, self._latest, key=lambda each: each.origin)  # a dip ends by itself
         self._latest = rates
         self.is_trial_pending = False
@@ -125,9 +127,8 @@ class Parallelism:
         self._rate = rate / max(1, self.delivering)
         is_saturated |= rates.writing > _MAX_WRITING
         is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_saturated
-        may_begin = not is_rising and now >= self._no_trial_until
         doubled = min(MAX_CONNECTIONS, 2 * self.connections)
-        if is_worth_it and rate and doubled > self.limit and may_begin:
+        if is_worth_it and rate and doubled > self.limit and now >= self._no_trial_until:
             before = _Trial(self.limit, best)
             self._set_limit(now, doubled)
             self._trial = before

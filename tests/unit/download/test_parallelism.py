@@ -77,6 +77,16 @@ def test_the_layers_of_an_image_that_gather_speed_prove_no_gain(each: int, best:
     assert median(run.limits(10)) == best
 
 
+@pytest.mark.parametrize("steps", [(30, 43, 40), (11, 14, 14), (16, 29, 31)])
+def test_nor_do_layers_that_gather_speed_in_steps(steps: tuple[int, ...]) -> None:
+    """The steps are MB/s, as measured at the start of waves on a link that carries 60."""
+    run = limited(60 * MB)
+    run.downloads = 5
+    rates = iter([step * MB for step in steps for _ in range(4)])
+    run.rate = lambda _: next(rates, 60 * MB)
+    assert median(run.limits(10)) == 1
+
+
 def test_a_trial_that_failed_by_chance_is_repeated_soon() -> None:
     run = limited(10 * MB, 10 * MB)
     assert run.limits(1.5)[-1] == 1
