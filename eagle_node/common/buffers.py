@@ -13,6 +13,8 @@ from typing import Self
 
 MAX_BATCH = 2 << 20
 """Bytes of pieces that a thread handles at a time. Larger batches save no more CPU time."""
+MIN_BATCH_S = 0.01
+"""The shortest time for which a batch should fill a link. Shorter ones cost CPU time."""
 _BLOCK_SIZE = MAX_BATCH + (8 << 10)
 """A batch, with its hashes and the head of its frame."""
 _MIN_SHARED = 64 << 10

@@ -530,7 +530,10 @@ class StreamRequest(Struct, frozen=True, kw_only=True):
     child: Child | None = None
     """The sender reports a child that falls behind (`peer.lag`)."""
     batch_size: BatchSize = 0
-    """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
+    """Bytes of pieces that a frame should have at most; 0: the sender chooses.
+
+    A frame may have one larger piece, and on a fast link more (`peer.sender.stream_batch_size`).
+    """
     accepts_unverified: bool = False
     """The sender need not verify what it reads. After a wrong piece the receiver clears this."""
 
@@ -552,8 +555,9 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     wanted: ByteRange
     has_hashes: bool = False
     child: Child | None = None
-    """With the next two as in `StreamRequest`. None has 0 stripes on the wire."""
+    """As in `StreamRequest`, like ``accepts_unverified``. None has 0 stripes on the wire."""
     batch_size: int = 0
+    """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
     accepts_unverified: bool = False
     versions: Versions = SPOKEN
 

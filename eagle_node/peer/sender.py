@@ -17,16 +17,16 @@ from contextlib import ExitStack
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.files import BUFFER_SIZE
 from eagle_node.cache.hashes import HASH_SIZE, root_of
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
 from eagle_node.common.budget import THREAD_BYTES, current_budget
-from eagle_node.common.buffers import MAX_BATCH, Buffer
+from eagle_node.common.buffers import MAX_BATCH, MIN_BATCH_S, Buffer
 from eagle_node.common.errors import EagleError, Overloaded, Unavailable
 from eagle_node.common.http_server import listener_limits
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Origin
 from eagle_node.common.wire import common_version
@@ -44,6 +44,20 @@ _WHOLE_REQUEST_S = 10.0
 _MAX_TEXT = 200
 _BATCH_SIZE = 256 << 10
 """Bytes of a batch if no plan has told the receiver a size, as for a range."""
+_SOCKET_BYTES = 10 << 20
+"""The buffers of both sockets may take so many bytes at any speed (tcp(7): tcp_wmem, tcp_rmem)."""
+
+
+def stream_batch_size(planned: int, sent: int, elapsed_s: float) -> int:
+    """Bytes of the next batch of a stream that has sent so many bytes in this time.
+
+    It is the ``planned`` size, unless the stream has shown that its link carries more in
+    `MIN_BATCH_S`. A plan assumes a slow link until that is probed, and probes do not tell fast
+    links apart. A larger size is a power of two, as planned ones are.
+    """
+    carried = int((sent - _SOCKET_BYTES) * MIN_BATCH_S / max(elapsed_s, MIN_BATCH_S))
+    measured = 1 << (carried.bit_length() - 1) if carried > 0 else 0
+    return min(max(planned, measured), MAX_BATCH)
 
 
 class Sender:
@@ -137,12 +151,17 @@ class _Upload:
         self._connection = connection
         self.peer = peer
         self._traffic = traffic
+        self._began_at = 0.0
+        self._sent = 0
+        """Bytes of pieces since the latest stream began, at ``_began_at``."""
 
     def send_stream(
         self, request: StreamRequest, files: Sequence[BlobFile], file: BlobFile | None
     ) -> None:
         """Answer ``request`` from ``file``, which is the one of ``files`` that it may read."""
         runs = [ByteRange(*each) for each in request.runs]
+        self._began_at = monotonic()
+        self._sent = 0
         with self._connection.in_use(), ExitStack() as position:
             if file is None and any(each.error is None for each in files):
                 self._send_frame(Frame.NEEDS_ROOT)
@@ -212,18 +231,22 @@ class _Upload:
 
     def _send_pieces(self, file: BlobFile, cursor: Cursor, request: Request) -> None:
         """Send all that ``cursor`` has not read, a batch at a time."""
-        batch_size = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
         while cursor.offset < cursor.stop:
             self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
-            if ready := file.wait_readable(cursor, WAITING_S).length:
-                # A sender that is behind need not save wake-ups. A smaller batch stays in the
-                # core's cache, and the receiver begins with it sooner.
-                size = batch_size if ready <= batch_size else min(batch_size, BUFFER_SIZE)
-                self._send_batch(file, cursor, self._traffic.upload.step(size), request)
+            if file.wait_readable(cursor, WAITING_S).length:
+                size = self._traffic.upload.step(self._batch_size(request))
+                self._send_batch(file, cursor, size, request)
             elif file.window.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
+
+    def _batch_size(self, request: Request) -> int:
+        """Release 0.2.0 asks for spans, and takes no frames as large as those of a stream."""
+        planned = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
+        if isinstance(request, TransferRequest):
+            return planned
+        return stream_batch_size(planned, self._sent, monotonic() - self._began_at)
 
     def _send_batch(self, file: BlobFile, cursor: Cursor, size: int, request: Request) -> None:
         """Send the next pieces that are here: at most ``size`` bytes, or one piece."""
@@ -239,6 +262,7 @@ class _Upload:
                 kind, payload = _frame_of(file, run, payload, request)
                 frame = self._connection.codec.encode(kind, payload, encoded)
             self._send_limited(frame)
+        self._sent += count
         self._traffic.count_sent(file.digest, self.peer, count)
         self.watch.note_sent(run.start, count)
         file.window.advance(cursor, count)

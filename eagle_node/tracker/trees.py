@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
-from eagle_node.common.buffers import MAX_BATCH
+from eagle_node.common.buffers import MAX_BATCH, MIN_BATCH_S
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
 
@@ -32,8 +32,8 @@ FAST_HOP_S = 0.01
 """A hop on fast links: the shortest batch of a receiver, or 1 MiB at about 1 Gbit/s."""
 FAST_LEVEL_S = 0.02
 """A level on fast links. Two children share an uplink, so a batch takes twice as long."""
-_BATCH_S = (0.01, 0.05)
-"""Bounds of the time for one batch. Shorter ones cost CPU time, and longer ones save little."""
+_MAX_BATCH_S = 0.05
+"""The longest time for which a batch should fill a link. Longer ones save little CPU time."""
 _BATCH_SHARE = 0.03
 """All hops to a node together may add this share to the time of its download."""
 _MIN_DELAY_S = 0.1
@@ -69,9 +69,9 @@ def batch_size_for(hops: int, size: int, median_rate: int) -> int:
 
     It is the nearest power of two, so a parent's batch is a whole number of its child's.
     """
-    shortest_s, longest_s = _BATCH_S
     affordable = max(_BATCH_SHARE * size, _MIN_DELAY_S * median_rate) / max(1, hops)
-    batch_size = min(longest_s * median_rate, max(shortest_s * median_rate, affordable), MAX_BATCH)
+    wanted = max(MIN_BATCH_S * median_rate, affordable)
+    batch_size = min(wanted, _MAX_BATCH_S * median_rate, MAX_BATCH)
     return 1 << max(0, round(math.log2(batch_size)))
 
 

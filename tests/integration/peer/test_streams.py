@@ -16,7 +16,7 @@ from eagle_node.common.tasks import TaskSet, background
 from eagle_node.common.values import Origin, digest_of
 from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest
-from eagle_node.peer.receiver import DamagedPiece, Disconnected, NeedsRoots
+from eagle_node.peer.receiver import DamagedPiece, Disconnected, NeedsRoots, TransferTerms
 from eagle_node.peer.records import TAG_SIZE
 from tests.integration.peer.builders import Peer, Peers
 from tests.support.scripted_sender import frame, scripted_sender
@@ -192,8 +192,8 @@ async def test_a_node_of_wire_version_1_is_asked_for_spans_in_tls(peers: Peers) 
 
 
 @asynccontextmanager
-async def on_the_way(sender: Address, tamper: Tamper) -> AsyncIterator[Address]:
-    """A relay that passes the handshake on, and changes the first four records."""
+async def on_the_way(sender: Address, tamper: Tamper, size: int = MIB) -> AsyncIterator[Address]:
+    """A relay that passes the handshake on, and changes the records of the first ``size`` bytes."""
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(1 << 16):
@@ -203,13 +203,15 @@ async def on_the_way(sender: Address, tamper: Tamper) -> AsyncIterator[Address]:
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         replies, requests = await asyncio.open_connection(sender.host, sender.port)
         records: list[bytes] = []
+        left = size
         with closing(writer), closing(requests), suppress(asyncio.IncompleteReadError):
             async with background(forward(reader, requests), name="requests"):
-                while len(records) < 4:
+                while left > 0:
                     head = await replies.readexactly(FRAME_HEAD.size)
                     kind, length = FRAME_HEAD.unpack(head)
                     if kind == Frame.PIECES:
                         records.append(head + await replies.readexactly(length + TAG_SIZE))
+                        left -= length
                     else:  # a record of TLS, whose head is as long (RFC 8446 section 5.1)
                         writer.write(head + await replies.readexactly(length & 0xFFFF))
                 writer.write(tamper(records))
@@ -252,3 +254,22 @@ async def test_a_stream_ends_at_the_first_record_that_was_tampered_with(
     assert type(raised.value) is Disconnected
     assert read_now(file) == DATA[: len(seen[0]) // PIECE * PIECE]
     assert DATA[:32] not in seen[0]
+
+
+async def test_batches_begin_as_planned_and_grow_on_a_fast_link(peers: Peers) -> None:
+    data = content(64 * MIB)
+    planned = layout_of(len(data)).piece_size
+    sizes: list[int] = []
+
+    def record(records: list[bytes]) -> bytes:
+        sizes.extend(len(each) // planned * planned for each in records)
+        return b""
+
+    sender = await peers.add()
+    node = await peers.add()
+    node.terms = TransferTerms(batch_size=planned)
+    await ingest(sender.cache, data)
+    async with on_the_way(sender.address, record, len(data)) as relay:
+        with pytest.raises(Disconnected):
+            await node.stream(relay, await node.begin(data))
+    assert sizes[0] == planned < max(sizes)
