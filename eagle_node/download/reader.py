@@ -24,6 +24,7 @@ from msgspec import Struct
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.window import MAX_SENDFILE, Cursor, Reading
 from eagle_node.common.budget import current_budget
+from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
@@ -43,7 +44,8 @@ end of a blob does not wait."""
 _MAX_FRUITLESS = 8
 """Downloads that may end in a row without a byte for the client."""
 Write = Callable[[memoryview, Source], None]
-"""Sends bytes that came from this source to the client. It blocks, and may raise `OSError`."""
+"""Sends bytes that came from this source to the client, and keeps no view of them. It blocks, and
+may raise `OSError`."""
 SendFile = Callable[[int, ByteRange, Source], int]
 """As `Write`, for bytes of a file descriptor. It returns how many it could read."""
 
@@ -192,14 +194,13 @@ class BlobReader:
 
     def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         """Send what is here or arrives in time; blocks."""
-        buffer = memoryview(b"")
         while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
             if not self._send_fresh(file, cursor, client.send_file):
-                if len(buffer) < (size := self._pool.buffer_size(file.buffer_size(ready))):
-                    buffer = memoryview(bytearray(size))
-                data = file.read(cursor, buffer, 0.0)
-                source = "cache" if self._is_hit else file.source
-                self._write(file, cursor, client.write, data, source)
+                with Buffer() as memory:
+                    buffer = memory.take(self._pool.buffer_size(file.buffer_size(ready)))
+                    data = file.read(cursor, buffer, 0.0)
+                    source = "cache" if self._is_hit else file.source
+                    self._write(file, cursor, client.write, data, source)
             if cursor.offset >= ready.stop and not file.window.is_sliding:
                 file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))
 
