@@ -33,7 +33,7 @@ _ON_GREETING = f"""\
 """
 _FILTER = "        if isinstance(packet.message, PingReq)"
 _SEND_RAFT = "                data += frame(message)\n"
-_SEND_PIECES = "        while left := cursor.unread.length:\n"
+_SEND_PIECES = "        while cursor.offset < cursor.stop:\n"
 _LAST_FIELD = "\n\nclass _RawPacket("
 _END_OF_MIGRATIONS = "    )\n\n    async def origins("
 _SPOKEN = "SPOKEN = Versions({}, {})"
