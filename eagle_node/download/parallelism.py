@@ -98,7 +98,7 @@ class Parallelism:
 
         ``from_peers`` counts the bytes of this node's transfers. No trial begins while this host's
         link or CPU ``is_saturated``. Nor does one until the downloads of an image have kept their
-        speed for a while: they gain it in steps, and a trial would take the next one for its own.
+        speed for a while: they speed up in steps, and a step would count as the trial's gain.
         """
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
