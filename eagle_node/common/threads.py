@@ -87,7 +87,6 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
     `Overloaded` if no thread can start. Who keeps a thread for long takes it from `common.budget`.
     """
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    future.add_done_callback(retrieve_error)
 
     def run() -> None:
         try:
@@ -102,6 +101,7 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
         _pool.submit(run)
     except Overloaded as error:
         future.set_exception(error)
+        retrieve_error(future)
     return future
 
 
@@ -154,6 +154,7 @@ def settle(future: asyncio.Future[T], outcome: T | Exception) -> None:
             return
         if isinstance(outcome, Exception):
             future.set_exception(outcome)
+            retrieve_error(future)
         else:
             future.set_result(outcome)
 
@@ -171,6 +172,7 @@ class Signal:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
         self._waiters: set[asyncio.Future[None]] = set()
         self._is_waking = False
         self.version = 0
@@ -190,7 +192,11 @@ class Signal:
         self.version += 1
         for follower in self._followers:
             follower.notify()
-        if self._waiters and not self._is_waking:
+        if not self._waiters or self._is_waking:
+            return
+        if threading.get_ident() == self._loop_thread and self._loop.is_running():
+            self._wake()
+        else:
             self._is_waking = True
             call_in_loop(self._loop, self._wake)
 
@@ -202,7 +208,7 @@ class Signal:
         """Wait until `version` is not ``seen`` any more, or for the timeout."""
         waiter = self._loop.create_future()
         self._waiters.add(waiter)
-        timer = self._loop.call_later(timeout_s, _resolve, waiter) if timeout_s else None
+        timer = None if timeout_s is None else self._loop.call_later(timeout_s, _resolve, waiter)
         try:
             await (waiter if self.version == seen else asyncio.sleep(0))
         finally:

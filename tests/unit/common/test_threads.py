@@ -104,3 +104,10 @@ async def test_without_a_change_only_a_tick_wakes_a_task() -> None:
     assert not waiting.done()
     signal.notify()
     await waiting
+
+
+@pytest.mark.parametrize("timeout_s", [0.0, -1.0])
+async def test_a_wait_whose_time_is_over_ends_without_a_change(timeout_s: float) -> None:
+    signal = Signal()
+    async with asyncio.timeout(30):
+        await signal.wait(signal.version, timeout_s)
