@@ -41,7 +41,7 @@ from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore, WriteBehind
-from eagle_node.common.tasks import TaskSet, monotonic, retrieve_error, wait_for_event
+from eagle_node.common.tasks import SingleFlight, TaskSet, monotonic, retrieve_error, wait_for_event
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import IMPORTED, UNKNOWN, BoundedDict, Digest, Origin, short_digest
@@ -187,6 +187,7 @@ class BlobCache:
         """The origins that have sent each blob completely. Entries outlive eviction."""
         self._scrub_rate = config.scrub_rate
         self._usage_at = -math.inf
+        self._usage_query = SingleFlight[None, None]("free space")
         self._deletions = 0
 
         self.version = 0
@@ -962,7 +963,7 @@ class BlobCache:
     async def _evict_for(self, needed: int, *, with_uploads: bool = False) -> bool:
         """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
         if monotonic() - self._usage_at > _USAGE_S:
-            await self._refresh_usage()
+            await self._usage_query.run(None, self._refresh_usage)
         shortfall = self._inventory.shortfall(needed)
         if shortfall > 0:
             if not self._inventory.can_evict(shortfall, with_uploads=with_uploads):

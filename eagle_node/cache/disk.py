@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from eagle_node.common import clock
 from eagle_node.common.errors import DiskFailure
-from eagle_node.common.threads import start_thread
+from eagle_node.common.threads import settle, start_thread
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -26,7 +26,7 @@ STALL_S = 5.0
 """A disk has stalled if one system call takes so long. A busy disk throttles writes for a second or
 two; a runtime waits 30 s or more for its next byte."""
 _POLLS = 10
-"""A waiting task looks for a stall so many times in `STALL_S`."""
+"""While tasks wait, one timer looks for a stall so many times in `STALL_S`."""
 _PROBE_BYTES = 1 << 20
 PROCESS_LIMITS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that say nothing about a file or its disk."""
@@ -63,6 +63,8 @@ class Disk:
         self._stall_s = stall_s
         self._running: dict[object, float] = {}
         """When each running operation began."""
+        self._waiters: set[asyncio.Future[Any]] = set()
+        self._timer: asyncio.TimerHandle | None = None
         self._write_error = ""
         self.can_punch = True
         """Whether files can have windows. False once the file system has refused a hole."""
@@ -112,17 +114,13 @@ class Disk:
         It raises `Overloaded` if no thread can start.
         """
         self.check()
-        running = start_thread(work, *arguments)
-        try:
-            await self.wait(running)
-            return running.result()
-        finally:
-            running.cancel()  # its result may be an open file, which a traceback would keep
+        return await self._unless_stalled(start_thread(work, *arguments))
 
     async def wait(self, running: asyncio.Future[Any]) -> None:
-        """Wait until ``running`` is done. Raises `DiskFailure` at a stall."""
-        while not (await asyncio.wait([running], timeout=self._stall_s / _POLLS))[0]:
-            self.check()
+        """Wait until ``running`` is done, whatever its outcome. Raises `DiskFailure` at a stall."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        running.add_done_callback(lambda _: settle(done, None))
+        await self._unless_stalled(done)
 
     async def probe(self) -> None:
         """Take the disk into use again if a write succeeds. Raises `DiskFailure`."""
@@ -134,6 +132,28 @@ class Disk:
     async def usage(self) -> os.statvfs_result:
         """Free space and inodes. Raises `DiskFailure`."""
         return await self.run(self._usage)
+
+    async def _unless_stalled(self, waiter: asyncio.Future[T]) -> T:
+        self._waiters.add(waiter)
+        if self._timer is None:
+            self._schedule_check()
+        try:
+            return await waiter
+        finally:
+            self._waiters.remove(waiter)
+            if self._timer is not None and not self._waiters:
+                self._timer.cancel()
+                self._timer = None
+
+    def _schedule_check(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(self._stall_s / _POLLS, self._fail_waiters_at_stall)
+
+    def _fail_waiters_at_stall(self) -> None:
+        self._schedule_check()
+        if stall := self._stall():
+            for waiter in self._waiters:
+                settle(waiter, DiskFailure(stall))
 
     def _usage(self) -> os.statvfs_result:
         assert self._path is not None

@@ -197,3 +197,20 @@ async def test_nobody_waits_for_a_disk_that_stalls(root: Path) -> None:
                 assert await passes_through(cache, DATA)
         await until(lambda: not cache.problem and not open_files(root), what="the stall to end")
         assert await read_back(cache, DIGEST) == DATA
+
+
+async def test_a_stall_ends_all_waits_also_after_another_one_has_ended() -> None:
+    """Work that the disk only waits for goes on."""
+    disk = Disk(None, stall_s=0.5)
+    may_end = threading.Event()
+
+    def hang() -> None:
+        with disk.reading():
+            may_end.wait()
+
+    other = threads.start_thread(may_end.wait)
+    waits = disk.run(int), disk.run(hang), disk.run(may_end.wait), disk.wait(other)
+    outcomes = await asyncio.gather(*waits, return_exceptions=True)
+    may_end.set()
+    assert [type(each) for each in outcomes] == [int, DiskFailure, DiskFailure, DiskFailure]
+    assert await other
