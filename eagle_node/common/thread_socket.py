@@ -7,6 +7,7 @@ import os
 import select
 import socket
 import ssl
+import struct
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,6 +20,8 @@ K = TypeVar("K", bound=Hashable)
 S = TypeVar("S", bound="ThreadSocket")
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
+_SEND_TIMEOUT = struct.pack("ll", *divmod(int(_POLL_S * 1e6), 1_000_000))
+"""The same as a ``timeval``."""
 _TLS_RECORD = 17 << 10
 """OpenSSL may hold so many bytes of an incomplete record (RFC 8446 section 5.2)."""
 _IDLE_S = 15.0
@@ -59,6 +62,8 @@ class ThreadSocket:
         self._is_in_use = False
         self._is_closed = False
         self._low_water = 1
+        self._no_wait = 0
+        """The flags with which a call returns at once. TLS takes none."""
 
     def __enter__(self) -> Self:
         return self
@@ -100,7 +105,7 @@ class ThreadSocket:
     def read_into(self, buffer: memoryview) -> int:
         """Read what has arrived, which may be nothing. The end raises `EndOfStream`."""
         try:
-            count = _call(self.socket.recv_into, buffer)
+            count = _call(self.socket.recv_into, buffer, len(buffer), self._no_wait)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return 0
         if not count:
@@ -120,9 +125,14 @@ class ThreadSocket:
         await self._when_ready(secure.do_handshake)
 
     def leave_tls(self) -> None:
-        """Go on with the bare TCP connection. OpenSSL reads no byte beyond a record."""
+        """Go on with the bare TCP connection. OpenSSL reads no byte beyond a record.
+
+        The socket becomes blocking, so a `write` to a full link is one system call.
+        """
         self.socket = socket.socket(fileno=self.socket.detach())
-        self.socket.setblocking(False)
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _SEND_TIMEOUT)
+        self.socket.setblocking(True)
+        self._no_wait = socket.MSG_DONTWAIT
 
     async def read(self, count: int) -> bytes:
         """Read exactly ``count`` bytes."""
@@ -143,7 +153,7 @@ class ThreadSocket:
         """Wait until the kernel has taken all of ``data``."""
         while data:
             try:
-                data = data[_call(self.socket.send, data) :]
+                data = data[_call(self.socket.send, data, self._no_wait) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                 await self._ready(is_reading=False)
 
@@ -197,6 +207,7 @@ class ThreadSocket:
         """Block until the kernel has taken all of ``data``."""
         left = memoryview(data)
         while left:
+            self._check_open()
             try:
                 left = left[_call(self.socket.send, left) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):

@@ -558,8 +558,9 @@ class _Replies:
                 self._stalls.note_bytes(count, transfers=self._receiver.active)
                 limit.take_blocking(count)
                 buffer = buffer[count:]
-            else:
-                self._wait(len(step))
+            is_drained = count < len(step) if self.has_records else not count  # TLS reads 16 KiB
+            if is_drained:
+                self._wait(len(step) - count)
 
     def _wait(self, count: int) -> None:
         self._meter.is_working = False

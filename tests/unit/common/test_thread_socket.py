@@ -20,9 +20,12 @@ CONTENT = random.Random(7).randbytes(9 << 20)
 Pair = tuple[ThreadSocket, ThreadSocket]
 
 
-@pytest.fixture(params=["plain", "tls"])
+@pytest.fixture(params=["plain", "tls", "after tls"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
-    async with connected(has_tls=request.param == "tls") as ends:
+    async with connected(has_tls=request.param != "plain") as ends:
+        if request.param == "after tls":
+            for each in ends:
+                each.leave_tls()
         yield ends
 
 
@@ -86,6 +89,13 @@ async def test_a_blocked_write_ends_when_the_event_loop_closes(pair: Pair, how: 
     with pytest.raises(OSError):
         await writing
     assert client.socket.fileno() == -1
+
+
+async def test_a_full_connection_does_not_block_the_event_loop(pair: Pair) -> None:
+    client, server = pair
+    assert server.read_into(memoryview(bytearray(1))) == 0
+    _, found = await asyncio.gather(client.send(CONTENT), server.read(len(CONTENT)))
+    assert found == CONTENT
 
 
 async def test_a_failed_write_does_not_fail_the_next_connection_of_its_thread() -> None:
