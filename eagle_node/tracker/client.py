@@ -20,7 +20,7 @@ from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address, error_text, new_session, read_body
-from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
+from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
 from eagle_node.security.trust import Trust
@@ -59,8 +59,6 @@ nodes may wait for each other."""
 _MIN_KNOWN_S = 10.0
 """A blob stays only with a tracker that has been known so long. Nodes learn of newly elected
 trackers in different orders, and must end up with the same one."""
-_RECHECK_S = 0.5
-"""How often a long poll checks whether another tracker has become responsible."""
 _MAX_STICKY = 1024
 """Blobs whose last tracker is remembered."""
 _FIRST_BACKOFF_S = 1.0
@@ -82,6 +80,14 @@ class _TrackerStatus(Struct):
     retry_at: float = 0.0
     """Until then it gets no announcements, and is asked last for plans."""
     reply: AnnounceReply = AnnounceReply(resend_all=False)
+
+
+class _LongPoll(Struct, frozen=True):
+    """A request that waits at ``url`` for a plan to change, after the trackers in ``failed``."""
+
+    digest: Digest
+    url: str
+    failed: Collection[str]
 
 
 class _ProblemDetail(Struct):
@@ -111,8 +117,7 @@ class TrackerClient:
         timeout_s: float = 2.0,
         clock: Clock = monotonic,
     ) -> None:
-        self.trackers = trackers
-        """Their base URLs. The owner sets them again when roles change."""
+        self._trackers = trackers
         self.incompatible = IncompatibleNodes("tracker {} cannot be used", clock)
         self._open_session = open_session
         self._trust = trust
@@ -126,6 +131,8 @@ class TrackerClient:
         self._unreachable: BoundedDict[NodeId, float] = BoundedDict(MAX_UNREACHABLE)
         self._planned_by = ExpiringDict[Digest, str](_MAX_STICKY, _STICKY_S, clock=clock)
         """The tracker that planned each blob last."""
+        self._running_polls: dict[asyncio.Timeout, _LongPoll] = {}
+        """By the timeout that ends each."""
 
     async def __aenter__(self) -> Self:
         self._session = self._open_session()
@@ -136,6 +143,16 @@ class TrackerClient:
         await self._calls.cancel()
         await self._session.close()
         await self._long_polls.close()
+
+    @property
+    def trackers(self) -> Sequence[str]:
+        """Their base URLs. The owner sets them again when roles change."""
+        return self._trackers
+
+    @trackers.setter
+    def trackers(self, urls: Sequence[str]) -> None:
+        self._trackers = urls
+        self._move_long_polls()
 
     def order(self, key: str) -> list[str]:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
@@ -183,6 +200,7 @@ class TrackerClient:
         # Trackers may disagree on their list: that must not cause endless full announcements.
         may_add = not (announcement.replaces_all and any(self._listed.values()))
         errors = await asyncio.gather(*(self._announce(u, announcement, body) for u in available))
+        self._move_long_polls()
         if all(errors):
             reasons = "; ".join(errors) or "none is known, or all have just failed"
             raise Unavailable(f"no tracker takes announcements: {reasons}")
@@ -306,13 +324,21 @@ class TrackerClient:
         """One tracker's plan; None if another one, not in ``failed``, has become responsible."""
         if not request.known_revision:
             return await self._call(url, "/v1/plan", Plan, encode(request))
-        call = self._call(url, "/v1/plan", Plan, encode(request), LONG_POLL_S)
-        async with background(call, name="long poll of a plan") as answer:
-            while not (await asyncio.wait([answer], timeout=_RECHECK_S))[0]:
-                planners = (each for each in self._planners(request.digest) if each not in failed)
-                if next(planners, url) != url:
-                    return None
-            return answer.result()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                self._running_polls[limit] = _LongPoll(request.digest, url, failed)
+                try:
+                    return await self._call(url, "/v1/plan", Plan, encode(request), LONG_POLL_S)
+                finally:
+                    del self._running_polls[limit]
+        return None
+
+    def _move_long_polls(self) -> None:
+        """End the long polls for whose blobs another tracker has become responsible."""
+        for limit, poll in self._running_polls.items():
+            planners = (each for each in self._planners(poll.digest) if each not in poll.failed)
+            if next(planners, poll.url) != poll.url and not limit.expired():
+                limit.reschedule(0)
 
     def _planners(self, digest: Digest) -> list[str]:
         """The trackers to ask for a plan, in order."""
@@ -438,6 +464,7 @@ class TrackerClient:
             pause_s = min(_MAX_BACKOFF_S, _FIRST_BACKOFF_S * 2 ** min(status.failures, 10))
             status.failures += 1
             status.retry_at = self._clock() + pause_s * random.uniform(0.5, 1.0)
+            self._move_long_polls()
 
     def _is_backing_off(self, url: str) -> bool:
         return self._status(url).retry_at > self._clock()

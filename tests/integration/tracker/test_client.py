@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, rendezvous
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_BODY, Announcement
@@ -168,6 +169,21 @@ async def test_a_long_poll_moves_to_a_newly_elected_tracker_that_ranks_first(
     segments.update(range(30))
     await poll
     assert peers_of(await second.client.plan(request(3, digest=digest))) == [[1]]
+
+
+async def test_a_long_poll_returns_to_a_tracker_that_answers_again(first: RunningTracker) -> None:
+    """The other nodes of its wave do so too."""
+    client, port = first.client, free_port()
+    absent = f"http://127.0.0.1:{port}"
+    client.trackers = [first.url, absent]
+    digest = digest_of(absent, first.url)
+    revision = (await client.plan(request(1, digest=digest))).revision
+    polling = client.plan(request(1, digest=digest, known_revision=revision))
+    async with background(polling, name="long poll") as poll, tracker(port=port) as back:
+        await back.announce(holds(node(2), digest))
+        first.now = 1.5
+        await client.announce(Announcement(node=node(1)))
+        assert peers_of(await poll) == [[2]]
 
 
 async def test_a_new_tracker_gets_a_full_announcement(
