@@ -34,10 +34,9 @@ log = logging.getLogger(__name__)
 
 _BATCH_S = 1.0
 """Changes are collected for so long, so the layers of an image share few announcements."""
-_MIN_PAUSE_S = 0.01
-"""A pause of 0 would last until the next change."""
 _PROGRESS_S = 4.0
-"""Seconds between announcements that only add segments. In a wave, all nodes send them."""
+"""Seconds between announcements that only add segments, or layers of an image that is still being
+pulled. In a wave, all nodes send them."""
 _RESYNC_INTERVALS = 200
 """Announce intervals between full announcements, which repair what a checksum does not show."""
 _SOON_S = 0.3
@@ -127,7 +126,7 @@ class Announcer:
         """An idle node looks for news at ticks. It sends between them, or all would at once."""
         if self._may_have_news():
             return _BATCH_S * random.uniform(0.8, 1.2)
-        return min(until_tick(_BATCH_S), max(_MIN_PAUSE_S, self._keepalive_due - self._clock()))
+        return min(until_tick(_BATCH_S), self._keepalive_due - self._clock())
 
     def _may_have_news(self) -> bool:
         """False if `_report` would send nothing. This is much cheaper than an announcement."""
@@ -146,8 +145,7 @@ class Announcer:
             progress = soon or full or now >= self._progress_due
             held = self._held(with_progress=progress)
             announcement = self._announcement(held, full=full)
-            news = announcement.blobs or announcement.removed or announcement.measured_rates
-            if full or news or announcement.unreachable or now >= self._keepalive_due:
+            if full or now >= self._keepalive_due or self._is_due(announcement, progress):
                 announcement = replace(
                     announcement,
                     checksum=self._checksum if held is self._sent else checksum_of(held),
@@ -157,10 +155,19 @@ class Announcer:
                 if await self._send(announcement):
                     self._sent = held
                     self._note_sent(announcement, now)
-                    if progress:
+                    if progress and announcement.blobs:
                         self._progress_due = now + _PROGRESS_S
-            else:
+            elif not announcement.blobs:
                 self._sent = held
+
+    def _is_due(self, announcement: Announcement, is_progress_due: bool) -> bool:
+        """New blobs count as progress while others arrive, unless this node seeds them now."""
+        if announcement.removed or announcement.unreachable or announcement.measured_rates:
+            return True
+        files = (each.file for each in self._downloads.running() if each.file is not None)
+        if is_progress_due or not any(file.window.wants_all for file in files):
+            return bool(announcement.blobs)
+        return any(each.from_registry for each in announcement.blobs)
 
     def _held(self, *, with_progress: bool) -> dict[Digest, HeldBlob]:
         """All blobs of this node. The rows of whole ones are made again only after a change."""

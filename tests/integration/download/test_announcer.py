@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
+
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
 from eagle_node.tracker.client import TrackerClient
-from tests.integration.download.builders import LocalNode, Nodes, blob_of, once
+from tests.integration.download.builders import RIGHT, LocalNode, MemorySource, Nodes, blob_of, once
 from tests.integration.tracker.support import tracker
 from tests.support import MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until, until_value
+from tests.unit.cache.builders import ingest
 
 DATA = random_bytes(MIB)
 BLOB = blob_of(DATA)
@@ -68,6 +71,44 @@ async def test_progress_is_announced_periodically_and_completion_at_once(nodes: 
         await node.until_idle()
         await announce_now(node)
         await once(node.tracker.changed, lambda: counts(node) == [1, 2, None])
+
+
+@pytest.mark.parametrize("event", ["time passes", "the pull ends", "eviction", "seeding"])
+async def test_layers_are_announced_together_while_another_arrives(
+    nodes: Nodes, event: str
+) -> None:
+    """Whatever makes the node call next takes them along."""
+    times = [0.0]
+    node = await nodes.start(clock=lambda: times[-1])
+
+    async def start_fetch(data: bytes) -> MemorySource:
+        source = node.origins.add(data, hold_at=SEGMENTS[0].stop)
+        request = await node.manager.request(blob_of(data), RIGHT)
+        node.downloads.start(request).add_client(request)
+        await node.until_received(request.blob, SEGMENTS[0].stop)
+        return source
+
+    def is_announced(data: bytes) -> bool:
+        rows = (row for each in node.tracker.announcements for row in each.blobs)
+        return any(row.digest == blob_of(data).digest for row in rows)
+
+    await node.add(b"old")
+    source = await start_fetch(DATA)
+    async with background(node.announcer.run(), name="announcing"):
+        await once(node.tracker.changed, partial(is_announced, DATA))
+        await ingest(node.cache, b"layer")
+        await announce_now(node)
+        assert not is_announced(b"layer")
+        match event:
+            case "time passes":
+                times.append(5.0)
+            case "the pull ends":
+                source.may_send.set()
+            case "eviction":
+                await node.cache.drop(blob_of(b"old").digest)
+            case "seeding":
+                await start_fetch(random_bytes(MIB, 1))
+        await once(node.tracker.changed, partial(is_announced, b"layer"))
 
 
 async def test_a_blob_that_is_damaged_or_evicted_is_withdrawn(node: LocalNode) -> None:
