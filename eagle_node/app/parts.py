@@ -512,6 +512,7 @@ class Parts:
             self.scheduler,
             store,
             retries=config.registry_retries,
+            known_size=self.registry.known_size,
         )
 
     async def _open_peers(self) -> Peers:

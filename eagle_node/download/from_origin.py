@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
@@ -16,7 +17,7 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
-from eagle_node.common.values import BoundedDict
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.download import WINDOW_POLL_S, Download
 from eagle_node.download.origin_scheduler import OriginScheduler
@@ -33,7 +34,7 @@ _MAX_FOR_READERS = 8
 """Connections for the ranges of readers: as many as a client uses."""
 _MAX_CLAIM = 4 << 20
 """A reader that wants bytes of a claim waits for its connection."""
-_CLAIM_S = 0.25
+_CLAIM_S = 0.5
 """A fast connection claims what it gets in this time: each claim is a turn of the event loop."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
@@ -303,7 +304,10 @@ class OriginSource:
         blob_store: BlobStore | None = None,
         *,
         retries: int,
+        known_size: Callable[[Digest], int | None] = lambda _: None,
     ) -> None:
+        """``known_size`` returns the size in a manifest. It only spares small blobs the queue."""
+        self._known_size = known_size
         self._upstreams = upstreams
         self._authorizations = authorizations
         self._scheduler = scheduler
@@ -337,7 +341,7 @@ class OriginSource:
                 request.is_whole
                 and download.requested.done()
                 and is_new
-                and self._scheduler.must_wait(download)
+                and self._scheduler.must_wait(download, self._known_size(download.digest))
             ):
                 await self._wait_for_turn(download, fetch)
             log.debug("%s: fetching it from %s", download.digest, request.blob.registry)

@@ -38,7 +38,7 @@ KEEPALIVE_S = 20.0
 """A waiting client gets a byte so often. Runtimes give up after a minute or more without one."""
 _KEEPALIVE_BYTES = 4096
 """Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
-_COLLECT_S = 0.1
+_COLLECT_S = 0.5
 """A client that has got all pieces waits up to so long for more, so that one write has many. The
 end of a blob does not wait."""
 _MAX_FRUITLESS = 8

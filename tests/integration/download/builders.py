@@ -337,6 +337,8 @@ class LocalNode:
         self.tracker = ScriptedTracker()
         self.scheduler = OriginScheduler(options.link_rate, options.clock)
         self.authorizations = AuthorizationCache(self.origins, self._config, clock=options.clock)
+        self.known_sizes: dict[Digest, int] = {}
+        """Those that manifests have named."""
         self.calls: list[FetchCall] = []
         self.called = Signal()
         self.sent_from_file = 0
@@ -491,7 +493,12 @@ class LocalNode:
             self._stack.push_async_callback(store.aclose)
             self.cache.on_commit.append(store.upload)
         return self._options.origin_source(
-            self.origins, self.authorizations, self.scheduler, store, retries=RETRIES
+            self.origins,
+            self.authorizations,
+            self.scheduler,
+            store,
+            retries=RETRIES,
+            known_size=self.known_sizes.get,
         )
 
     async def _peers(self, tracker: TrackerClient) -> Peers:

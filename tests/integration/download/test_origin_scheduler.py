@@ -143,6 +143,17 @@ async def test_some_blobs_are_not_queued(
     await (await seeder.request(size))[1].until(opened=1)
 
 
+@pytest.mark.parametrize(("named", "heads"), [(RATE - 1, 0), (SIZE, 1)])
+async def test_a_blob_that_its_manifest_calls_small_costs_no_head_request(
+    seeder: Seeder, named: int, heads: int
+) -> None:
+    """Its real size is the origin's all the same."""
+    seeder.node.known_sizes[blob_of(random_bytes(SIZE, 1)).digest] = named
+    second, _ = await seeder.request()
+    assert (await second.wait_opened()).size == SIZE
+    assert len(seeder.node.origins.checked) == heads
+
+
 async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
     second, source = await seeder.request()
     with (await second.wait_opened()).window.cursor(Reading.CLIENT, ByteRange(2 * MIB, SIZE)):
