@@ -370,8 +370,9 @@ class _RootStream:
             for reply in _in_replies(_roots(file, file.layout.split(file.range))):
                 yield reply
         download = None
-        heartbeat_at = monotonic() + _TICK_S
-        async for _ in file.changed.changes(_TICK_S):
+        heartbeat_at = _next_heartbeat()
+        while True:
+            seen = file.changed.version
             if download is not None and download.finished.done():
                 download.finished.result()
             file.check_disk()
@@ -389,10 +390,11 @@ class _RootStream:
             if not self._spans and download is None:
                 return
             if monotonic() >= heartbeat_at:
-                heartbeat_at = monotonic() + _TICK_S
+                heartbeat_at = _next_heartbeat()
                 is_queued = download in self._scheduler.queued
                 available = self._spans[0].start if self._spans else self._stop
                 yield Heartbeat(received=file.progress, is_queued=is_queued, available=available)
+            await file.changed.wait(seen, heartbeat_at - monotonic())
 
     def _may_share(self, file: BlobFile) -> bool:
         return file.pieces.is_trusted or self._call.accepts_untrusted
@@ -409,6 +411,11 @@ class _RootStream:
         has_verdict = file.is_verified and file.can_be_streamed
         root = file.pieces.root(file.range) if has_verdict else None
         return Heartbeat(available=self._stop) if root is None else Verdict(root=root)
+
+
+def _next_heartbeat() -> float:
+    """All calls share these moments, so a caller gets the heartbeats of an image in one packet."""
+    return (monotonic() // _TICK_S + 1) * _TICK_S
 
 
 async def _read_whole(file: BlobFile) -> bytes:
