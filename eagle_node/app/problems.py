@@ -163,7 +163,8 @@ class Problems(Struct, frozen=True, kw_only=True):
         """Check that this node and the others can reach each other's advertised addresses."""
         host = self.host()
         members = [each.address.host for each in cluster.members().values()]
-        if family := missing_family([host, *interface_addresses()], members):
+        interfaces = interface_addresses() if missing_family([host], members) else ()
+        if family := missing_family([host, *interfaces], members):
             yield warning(
                 "address",
                 f"this host has no {family} address, but other nodes advertise {family} addresses",

@@ -49,6 +49,7 @@ class SettingsSync:
         on_change: Callable[[], Awaitable[object]],
     ) -> None:
         self._data_dir = config.data_dir
+        self._path = config.data_dir / FILE_NAME
         self._node_id = node_id
         self._cluster = cluster
         self._key_file = key_file
@@ -102,7 +103,7 @@ class SettingsSync:
         self.stored = from_signed_chunks(entries, (each.derive(_KEY_LABEL) for each in keys.ring()))
 
     async def _read_copy(self) -> None:
-        version = file_version(self._data_dir / FILE_NAME)
+        version = file_version(self._path)
         if version == self._file_version:
             return
         await self._stop_if_replaced()

@@ -41,7 +41,7 @@ T = TypeVar("T")
 _SAMPLE_S = (0.047, 0.23)
 """The time between samples grows from the first to the second. Neither is a multiple of a cgroup's
 period of 0.1 s."""
-_GROWTH = 1.1
+_GROWTH = 1.25
 _COST_FACTOR = 200
 """A pause is so many times the CPU time of a sample, so hundreds of downloads get fewer."""
 _IDLE_S = 1.0
