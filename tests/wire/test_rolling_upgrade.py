@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import compileall
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -135,3 +136,9 @@ async def _until_versions_are_known(nodes: Sequence[Node]) -> None:
         await node.until_status(
             lambda status: {m["id"]: m["version"] for m in status["cluster"]["members"]} == versions
         )
+
+
+def test_the_next_release_can_be_built_from_the_present_sources(tmp_path: Path) -> None:
+    """The slow tests that run it would tell much later."""
+    next_release.build(tmp_path)
+    assert compileall.compile_dir(tmp_path, quiet=1)
