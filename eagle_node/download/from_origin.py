@@ -34,7 +34,7 @@ _MAX_FOR_READERS = 8
 """Connections for the ranges of readers: as many as a client uses."""
 _MAX_CLAIM = 4 << 20
 """A reader that wants bytes of a claim waits for its connection."""
-_CLAIM_S = 0.5
+_CLAIM_S = 0.25
 """A fast connection claims what it gets in this time: each claim is a turn of the event loop."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
@@ -141,9 +141,13 @@ class OriginFetch:
         parallelism = self._parallelism
         needed = file.window.needed(file.range)
         left = sum(run.length for run in needed)
-        is_saturated = self._scheduler.is_link_full or clock.is_overloaded()
-        from_peers = self._scheduler.from_peers()
-        parallelism.update(monotonic(), left=left, is_saturated=is_saturated, from_peers=from_peers)
+        parallelism.update(
+            monotonic(),
+            left=left,
+            is_saturated=self._scheduler.is_link_full or clock.is_overloaded(),
+            from_peers=self._scheduler.from_peers(),
+            full_rate=self._scheduler.full_rate,
+        )
         while parallelism.limit > max(1, parallelism.connections):
             if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
                 return

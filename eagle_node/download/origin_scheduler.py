@@ -111,14 +111,18 @@ class OriginScheduler:
             return False
         if self._clock() - max(started) < _START_S:
             return True
-        return bool(self._listeners) and self._speed(min(started)) >= rate * _FULL
+        return bool(self._listeners) and self._speed(min(started)) >= self.full_rate
+
+    @property
+    def full_rate(self) -> float:
+        """Bytes/s from which this node's link counts as full; infinite while that is unknown."""
+        return self._link_rate() * _FULL or math.inf
 
     @property
     def is_link_full(self) -> bool:
         """Whether the origins send about as much as this node's link can take."""
-        rate = self._link_rate()
         since = min(self._active.values(), default=None)
-        return bool(rate) and since is not None and self._speed(since) >= rate * _FULL
+        return since is not None and self._speed(since) >= self.full_rate
 
     @contextmanager
     def waiting(self, download: Download) -> Iterator[None]:

@@ -93,12 +93,21 @@ class Parallelism:
         seconds = 2 * _MEASURE_S if is_first_trial else _RANGE_S  # a failure must cost little
         return int(max(smallest, min(self._rate * seconds, left / self.limit, largest)))
 
-    def update(self, now: float, *, left: int, is_saturated: bool, from_peers: int = 0) -> None:
+    def update(
+        self,
+        now: float,
+        *,
+        left: int,
+        is_saturated: bool,
+        from_peers: int = 0,
+        full_rate: float = math.inf,
+    ) -> None:
         """Adjust `limit`. A download calls this many times a second, with its missing bytes.
 
         ``from_peers`` counts the bytes of this node's transfers. No trial begins while this host's
-        link or CPU ``is_saturated``. Nor does one until the downloads of an image have kept their
-        speed for a while: they speed up in steps, and a step would count as the trial's gain.
+        link or CPU ``is_saturated``, or the origin sends the ``full_rate`` of the link, in bytes/s.
+        Nor does one until the downloads of an image have kept their speed for a while: they speed
+        up in steps, and a step would count as the trial's gain.
         """
         if now - self._updated_at > _FORGET_S:
             self._set_limit(now, 1)
@@ -125,7 +134,7 @@ class Parallelism:
         self._trial = None
         rate = rates.origin
         self._rate = rate / max(1, self.delivering)
-        is_saturated |= rates.writing > _MAX_WRITING
+        is_saturated |= rates.writing > _MAX_WRITING or best.origin >= full_rate
         is_worth_it = left >= MIN_SIZE and left > rate * _MIN_LEFT_S and not is_saturated
         doubled = min(MAX_CONNECTIONS, 2 * self.connections)
         if is_worth_it and rate and doubled > self.limit and now >= self._no_trial_until:

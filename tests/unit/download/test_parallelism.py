@@ -136,3 +136,17 @@ def test_the_last_bytes_are_shared_among_all_connections() -> None:
     run.limits(5)
     assert run.parallelism.range_size(10**12) == pytest.approx(20 * MB)
     assert run.parallelism.range_size(64 * MB) == 4 * MB
+
+
+@pytest.mark.parametrize(("full_rate", "limit"), [(20e6, 1), (40e6, 2)])
+def test_no_trial_begins_if_the_first_measurement_fills_the_link(
+    full_rate: float, limit: int
+) -> None:
+    """The scheduler learns of bytes later, so it does not call the link saturated yet."""
+    parallelism = Parallelism()
+    parallelism.connections = 1
+    parallelism.delivering = 1
+    for now in (0.0, 0.4):
+        parallelism.received = int(25e6 * now)
+        parallelism.update(now, left=1 << 30, is_saturated=False, full_rate=full_rate)
+    assert parallelism.limit == limit
