@@ -51,7 +51,7 @@ def _call(operation: Callable[..., T], *arguments: object) -> T:
 
 
 class ThreadSocket:
-    """Owns a non-blocking socket, with or without TLS; a context manager that closes it.
+    """Takes over a non-blocking socket, with or without TLS; a context manager that closes it.
 
     One thread or task uses it at a time, a thread within `in_use`. All methods raise `OSError`.
     """
