@@ -96,7 +96,8 @@ class Announcer:
             while True:
                 seen = self._downloads.fell_back.version
                 if self._may_have_news():
-                    await self._report(summary)
+                    async with self._lock:
+                        await self._report(summary)
                 await self._downloads.fell_back.wait(seen, self._pause_s())
         finally:
             await self._announce_nothing()
@@ -116,11 +117,20 @@ class Announcer:
 
         Returns after a short while even when no tracker answers.
         """
-        if digest in self._sent and not self._wants_full:
+        if self._is_announced(digest):
             return
-        report = asyncio.ensure_future(self._report(str, soon=True))
+        report = asyncio.create_task(self._report_blob(digest))
         report.add_done_callback(_log_failure)
         await asyncio.wait([report], timeout=_SOON_S)
+
+    async def _report_blob(self, digest: Digest) -> None:
+        """All nodes of a wave ask for a blob at once. One announcement serves them all."""
+        async with self._lock:
+            if not self._is_announced(digest):
+                await self._report(str, soon=True)
+
+    def _is_announced(self, digest: Digest) -> bool:
+        return digest in self._sent and not self._wants_full
 
     def _pause_s(self) -> float:
         """An idle node looks for news at ticks. It sends between them, or all would at once."""
@@ -138,27 +148,27 @@ class Announcer:
         return self._tracker.has_unreachable or self._measured() not in ((), self._announced)
 
     async def _report(self, summary: Callable[[], str], *, soon: bool = False) -> None:
-        async with self._lock:
-            now = self._clock()
-            resync = self._resync_due is not None and now >= self._resync_due
-            full = self._wants_full or resync
-            progress = soon or full or now >= self._progress_due
-            held = self._held(with_progress=progress)
-            announcement = self._announcement(held, full=full)
-            if full or now >= self._keepalive_due or self._is_due(announcement, progress):
-                announcement = replace(
-                    announcement,
-                    checksum=self._checksum if held is self._sent else checksum_of(held),
-                    summary=summary(),
-                    resync=resync,
-                )
-                if await self._send(announcement):
-                    self._sent = held
-                    self._note_sent(announcement, now)
-                    if progress and announcement.blobs:
-                        self._progress_due = now + _PROGRESS_S
-            elif not announcement.blobs:
+        """Send an announcement if one is due. The caller holds the lock."""
+        now = self._clock()
+        resync = self._resync_due is not None and now >= self._resync_due
+        full = self._wants_full or resync
+        progress = soon or full or now >= self._progress_due
+        held = self._held(with_progress=progress)
+        announcement = self._announcement(held, full=full)
+        if full or now >= self._keepalive_due or self._is_due(announcement, progress):
+            announcement = replace(
+                announcement,
+                checksum=self._checksum if held is self._sent else checksum_of(held),
+                summary=summary(),
+                resync=resync,
+            )
+            if await self._send(announcement):
                 self._sent = held
+                self._note_sent(announcement, now)
+                if progress and announcement.blobs:
+                    self._progress_due = now + _PROGRESS_S
+        elif not announcement.blobs:
+            self._sent = held
 
     def _is_due(self, announcement: Announcement, is_progress_due: bool) -> bool:
         """New blobs count as progress while others arrive, unless this node seeds them now."""

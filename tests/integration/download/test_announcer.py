@@ -10,6 +10,7 @@ import pytest
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
+from eagle_node.common.values import NodeId
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import RIGHT, LocalNode, MemorySource, Nodes, blob_of, once
 from tests.integration.tracker.support import tracker
@@ -126,3 +127,20 @@ async def test_a_blob_that_is_damaged_or_evicted_is_withdrawn(node: LocalNode) -
             return {digest for each in node.tracker.announcements for digest in each.removed}
 
         await once(node.tracker.changed, lambda: removed() == {BLOB.digest, other.digest})
+
+
+async def test_callers_that_wait_for_one_blob_share_one_announcement(nodes: Nodes) -> None:
+    """A new seeder gets a call from each node of a wave, and has other news all the time."""
+    async with tracker() as server:
+        node = await nodes.start(tracker=server.client)
+        await node.add(DATA)
+        replies = []
+
+        def note_reply_and_more_news() -> None:
+            replies.append(None)
+            server.client.report_unreachable(NodeId("f" * 16))
+
+        node.announcer.on_replies.append(note_reply_and_more_news)
+        await asyncio.gather(*(node.announcer.report_soon(BLOB.digest) for _ in range(10)))
+        await until(lambda: replies)
+        assert len(replies) == 1
