@@ -18,7 +18,7 @@ from pathlib import Path
 
 from eagle_node.common import ticks
 from eagle_node.common.errors import UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import file_version, write_atomically
 
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
@@ -166,10 +166,14 @@ class ClusterKeyFile:
         """Called with the new keys, in the loop."""
 
     async def watch(self) -> None:
-        """Reload the file periodically, until cancelled."""
+        """Reload the file when it has changed, and while it cannot be read; until cancelled."""
+        loaded = None
         while True:
             await ticks.sleep(self._reload_s)
-            await self.reload()
+            version = file_version(self._path)
+            if version is None or version != loaded or self.error:
+                loaded = version
+                await self.reload()
 
     async def reload(self) -> None:
         """Read the file now."""

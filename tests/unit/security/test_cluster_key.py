@@ -134,6 +134,32 @@ async def test_a_changed_file_is_reloaded_and_reported_once(path: Path) -> None:
     assert changes.empty()
 
 
+@pytest.mark.parametrize("way", ["in place", "by another link"])
+async def test_a_key_of_the_same_length_is_noticed(path: Path, way: str) -> None:
+    """Kubernetes changes a secret by a symbolic link, and a shell writes in place."""
+    link = path.with_name("link")
+    link.symlink_to(path)
+
+    def change(keys: KeyRing) -> None:
+        if way == "in place":
+            link.write_text(format_keys(keys))
+            return
+        target = path.with_name(keys.key_id())
+        target.touch(0o600)
+        target.write_text(format_keys(keys))
+        link.unlink()
+        link.symlink_to(target)
+
+    file = ClusterKeyFile(link, reload_s=0.02)
+    changes = asyncio.Queue[KeyRing]()
+    file.on_change.append(changes.put_nowait)
+    async with background(file.watch(), name="watch"):
+        for number in range(3):
+            keys = KeyRing(primary=bytes([number]) * 32)
+            change(keys)
+            assert await changes.get() == keys
+
+
 async def test_a_broken_file_changes_nothing(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The log says so once, and once when the file is valid again."""
     caplog.set_level("INFO")
