@@ -215,7 +215,8 @@ class BlobFile:
             is_over = self._error is not None or not cursor.is_open or not window.is_downloading
             return is_over or window.readable_end(cursor) >= wanted_end
 
-        self.pieces.wait(has_answer, timeout_s)
+        if timeout_s != 0:
+            self.pieces.wait(has_answer, timeout_s)
         self._raise_error()
         start = cursor.offset
         return ByteRange(start, max(start, window.readable_end(cursor) if cursor.is_open else 0))

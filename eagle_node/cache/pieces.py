@@ -223,11 +223,11 @@ class Pieces:
 
         The thread that calls `wake` evaluates ``is_ready``, so no thread wakes for nothing.
         """
-        waiter = threading.Lock()
-        waiter.acquire()
         with self.lock:
             if is_ready():
                 return
+            waiter = threading.Lock()
+            waiter.acquire()
             self._waiters[waiter] = is_ready
         if not waiter.acquire(timeout=-1 if timeout_s is None else timeout_s):
             with self.lock:

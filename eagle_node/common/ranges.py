@@ -154,11 +154,18 @@ class IntervalSet:
         """Remove a range."""
         if run.stop <= run.start:
             return
-        self.add(run)  # one run now holds it; that run's two ends stay
-        at = bisect.bisect_right(self._starts, run.start) - 1
-        start, stop = self._starts.pop(at), self._stops.pop(at)
-        self.add(ByteRange(start, run.start))
-        self.add(ByteRange(run.stop, stop))
+        first = bisect.bisect_right(self._stops, run.start)
+        last = bisect.bisect_left(self._starts, run.stop)
+        if first == last:
+            return
+        start = self._starts[first]
+        stop = self._stops[last - 1]
+        del self._starts[first:last]
+        del self._stops[first:last]
+        if start < run.start:
+            self.add(ByteRange(start, run.start))
+        if run.stop < stop:
+            self.add(ByteRange(run.stop, stop))
 
     def end_of(self, offset: int) -> int:
         """Where the run that holds ``offset`` ends; ``offset`` itself when none does."""
