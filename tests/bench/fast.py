@@ -54,6 +54,7 @@ MAIN_ROWS: Mapping[str, Row] = {
 }
 ROWS: Mapping[str, Row] = {
     **MAIN_ROWS,
+    "squashed": Row(fast_waves.squashed),
     "limited": Row(fast_pulls.limited),
     "ranges": Row(fast_pulls.ranges),
     "wave-1000": Row(fast_waves.gigabit),

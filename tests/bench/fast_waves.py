@@ -25,6 +25,12 @@ async def realistic(trial: Trial) -> list[Figure]:
     return await _wave(trial, scenario, await trial.realistic_image(), max_cpu_to_other=0.3)
 
 
+async def squashed(trial: Trial) -> list[Figure]:
+    """As `realistic`, with its bytes in one layer. The difference is what layers cost."""
+    scenario = Scenario(nodes=4, rate=500, runtime="discard")
+    return await _wave(trial, scenario, await trial.one_layer(250))
+
+
 async def fast(trial: Trial) -> list[Figure]:
     """Eight hosts at 200 Mbit/s pull one layer of 128 MiB."""
     scenario = Scenario(nodes=8, rate=200, runtime="discard")
