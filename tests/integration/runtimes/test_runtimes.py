@@ -150,7 +150,7 @@ async def test_a_registry_with_a_private_ca_works_with_and_without_the_node(
         machine.write(f"{certs}/{PRIVATE}/hosts.toml", hosts)
         before, flags = machine.tree(), ("--runtime", "containerd", "--proxy")
         await machine.mirror("install", *flags, node.proxy_url)
-        assert str(tls.authority) in settings.read_text()
+        assert str(tls.authority) in (settings.parent / "conf.d/20-runtimes.toml").read_text()
         await node.restart()
         await machine.mirror("install", *flags, node.proxy_url)
         async with machine.containerd():
