@@ -134,13 +134,13 @@ async def test_callers_that_wait_for_one_blob_share_one_announcement(nodes: Node
     async with tracker() as server:
         node = await nodes.start(tracker=server.client)
         await node.add(DATA)
-        replies = []
+        replies = asyncio.Queue[None]()
 
         def note_reply_and_more_news() -> None:
-            replies.append(None)
+            replies.put_nowait(None)
             server.client.report_unreachable(NodeId("f" * 16))
 
         node.announcer.on_replies.append(note_reply_and_more_news)
         await asyncio.gather(*(node.announcer.report_soon(BLOB.digest) for _ in range(10)))
-        await until(lambda: replies)
-        assert len(replies) == 1
+        await replies.get()
+        assert replies.empty()
