@@ -121,12 +121,21 @@ class BlobSwarm:
         self._changed.add((self._key, node_id))
 
     def join(
-        self, record: NodeRecord, request: PlanRequest, failed: frozenset[NodeId], now: float
+        self,
+        record: NodeRecord,
+        request: PlanRequest,
+        failed: frozenset[NodeId],
+        now: float,
+        *,
+        unknown_seeder: NodeId | None = None,
     ) -> None:
         """Add a downloader. Its plans leave out the peers that have ``failed``."""
         self.used = now
         member = self._member(record)
         member.failed = failed
+        if member.unknown_seeder != unknown_seeder:
+            member.unknown_seeder = unknown_seeder
+            self._groups.reassign(None)
         is_serving = member.is_seeder and member.children
         if not is_serving and not member.is_downloading:
             self._compare_all()
@@ -199,6 +208,7 @@ class BlobSwarm:
             each
             for each in (*others, *holders.seeders.values())
             if not (each is member or each.node_id in member.children or each.node_id in failed)
+            and self._groups.may_use_zone(member, each.record.info.zone)
         ]
         for stripe in range(max(1, len(member.parents))):
             ancestors = islice(self._ancestors(member, stripe), _MAX_DEPTH)

@@ -147,6 +147,8 @@ class SwarmMember(Struct):
     """Downloaders that take a stripe from it, and how many stripes each."""
     failed: frozenset[NodeId] = frozenset()
     """The peers that it has reported as stalled or unreachable."""
+    unknown_seeder: NodeId | None = None
+    """The seeder of its latest request, if the tracker had not heard of that node."""
     progressed: float = 0.0
     """When its segments last changed."""
     counted_rate: int = 0
@@ -303,6 +305,14 @@ class GroupScheduler:
         for group in [group for group in self._groups if group.upstream == upstream]:
             self._choose_upstream(group)
 
+    def may_use_zone(self, member: SwarmMember, zone: str) -> bool:
+        """Whether ``member`` may get a source in ``zone``.
+
+        Its unknown seeder may be nearer. A node without a parent downloads from its seeder.
+        """
+        is_known = member.unknown_seeder is None or member.unknown_seeder in self.members
+        return is_known or zone == member.record.info.zone
+
     def is_slow(self, member: SwarmMember) -> bool:
         """Whether a member's rate is well below the median."""
         return is_slow(member.record.rate, self.median_rate)
@@ -420,15 +430,18 @@ class GroupScheduler:
     def _choose_upstream(self, group: PeerGroup) -> None:
         """Choose the best source for ``group``. Of equal groups, the latest one is taken."""
         group.set_upstream(None)
-        first = self.members[next(iter(group.trees))].record
+        root = self.members[next(iter(group.trees))]
+        first = root.record
         near = islice(self.holders.near(first.info), _MAX_CANDIDATES)
         holders = [each for each in near if each.node_id not in group.trees]
         earlier = (g for g in reversed(self._groups) if g.order < group.order)
         ranks: dict[PeerGroup | NodeId, SourceRank] = {}
         for holder in (*holders, *self.holders.seeders.values()):
-            ranks[holder.node_id] = self._rank_holder(holder, group, first)
+            if self.may_use_zone(root, holder.record.info.zone):
+                ranks[holder.node_id] = self._rank_holder(holder, group, first)
         for other in islice(earlier, _MAX_CANDIDATES):
-            ranks[other] = self._rank_group(other, group, first)
+            if self.may_use_zone(root, other.zone):
+                ranks[other] = self._rank_group(other, group, first)
         group.set_upstream(min(ranks, key=ranks.__getitem__, default=None))
         self._refresh(group, group.trees.roots())
 

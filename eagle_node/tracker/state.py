@@ -163,11 +163,13 @@ class TrackerState:
         swarm = self.load(key, (), now)
         record = self._register(request.node, now)
         unreachable = self._report_unreachable(record, request.unreachable, now, key)
-        self._expect_named_seeder(swarm, request, unreachable, now)
-        if not swarm.has_seeder_for(request.node.node_id):
-            self._expect_seeder(swarm, request, unreachable)
         failed = frozenset((*request.stalled, *unreachable))
-        swarm.join(record, request, failed, now)
+        unknown_seeder = self._unknown_seeder(request)
+        if unknown_seeder is None:
+            self._expect_named_seeder(swarm, request, unreachable, now)
+            if not swarm.has_seeder_for(request.node.node_id):
+                self._expect_seeder(swarm, request, unreachable)
+        swarm.join(record, request, failed, now, unknown_seeder=unknown_seeder)
         for peer in filter(None, map(swarm.members.get, failed)):
             if self.nodes.add_complaint(peer.record, record, now):
                 swarm.demote(peer)
@@ -299,6 +301,14 @@ class TrackerState:
             if wanted is not None and wanted in record.swarms:
                 self.swarms[wanted].drop(node_id)
         return reported
+
+    def _unknown_seeder(self, request: PlanRequest) -> NodeId | None:
+        """The seeder that the request names, if it works and has not called this tracker yet."""
+        seeder = NodeId(request.seeder)
+        failed = (*request.stalled, *(each.node_id for each in request.unreachable))
+        if not seeder or seeder in failed or seeder in self.nodes.by_id:
+            return None
+        return seeder
 
     def _expect_named_seeder(
         self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId], now: float

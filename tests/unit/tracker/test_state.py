@@ -51,7 +51,7 @@ def announced(*infos: NodeInfo) -> Tracker:
     return tracker
 
 
-@pytest.mark.parametrize(("named", "seeders"), [(1, {1}), (2, {2}), (3, {1, 2}), (77, {1, 2})])
+@pytest.mark.parametrize(("named", "seeders"), [(1, {1}), (2, {2}), (3, {1, 2})])
 def test_a_wave_starts_at_the_named_seeder_before_that_announces_the_blob(
     named: int, seeders: set[int]
 ) -> None:
@@ -60,6 +60,14 @@ def test_a_wave_starts_at_the_named_seeder_before_that_announces_the_blob(
     ((first,),) = tracker.peers(9, seeder=node_id(named))
     assert first in seeders
     assert tracker.peers(10) == [[9, first]]
+
+
+def test_no_other_seeder_replaces_one_that_the_tracker_has_not_heard_of() -> None:
+    """Nobody has asked the other one to fetch the blob."""
+    tracker = announced(SEEDER)
+    assert tracker.peers(9, seeder=node_id(77)) == [[]]
+    tracker.holds(77, segments=NOTHING, from_registry=True)
+    assert tracker.parents(9) == [77]
 
 
 def test_a_node_that_becomes_a_seeder_keeps_its_holdings_and_children() -> None:
@@ -151,7 +159,7 @@ def test_the_revision_of_a_plan_depends_on_its_parents_and_their_addresses() -> 
     assert len({first.revision, moved.revision, tracker.plan(2, 1).revision}) == 3
 
 
-@pytest.mark.parametrize(("source", "members"), [(50, {2, 50}), (1, {1, 2, 50}), (77, {1, 2, 50})])
+@pytest.mark.parametrize(("source", "members"), [(50, {2, 50}), (1, {1, 2, 50}), (77, {2, 50})])
 def test_a_node_with_roots_from_a_holder_needs_no_seeder(source: int, members: set[int]) -> None:
     """The seeder lacks the blob, and will not fetch it. So it must be nobody's parent."""
     tracker = Tracker(50)
@@ -292,6 +300,7 @@ class AnyHistory(RuleBasedStateMachine):
         stalled=st.sets(numbers, max_size=3),
         unreachable=st.sets(numbers, max_size=1),
         size=st.sampled_from([SIZE, SIZE, SIZE, 1 << 20]),
+        seeder=st.just("") | numbers.map(node_id),
     )
     def joins(self, number: int, stalled: set[int], unreachable: set[int], **wanted: Any) -> None:
         """A plan never names the joiner, a failed peer or another group; asking again agrees."""
@@ -361,3 +370,34 @@ def test_each_zone_downloads_from_the_seeder_that_it_has_called() -> None:
     tracker.plan(3, seeder=node_id(1))
     tracker.plan(node(4, zone="b"), seeder=node_id(2))
     assert tracker.parents(3, 4) == [1, 2]
+
+
+@pytest.mark.parametrize("remote", [node(1, zone="b"), node(1, zone="b", seeder=True)])
+@pytest.mark.parametrize(
+    "held",
+    [None, {"segments": None}, {"segments": NOTHING, "from_registry": True}],
+    ids=["nothing", "whole", "fetching"],
+)
+def test_no_plan_crosses_a_border_because_the_called_seeder_is_not_known_yet(
+    remote: NodeInfo, held: dict[str, Any] | None
+) -> None:
+    """A newly elected tracker hears of each node at another moment."""
+    tracker = Tracker(remote)
+    assert tracker.peers(3, seeder=node_id(2)) == [[]], "it downloads from the node that it calls"
+    assert tracker.peers(4, seeder=node_id(2)) == [[3]]
+    if held is None:
+        tracker.announce(2)
+    else:
+        tracker.holds(2, **held)
+    assert tracker.peers(3, seeder=node_id(2)) == [[2, 1]]
+    assert tracker.parents(3, 4) == [2, 3]
+
+
+@pytest.mark.parametrize(("stalled", "unreachable"), [([2], []), ([], [2])])
+def test_another_zone_replaces_an_unknown_seeder_that_fails(
+    stalled: list[int], unreachable: list[int]
+) -> None:
+    tracker = Tracker(node(1, zone="b"))
+    tracker.plan(3, seeder=node_id(2))
+    tracker.plan(3, *stalled, unreachable=unreachable, seeder=node_id(2))
+    assert tracker.parents(3) == [1]
