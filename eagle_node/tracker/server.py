@@ -187,6 +187,7 @@ class TrackerServer:
         app.router.add_post("/v1/preheat-tasks/claim", self._claim_tasks)
         app.router.add_post("/v1/preheat-tasks/cancel", self._cancel_task)
         app.router.add_get("/healthz", _healthz)
+        app.on_shutdown.append(self._end_all_long_polls)
         return app
 
     async def plan(self, request: PlanRequest) -> Plan:
@@ -399,6 +400,12 @@ class TrackerServer:
         for poll in self._state.take_changed():
             if poll != but and poll in self._long_polls:
                 self._long_polls.pop(poll).set()
+
+    async def _end_all_long_polls(self, _app: web.Application) -> None:
+        """A server that stops would wait for them."""
+        while self._long_polls:
+            _, changed = self._long_polls.popitem()
+            changed.set()
 
     async def _register(self, database: PostgresEngine) -> None:
         """List this tracker in the database, and read the list of all."""

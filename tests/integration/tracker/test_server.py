@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import libtorrent as lt
 import pytest
+from aiohttp import web
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import total
@@ -275,6 +276,15 @@ async def test_long_polls_return_when_another_node_reports_a_peer(chain: Chain) 
     await chain.service.plan(request(5, unreachable=[3]))
     assert (await soon(reported), await soon(child)) == ([], [[2, 1]])
     assert await soon(chain.service.plan(request(4))) == [[2, 1]]
+
+
+async def test_long_polls_return_when_the_tracker_stops(chain: Chain) -> None:
+    """They would delay each restart during a pull by seconds."""
+    runner = web.AppRunner(chain.service.app())
+    await runner.setup()
+    poll = await chain.long_poll(3)
+    await runner.cleanup()
+    assert await soon(poll) == [[2, 1]]
 
 
 async def test_a_long_poll_returns_when_its_node_expires(chain: Chain) -> None:
