@@ -23,13 +23,13 @@ from tempfile import TemporaryDirectory
 from tests.bench import fast_pulls, fast_waves
 from tests.bench.fast_figures import Figure, Images, Samples, Trial, fast_report
 from tests.bench.report import Report, bench
+from tests.bench.usage import TMPFS
 from tests.bench.wave import BROKEN
 from tests.bench.wave_run import first_line
 from tests.bench.wave_scenario import Pull
 
 PROGRAM = str(Path(sys.executable).with_name("eagle-node"))
 """This checkout's executable, so that both versions start in the same way."""
-TMPFS = "/dev/shm"
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import sys
 import time
@@ -14,15 +15,19 @@ from pathlib import Path
 from subprocess import PIPE
 
 from eagle_node.common.tasks import background
-from tests.support import MIB
+from tests.support import KIB, MIB
 from tests.support.http import BadAnswer
 from tests.support.process import command_in
 
+TMPFS = "/dev/shm"
 IDLE_CORES = 0.03
 """Processes that use less CPU than this are idle."""
 _IDLE_WINDOW_S = 0.25
 _SAMPLE_S = 0.25
 """Seconds between samples of threads. A thread that ends loses its time since the last one."""
+_KEPT_PAGE_DISTANCE = 256 * KIB
+"""Bytes between the pages that `touch_memory` keeps. Their order in memory is only roughly that in
+the file, so it is well below 2 MiB."""
 
 
 def cpu_seconds(pid: int) -> float:
@@ -158,13 +163,19 @@ def resident_mib(pid: int) -> float:
 def touch_memory(path: Path, size: int) -> None:
     """Fill ``size`` bytes of the page cache through the file ``path``, then free them.
 
-    A hypervisor reclaims memory that is idle for some seconds. Faulting it back in costs up to five
-    times the write.
+    After two seconds, Linux gives free blocks of 2 MiB to its hypervisor (free page reporting).
+    Faulting them back in costs up to five times the write. So below `TMPFS` the file keeps single
+    pages, between which no such block is free. Other file systems need large blocks themselves.
     """
-    with path.open("wb") as file:
-        for _ in range(size // MIB):
+    with path.open("w+b", buffering=0) as file:
+        for _ in range(max(1, size // MIB)):
             file.write(bytes(MIB))
-    path.unlink()
+        if not path.is_relative_to(TMPFS):
+            path.unlink()
+            return
+        with mmap.mmap(file.fileno(), 0) as pages:
+            for start in range(0, len(pages), _KEPT_PAGE_DISTANCE):
+                pages.madvise(mmap.MADV_REMOVE, start, _KEPT_PAGE_DISTANCE - mmap.PAGESIZE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -185,7 +185,8 @@ class Wave:
         before = await self._counters()
         touched = self._site.directory / "touched"
         copies = scenario.nodes * (2 if scenario.runtime == "containerd" else 1)
-        await asyncio.to_thread(touch_memory, touched, copies * size)
+        # One more copy is for sockets, and for the nodes' own memory.
+        await asyncio.to_thread(touch_memory, touched, (copies + 1) * size)
         async with AsyncExitStack() as limits:
             if scenario.cores:
                 for pid in self._live_pids():
