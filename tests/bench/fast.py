@@ -55,6 +55,7 @@ MAIN_ROWS: Mapping[str, Row] = {
 ROWS: Mapping[str, Row] = {
     **MAIN_ROWS,
     "squashed": Row(fast_waves.squashed),
+    "fast-origin": Row(fast_waves.fast_origin),
     "limited": Row(fast_pulls.limited),
     "ranges": Row(fast_pulls.ranges),
     "wave-1000": Row(fast_waves.gigabit),

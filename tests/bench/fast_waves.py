@@ -31,6 +31,15 @@ async def squashed(trial: Trial) -> list[Figure]:
     return await _wave(trial, scenario, await trial.one_layer(250))
 
 
+async def fast_origin(trial: Trial) -> list[Figure]:
+    """As `realistic`, from a registry with four times the rate of a host.
+
+    Packets then queue in a seeder's downlink, and delay the acknowledgements of its uploads.
+    """
+    scenario = Scenario(nodes=4, rate=500, origin_rate=2000, runtime="discard")
+    return await _wave(trial, scenario, await trial.realistic_image())
+
+
 async def fast(trial: Trial) -> list[Figure]:
     """Eight hosts at 200 Mbit/s pull one layer of 128 MiB."""
     scenario = Scenario(nodes=8, rate=200, runtime="discard")
