@@ -64,6 +64,8 @@ class Host:
     """It grows with each crash. Events for an earlier process are dropped."""
     full_until: float = 0.0
     busy_until: float = 0.0
+    gets_log: bool = True
+    """False: the messages that replicate the log are lost on their way to it."""
     inbox: deque[Event] = field(default_factory=deque)
     tick_at: float | None = None
     ticks: int = 0
@@ -335,6 +337,10 @@ class Simulation:
 
     def _transmit(self, source: Host, node_id: NodeId, message: wire.Message) -> None:
         target, rng = self.by_id.get(node_id), self.rng
+        body = message.body if isinstance(message, wire.Envelope) else None
+        is_log = isinstance(body, wire.Append | wire.InstallSnapshot)
+        if is_log and target is not None and not target.gets_log:
+            return
         is_doubled = rng.random() < self.faults.duplication
         for _ in range(2 if is_doubled and not isinstance(message, wire.Request) else 1):
             if target is None or (source, target) in self.cuts or rng.random() < self.faults.loss:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -141,6 +142,69 @@ def test_the_last_spare_nodes_replace_the_dead_voters_and_no_live_ones(
     sim.set_members([host.candidate for host in sim.hosts if host not in dead])
     sim.run(3.0)
     assert set(sim.voters()) == set(sim.hosts) - set(dead)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("deaths", [1, 2])
+@pytest.mark.parametrize("spare", range(3))
+def test_a_spare_node_that_does_not_get_the_log_leaves_its_place_to_another(
+    spare: int, deaths: int, seed: int
+) -> None:
+    """Its heartbeats arrive, and gossip reports it alive."""
+    sim = Simulation(seed, size=8, formed=5, timing=RaftTiming())
+    sim.run(5.0)
+    dead = [host for host in sim.voters() if host not in sim.leaders()][:deaths]
+    cut_off = sim.hosts[5 + spare]
+    cut_off.gets_log = False
+    for host in dead:
+        sim.kill(host)
+    sim.set_members([host.candidate for host in sim.hosts if host not in dead])
+    sim.run(sim.timing.dead_voter_timeout_s / 2)
+    assert len(sim.voters()) == 5
+    assert set(sim.voters()).isdisjoint([*dead, cut_off])
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("follower", range(4))
+@pytest.mark.parametrize(("size", "left"), [(5, 3), (6, 5)])
+def test_a_voter_that_does_not_get_the_log_is_removed_until_it_does(
+    size: int, left: int, follower: int, seed: int
+) -> None:
+    sim = Simulation(seed, size, formed=5, timing=RaftTiming())
+    sim.run(5.0)
+    cut_off = [host for host in sim.voters() if host not in sim.leaders()][follower]
+    cut_off.gets_log = False
+    sim.run(sim.timing.dead_voter_timeout_s + 10.0)  # it may be tried once more as a learner
+    assert cut_off not in sim.voters()
+    assert len(sim.voters()) == left
+    assert len(sim.leases()) == 6
+    cut_off.gets_log = True
+    sim.run(sim.timing.dead_voter_timeout_s + 5.0)
+    assert not sim.why_unhealthy()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_learner_that_has_only_stalled_votes_soon_afterwards(seed: int) -> None:
+    sim = Simulation(seed, size=3, formed=1, timing=RaftTiming())
+    first = sim.hosts[0]
+    while not (first.raft and first.raft.log.configuration.learners):
+        sim.run(0.001)
+    sim.stall(sim.hosts[1], 5.0)
+    sim.run(9.0)
+    assert len(sim.voters()) == 3
+
+
+def test_one_spare_node_that_gets_the_log_is_found_among_many() -> None:
+    """The search takes longer than the pause after which a failed one may be tried again."""
+    sim = Simulation(1, size=18, formed=5, timing=RaftTiming())
+    sim.run(5.0)
+    dead = next(host for host in sim.voters() if host not in sim.leaders())
+    for host in sim.hosts[5:-1]:
+        host.gets_log = False
+    sim.kill(dead)
+    sim.set_members([replace(host.candidate, zone="") for host in sim.hosts if host is not dead])
+    sim.run(60.0)
+    assert set(sim.voters()) == {*sim.hosts[:5], sim.hosts[-1]} - {dead}
 
 
 @pytest.mark.parametrize("seed", range(5))

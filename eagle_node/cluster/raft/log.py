@@ -108,6 +108,8 @@ class FollowerProgress(Struct):
 
     next: int
     heard_at: float
+    up_to_date_at: float
+    """When it last confirmed the whole log; at first, when its replication began."""
     match: int = 0
     round: int = 0
     """The last broadcast that it answered."""
@@ -148,7 +150,7 @@ class Leadership:
         for member in self.progress.keys() - others:
             del self.progress[member]
         for member in sorted(others - self.progress.keys()):
-            self.progress[member] = FollowerProgress(next=index, heard_at=now)
+            self.progress[member] = FollowerProgress(next=index, heard_at=now, up_to_date_at=now)
         return index
 
     def message_for(self, member: MemberId, commit: int) -> Append | InstallSnapshot:
@@ -170,6 +172,8 @@ class Leadership:
         progress.round = max(progress.round, min(reply.round, self.round))
         if reply.success:
             progress.match = max(progress.match, min(reply.index, self.log.last_index))
+            if self.is_up_to_date(sender):
+                progress.up_to_date_at = now
             before = progress.next
             progress.next = max(progress.next, progress.match + 1)
             return before < progress.next <= self.log.last_index
@@ -221,6 +225,8 @@ class Leadership:
 
     def check(self) -> None:
         """Assert the invariants."""
+        configured = self.log.configuration.voters + self.log.configuration.learners
+        assert len({each.member for each in configured}) == len(configured)
         assert self.progress.keys() == self._others()
         for progress in self.progress.values():
             assert progress.match < progress.next

@@ -99,6 +99,8 @@ class Planner:
         """Leases that are moving away from a live holder. They are not renewed."""
         self._settled: tuple[ClusterState, list[Candidate]] | None = None
         """The inputs of the last plan, if it changed no lease."""
+        self._failed_learners: set[MemberId] = set()
+        self._learner_failed_at = -math.inf
 
     # Followers
 
@@ -232,14 +234,19 @@ class Planner:
         """The configuration after one step towards the planned voters (thesis, 4.1).
 
         A set asks for a leadership transfer to one of its members, so that this leader can be
-        removed. No learner votes until all are ready, and failed voters go before live ones: on
-        the way from one voter to three or back, the quorum needs both of two voters. An even
-        number of voters takes a learner at once, because the quorum is no larger afterwards.
+        removed. Failed voters go before live ones: on the way from three voters to one, the quorum
+        needs both of two.
         """
         current = leadership.log.configuration
         voters = current.voters
         learners = current.learners
-        able = {node: members[node] for node in self.active(members, now) if node in members}
+        self._note_failed_learners(leadership, now)
+        excluded = current.voting | self._failed_learners
+        able = {
+            node: members[node]
+            for node, follower in self.active(members, now).items()
+            if node in members and follower.heartbeat.me.member not in excluded
+        }
         kept = self._kept_voters(leadership, members, able.values(), now)
         able |= {node: members.get(node) or Candidate(node, kept[node].address) for node in kept}
         target = plan_voters(kept, able.values())
@@ -252,9 +259,9 @@ class Planner:
         if new := sorted(missing - {each.node for each in learners}):
             added = (self.followers[node].heartbeat.me for node in new)
             return Configuration(voters, (*learners, *added))
-        are_ready = all(self._is_ready(leadership, each.member, now) for each in learners)
-        if learners and (are_ready or len(voters) % 2 == 0):
-            return Configuration((*voters, learners[0]), learners[1:])
+        if (promoted := self._next_voter(leadership, now)) is not None:
+            others = tuple(each for each in learners if each != promoted)
+            return Configuration((*voters, promoted), others)
         readdressed = Configuration(
             tuple(latest.get(each.member, each) for each in voters),
             tuple(latest[each.member] for each in learners),
@@ -266,6 +273,35 @@ class Planner:
             if voter.member not in staying and voter.member != leadership.me:
                 return Configuration(tuple(each for each in voters if each != voter), learners)
         return current if staying == current.voting else staying
+
+    def _note_failed_learners(self, leadership: Leadership, now: float) -> None:
+        """A learner fails if its heartbeats go on but it does not catch up (thesis, 4.2.1).
+
+        Heartbeats pass an MTU black hole, and the log does not. Failed nodes are tried again once
+        no other has failed for a while, so every spare node is tried first.
+        """
+        if now - self._learner_failed_at > self._timing.dead_voter_timeout_s:
+            self._failed_learners.clear()
+        for learner in leadership.log.configuration.learners:
+            if (follower := self.followers.get(learner.node)) is None:
+                continue
+            behind_s = follower.seen_at - leadership.progress[learner.member].up_to_date_at
+            if behind_s > self._timeout_s(members=1) + self._grace_for(learner.node):
+                self._failed_learners.add(learner.member)
+                self._learner_failed_at = now
+
+    def _next_voter(self, leadership: Leadership, now: float) -> Voter | None:
+        """The learner that may vote now.
+
+        An odd number of voters waits until all learners are ready, because its quorum grows. An
+        even number takes any that has got entries, because its quorum stays the same.
+        """
+        configuration = leadership.log.configuration
+        learners = configuration.learners
+        if len(configuration.voters) % 2 == 0:
+            return next((each for each in learners if leadership.progress[each.member].match), None)
+        are_ready = all(self._is_ready(leadership, each.member, now) for each in learners)
+        return learners[0] if learners and are_ready else None
 
     def _is_ready(self, leadership: Leadership, learner: MemberId, now: float) -> bool:
         """Whether a learner answers, and has the whole log."""

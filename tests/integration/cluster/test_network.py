@@ -86,6 +86,26 @@ async def test_a_seeder_behind_a_broken_network_is_named_and_replaced(
 
 
 @pytest.mark.slow
+async def test_a_dead_voter_is_replaced_though_a_spare_node_is_behind_an_mtu_black_hole(
+    tmp_path: Path,
+) -> None:
+    """That node is the first choice, because it is in another zone. Its heartbeats pass."""
+    flags = ("--role=auto", DEFAULT_PORT, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with site(tmp_path, *flags, hosts=[*"abcde", "near", "far"]) as here:
+        voters = await asyncio.gather(*map(here.node, "abcde"))
+        statuses = await until_converged(*voters)
+        by_id = {each["node"]["id"]: node for each, node in zip(statuses, voters, strict=True)}
+        leader = by_id.pop(statuses[0]["cluster"]["leader"])
+        await leader.until_status(lambda status: len(status["cluster"]["voters"]) == 5)
+        near, far = await asyncio.gather(here.node("near"), here.node("far", "--zone=far"))
+        await far.until_status(lambda status: status["cluster"]["leader"])
+        await drop(here.net["far"], f"INPUT -i eth0 {LARGE}")
+        near_id = (await near.status())["node"]["id"]
+        await by_id.popitem()[1].process.kill()
+        await leader.until_status(lambda status: near_id in status["cluster"]["voters"], timeout=20)
+
+
+@pytest.mark.slow
 async def test_an_address_that_others_cannot_reach_is_named_with_the_right_one(
     tmp_path: Path,
 ) -> None:
