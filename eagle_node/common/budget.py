@@ -449,18 +449,18 @@ class _Garbage:
         self._resident = min(self._resident, resident)
         if resident > self._resident + max(_GARBAGE_BYTES, self._resident // 16):
             self._resident = resident
-            asyncio.get_running_loop().call_soon(self._collect)
+            asyncio.get_running_loop().call_soon(self.collect)
 
-    def _collect(self) -> None:
-        free_garbage()
+    def collect(self) -> None:
+        gc.collect()
+        with suppress(AttributeError):  # only glibc has it
+            ctypes.CDLL(None).malloc_trim(0)
         self._resident = _resident_bytes()
 
 
 def free_garbage() -> None:
-    """Collect cycles, and give free memory back to the system."""
-    gc.collect()
-    with suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).malloc_trim(0)
+    """Collect cycles, and give free memory back to the system. Growth counts from here on."""
+    _garbage.collect()
 
 
 def _resident_bytes() -> int:

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import mmap
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from itertools import count
 
 import pytest
 
-from eagle_node.common.budget import STALLED, DocumentCache, Pace, Pool, current_budget
+from eagle_node.common.budget import (
+    STALLED,
+    DocumentCache,
+    Pace,
+    Pool,
+    current_budget,
+    free_garbage,
+)
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.tasks import TaskSet, background
 from tests.support import MIB
@@ -135,3 +145,24 @@ async def test_cached_documents_are_bounded_in_bytes() -> None:
     assert len(cache) * MIB <= documents.share + MIB
     cache.clear()
     assert documents.used == 0
+
+
+@pytest.mark.parametrize("has_grown_since", [False, True])
+async def test_ended_work_starts_a_collection_only_if_the_process_has_grown_since_the_last(
+    has_grown_since: bool, request: pytest.FixtureRequest
+) -> None:
+    """A node collects at the end of its start, so its imports cost its first pull nothing."""
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    free_garbage()
+    with mmap.mmap(-1, 128 * MIB, mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
+        if not has_grown_since:
+            free_garbage()
+        cycle = Overloaded("it refers to itself")
+        cycle.__cause__ = cycle
+        garbage = weakref.ref(cycle)
+        del cycle
+        async with Pool("things", 8 * MIB).use("host", 8 * MIB):
+            pass
+        await asyncio.sleep(0)
+        assert (garbage() is None) is has_grown_since
