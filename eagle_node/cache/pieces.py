@@ -134,6 +134,11 @@ class Pieces:
         with self.lock:
             return self._hashes.known.covers(run)
 
+    def hashes_end_of(self, offset: int) -> int:
+        """The first byte from ``offset`` on whose hash is not known."""
+        with self.lock:
+            return self._hashes.known.end_of(offset)
+
     def hashes(self, run: ByteRange) -> bytes | None:
         """The hashes of ``run``, if all are known."""
         with self.lock:

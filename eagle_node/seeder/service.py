@@ -319,9 +319,8 @@ class _RootStream:
         self._call = call
         self._opened = opened
         self._scheduler = scheduler
-        self._spans = deque(opened.file.layout.split(wanted))
-        """Those whose hashes have not been here yet."""
-        self._stop = wanted.stop
+        self._rest = wanted
+        """The spans whose hashes have not been here yet."""
 
     async def replies(self, header: Header) -> Replies:
         """``header``, then roots and heartbeats. Raises the errors of file and download.
@@ -352,8 +351,7 @@ class _RootStream:
     @contextmanager
     def _fetching(self, file: BlobFile) -> Iterator[Cursor]:
         """The spans that are left are fetched during the block."""
-        spans = self._spans
-        wanted = ByteRange(spans[0].start, spans[-1].stop) if spans else ByteRange(0, 0)
+        wanted = self._rest if self._rest.length else ByteRange(0, 0)
         is_whole = self._opened.request.is_whole and wanted.start == 0
         with (
             file.window.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor,
@@ -367,7 +365,7 @@ class _RootStream:
 
     async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:
         if self._call.wants_all_roots and self._may_share(file):
-            for reply in _in_replies(_roots(file, file.layout.split(file.range))):
+            for reply in _in_replies(_roots(file, file.range)):
                 yield reply
         download = None
         heartbeat_at = _next_heartbeat()
@@ -387,30 +385,32 @@ class _RootStream:
                     yield reply
             elif not self._opened.request.is_whole:
                 raise Unavailable("its bytes come from nodes that it does not trust")
-            if not self._spans and download is None:
+            if not self._rest.length and download is None:
                 return
             if monotonic() >= heartbeat_at:
                 heartbeat_at = _next_heartbeat()
                 is_queued = download in self._scheduler.queued
-                available = self._spans[0].start if self._spans else self._stop
+                available = self._rest.start
                 yield Heartbeat(received=file.progress, is_queued=is_queued, available=available)
             await file.changed.wait(seen, heartbeat_at - monotonic())
 
     def _may_share(self, file: BlobFile) -> bool:
         return file.pieces.is_trusted or self._call.accepts_untrusted
 
-    def _take_ready(self, file: BlobFile) -> list[ByteRange]:
-        """The next spans, as far as their hashes are known."""
-        ready = []
-        while self._spans and file.pieces.has_hashes(self._spans[0]):
-            ready.append(self._spans.popleft())
-        return ready
+    def _take_ready(self, file: BlobFile) -> ByteRange:
+        """The next spans, as far as all their hashes are known."""
+        rest = self._rest
+        stop = min(file.pieces.hashes_end_of(rest.start), rest.stop)
+        if stop < rest.stop:
+            stop = max(rest.start, file.layout.at(stop).start)
+        self._rest = ByteRange(stop, rest.stop)
+        return ByteRange(rest.start, stop)
 
     def _last_reply(self, file: BlobFile) -> Verdict | Heartbeat:
         """A seeder that has fetched only the rest of a blob has no verdict."""
         has_verdict = file.is_verified and file.can_be_streamed
         root = file.pieces.root(file.range) if has_verdict else None
-        return Heartbeat(available=self._stop) if root is None else Verdict(root=root)
+        return Heartbeat(available=self._rest.stop) if root is None else Verdict(root=root)
 
 
 def _next_heartbeat() -> float:
@@ -437,9 +437,9 @@ def _wanted(call: FetchCall, file: BlobFile) -> ByteRange:
     return file.layout.aligned(ByteRange(call.start, stop))
 
 
-def _roots(file: BlobFile, spans: Iterable[ByteRange]) -> list[Root]:
-    """The roots of ``spans``, as far as they are known."""
-    found = ((each, file.pieces.root(each)) for each in spans)
+def _roots(file: BlobFile, run: ByteRange) -> list[Root]:
+    """The roots of the spans of ``run``, as far as they are known."""
+    found = ((each, file.pieces.root(each)) for each in file.layout.split(run))
     return [Root(each.start, each.stop, root) for each, root in found if root is not None]
 
 

@@ -13,8 +13,9 @@ from eagle_node.cache.hashes import hash_pieces, root_of
 from eagle_node.common.errors import Denied, DigestMismatch, DiskFailure, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import background
+from eagle_node.common.tasks import background, monotonic
 from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
     BlobName,
     FetchCall,
     Header,
@@ -219,6 +220,34 @@ async def test_heartbeats_tell_the_progress_and_that_a_blob_is_queued(node: Loca
             assert reply.is_queued
             if reply.received >= 4 * PIECE:
                 break
+
+
+@pytest.mark.parametrize("pieces", [0, 3])
+async def test_the_heartbeats_of_a_stream_count_whole_segments_as_available(
+    node: LocalNode, pieces: int
+) -> None:
+    border = LAYOUT.segments[2].stop
+    node.origins.add(DATA, hold_at=border + pieces * PIECE)
+    async with aclosing(fetch(node, accepts_stream=True)) as replies:
+        await anext(replies)
+        await until(lambda: any(each.received >= border for each in node.downloads.running()))
+        heartbeat = await anext(replies)
+    assert isinstance(heartbeat, Heartbeat)
+    assert heartbeat.available == border
+
+
+async def test_calls_that_began_apart_get_their_heartbeats_together(node: LocalNode) -> None:
+    """So those of an image's layers share a packet."""
+    node.origins.add(DATA, hold_at=PIECE)
+
+    async def heartbeats_after(delay_s: float) -> list[float]:
+        await asyncio.sleep(delay_s)
+        async with aclosing(fetch(node)) as replies:
+            await anext(replies)
+            return [monotonic() for _ in range(4) if isinstance(await anext(replies), Heartbeat)]
+
+    early, late = await asyncio.gather(heartbeats_after(0), heartbeats_after(0.4 * HEARTBEAT_S))
+    assert min(abs(a - b) for a in early for b in late) < 0.1 * HEARTBEAT_S
 
 
 async def test_wrong_content_ends_every_stream_with_an_error(node: LocalNode) -> None:
