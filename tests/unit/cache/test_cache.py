@@ -120,6 +120,22 @@ async def test_concurrent_claims_of_one_blob_take_its_size_once(cache: BlobCache
         assert cache.used == file.size
 
 
+async def test_files_that_wait_for_the_free_space_keep_the_limit_when_the_first_leaves(
+    cache: BlobCache,
+) -> None:
+    """They share one query, which the first has started."""
+    cache.resize(4 * MIB)
+    await asyncio.sleep(0.3)  # the known free space expires
+    async with AsyncExitStack() as files:
+        opening = (files.enter_async_context(cache.temporary_file(MIB)) for _ in range(7))
+        first, *others = map(asyncio.create_task, opening)
+        await asyncio.sleep(0)
+        first.cancel()
+        outcomes = await asyncio.gather(*others, return_exceptions=True)
+        assert [type(each) for each in outcomes if isinstance(each, BaseException)] == [NoSpace] * 2
+        assert cache.used == 4 * MIB
+
+
 async def test_the_disk_reserve_applies_whatever_the_limit(tmp_path: Path) -> None:
     async with make_cache(tmp_path, reserve=shutil.disk_usage(tmp_path).total * 2) as cache:
         assert await ingest(cache, DATA) not in cache
