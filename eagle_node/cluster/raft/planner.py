@@ -287,6 +287,7 @@ class Planner:
                 continue
             behind_s = follower.seen_at - leadership.progress[learner.member].up_to_date_at
             if behind_s > self._timeout_s(members=1) + self._grace_for(learner.node):
+                self._failed_learners &= {f.heartbeat.me.member for f in self.followers.values()}
                 self._failed_learners.add(learner.member)
                 self._learner_failed_at = now
 
