@@ -414,7 +414,9 @@ class Raft:
             if not (voting and is_one_step and self.may_change_voters):
                 return None
         index = leadership.append(command, now)
-        self._replicate(leadership, leadership.progress)
+        # A follower with unconfirmed entries gets it after its reply, or it would get them twice.
+        current = (member for member, each in leadership.progress.items() if each.next == index)
+        self._replicate(leadership, current)
         return index
 
     def transfer(self, candidates: Iterable[MemberId], now: float) -> None:

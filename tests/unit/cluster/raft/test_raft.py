@@ -296,6 +296,15 @@ def test_a_read_shares_a_fresh_round_and_learns_its_age(leader: Raft) -> None:
     assert age_s == pytest.approx(0.05)
 
 
+def test_a_slow_follower_gets_each_of_many_writes_once(leader: Raft) -> None:
+    confirmed = AppendReply(2, 1, True, leader.log.last_index)
+    writes = [SetSetting(key, "v") for key in "abc"]
+    for write in writes:
+        leader.propose(write, AT)
+    appends = sent(deliver(leader, confirmed), Append)
+    assert [each.command for message in appends for each in message.entries] == writes
+
+
 def idle_leader(leader: Raft, replies: dict[int, bool]) -> Raft:
     """After the next broadcast. ``replies`` tells who has answered, and accepts idle ones."""
     for sender, accepts_idle in replies.items():
