@@ -98,7 +98,7 @@ class LeaseStatus(Struct, frozen=True, kw_only=True):
     """A snapshot of the leases and settings that this node knows."""
 
     is_available: bool = False
-    """Whether leases can be granted now: raft has a leader, or etcd answers."""
+    """Whether raft's leader or etcd answers, and has sent the leases and settings."""
     leases: tuple[LeaseRecord, ...] = ()
     settings: dict[str, str] = {}
     held: dict[str, int] = {}

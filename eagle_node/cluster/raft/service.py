@@ -264,7 +264,7 @@ class RaftLeases(LeaseStore):
             return
         self._published = (view, leader, held)
         status = LeaseStatus(
-            is_available=leader is not None,
+            is_available=leader is not None and view is not None,
             leases=view.state.leases if view else (),
             settings=view.state.settings if view and self._has_settings else {},
             held=held,
