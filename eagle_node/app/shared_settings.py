@@ -24,6 +24,7 @@ from eagle_node.config.load import parse_shared
 from eagle_node.config.shared import (
     FILE_NAME,
     SharedSettings,
+    begun_revision,
     from_signed_chunks,
     read_settings,
     write_settings,
@@ -96,7 +97,9 @@ class SettingsSync:
     def _read_store(self, entries: Mapping[str, str], keys: KeyRing) -> None:
         if (entries, keys) == (self._entries, self._keys):
             return
-        if keys != self._keys:
+        if begun_revision(entries) > self.own.revision:
+            self._publish_at = math.inf  # another node is writing, so the wait begins again
+        elif keys != self._keys:
             self._publish_at = 0.0
         self._entries = dict(entries)
         self._keys = keys

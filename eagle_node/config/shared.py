@@ -154,6 +154,11 @@ def from_signed_chunks(entries: Mapping[str, str], keys: Iterable[bytes]) -> Sha
     return from_chunks(entries) if is_signed else SharedSettings()
 
 
+def begun_revision(entries: Mapping[str, str]) -> str:
+    """The revision of the document in a lease store, also while that is half written."""
+    return entries.get(f"{CHUNK_PREFIX}0", "").partition(" ")[0]
+
+
 def _whole_chunks(entries: Mapping[str, str]) -> list[str]:
     revision, _, rest = entries.get(f"{CHUNK_PREFIX}0", "").partition(" ")
     count = rest.partition(" ")[0]

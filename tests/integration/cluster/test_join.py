@@ -6,6 +6,7 @@ import asyncio
 import json
 import signal
 import stat
+import time
 import tomllib
 from base64 import b64encode
 from collections.abc import AsyncIterator
@@ -249,6 +250,25 @@ async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Host
         read = partial(http.request, "POST", f"{store.url}/v3/kv/range", json={"key": key})
         await until_value(read, lambda answer: forged not in answer.text, timeout=90)
         assert (await settings_of(node))["cache-size"] == "3GB"
+
+
+async def test_a_node_that_starts_does_not_overwrite_settings_that_are_being_written(
+    hosts: Hosts,
+) -> None:
+    """A change can make all nodes start again, just while the next change is written."""
+    async with etcd(hosts.site.directory / "etcd") as (store,):
+        await hosts.run("a", "init")
+        await hosts.run("a", "config", "set", "lease-store", f"etcd://127.0.0.1:{store.port}")
+        write_settings(hosts.config("a").with_name("data"), SharedSettings(version=1))
+        later = SharedSettings(version=2, registries=("registry.example",) * 100)
+        key = b64encode(b"eagle-node/default/setting/config/0").decode()
+        first_chunk = b64encode(later.chunks()["config/0"].encode()).decode()
+        await store.call("kv/put", key=key, value=first_chunk)
+        started_at = time.monotonic()
+        await hosts.start("a")
+        read = partial(http.request, "POST", f"{store.url}/v3/kv/range", json={"key": key})
+        await until_value(read, lambda answer: first_chunk not in answer.text, timeout=90)
+        assert time.monotonic() - started_at > 5.0, "it repairs only what nobody finishes"
 
 
 async def test_a_damaged_copy_of_the_settings_is_replaced(hosts: Hosts) -> None:
