@@ -421,7 +421,9 @@ class Checks:
             self._checked[host] = (raft, raft.commit)
             self._check_commits(host, raft)
         if host.node is not None:
-            view = host.node.client.view
+            if (view := host.node.client.view) is not None:
+                state = self._states.setdefault((view.cluster_id.cluster, view.version), view.state)
+                assert view.state == state, f"the view of {host} was never committed"
             self._check_leases(host, view.cluster_id.cluster if view else "", now)
 
     def _check_commits(self, host: Host, raft: Raft) -> None:

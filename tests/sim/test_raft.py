@@ -194,6 +194,15 @@ def test_a_learner_that_has_only_stalled_votes_soon_afterwards(seed: int) -> Non
     assert len(sim.voters()) == 3
 
 
+def test_the_leader_names_a_learner_that_does_not_get_the_log() -> None:
+    sim = Simulation(1, size=3, formed=1, timing=RaftTiming())
+    cut_off = sim.hosts[2]
+    cut_off.gets_log = False
+    sim.run(sim.timing.dead_voter_timeout_s)
+    (line,) = (each for each in sim.trace if "cannot vote" in each)
+    assert str(cut_off.candidate.address) in line
+
+
 def test_one_spare_node_that_gets_the_log_is_found_among_many() -> None:
     """The search takes longer than the pause after which a failed one may be tried again."""
     sim = Simulation(1, size=18, formed=5, timing=RaftTiming())

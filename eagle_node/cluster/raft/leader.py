@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from random import Random
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.cluster.raft.events import Outbox
 from eagle_node.cluster.raft.messages import (
@@ -22,6 +23,7 @@ from eagle_node.cluster.raft.messages import (
     Request,
     Response,
     SetSetting,
+    ViewDelta,
     Voter,
 )
 from eagle_node.cluster.raft.planner import Planner
@@ -99,7 +101,7 @@ class Leader:
     def advance(self, applied: Sequence[tuple[Entry, ClusterState]], now: float) -> None:
         """Answer the writes that are applied and the heartbeats that are confirmed."""
         if applied:  # first, so that a node has its write when it gets the response
-            self.publish(self._planner.followers)
+            self._publish_delta([entry for entry, _ in applied])
             self.plan_soon(now)
         if applied and len(self._raft.log.configuration.voters) % 2 == 0:
             self.plan_at = now  # half of a change of the voters; two tolerate no failure
@@ -131,11 +133,7 @@ class Leader:
             if raft.propose(command, now) is None:
                 planner.finished(command)
         if raft.may_change_voters:
-            step = planner.next_configuration(self.leadership, members, now)
-            if not isinstance(step, Configuration):
-                raft.transfer(step, now)
-            elif step != raft.log.configuration:
-                raft.propose(ChangeVoters(step), now)
+            self._change_voters(now)
         active = planner.active(members, now)
         missing = [node for node in self._outbox.others() if node not in active]
         if missing or not planner.is_settled:
@@ -146,11 +144,40 @@ class Leader:
             for node in self._rng.sample(missing, min(len(missing), _MAX_PROBES)):
                 self._outbox.send(node, probe)
 
+    def _change_voters(self, now: float) -> None:
+        for learner in self._planner.find_failed_learners(self.leadership, now):
+            self._outbox.log(
+                f"node {learner.address} cannot vote yet: its heartbeats arrive, but it does not "
+                "confirm the raft log; `eagle-node doctor` there checks its network"
+            )
+        step = self._planner.next_configuration(self.leadership, self._outbox.members, now)
+        if not isinstance(step, Configuration):
+            self._raft.transfer(step, now)
+        elif step != self._raft.log.configuration:
+            self._raft.propose(ChangeVoters(step), now)
+
     def publish(self, nodes: Iterable[NodeId]) -> None:
         """Send the current view to ``nodes`` and to this node."""
         view = self._view()
         for node in dict.fromkeys([*nodes, self._me.node]):
             self._outbox.send(node, view)
+
+    def _publish_delta(self, entries: Sequence[Entry]) -> None:
+        """Tell the followers what ``entries`` have changed.
+
+        The cluster's settings are written in chunks. With whole views, the bytes for each follower
+        would grow with the square of their size.
+        """
+        view = self._view()
+        keys = (each.command.key for each in entries if isinstance(each.command, SetSetting))
+        written = {key: view.state.settings.get(key, "") for key in keys}
+        state = replace(view.state, settings=written)
+        delta = ViewDelta(entries[0].index - 1, replace(view, state=state))
+        followers = self._planner.followers
+        self.publish(node for node, each in followers.items() if not each.heartbeat.accepts_delta)
+        for node, follower in followers.items():
+            if follower.heartbeat.accepts_delta:
+                self._outbox.send(node, delta)
 
     def fail_requests(self) -> None:
         """Call it when this member stops leading."""

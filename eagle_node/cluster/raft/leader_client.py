@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 from random import Random
 
+from msgspec.structs import replace
+
 from eagle_node.cluster.lease_store import HeldLease
 from eagle_node.cluster.raft.events import Outbox
+from eagle_node.cluster.raft.log import merge_settings
 from eagle_node.cluster.raft.messages import (
     ClusterId,
     ClusterView,
@@ -14,6 +17,7 @@ from eagle_node.cluster.raft.messages import (
     HeartbeatReply,
     Request,
     Response,
+    ViewDelta,
     Voter,
 )
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -135,6 +139,14 @@ class LeaderClient:
         if is_granted or (before is not None and view.term > before.term):
             self._heartbeat_at = now
 
+    def view_after(self, delta: ViewDelta) -> ClusterView | None:
+        """The whole new view; None if this node has missed one, and waits for a heartbeat reply."""
+        if self.view is None or self.view.version != delta.base:
+            return None
+        state = delta.view.state
+        settings = merge_settings(self.view.state.settings, state.settings)
+        return replace(delta.view, state=replace(state, settings=settings))
+
     def disconnected(self, node: NodeId, now: float) -> None:
         """Fail the requests that wait for ``node``, and forget it if it is the leader."""
         if self.leader is not None and self.leader.node == node:
@@ -181,6 +193,7 @@ class LeaderClient:
                 version,
                 self.is_leaving,
                 self._outbox.grace_s,
+                accepts_delta=self.view is not None,
             ),
         )
 

@@ -257,13 +257,15 @@ def applied(state: ClusterState, command: Command) -> ClusterState:
         case RevokeLease(lease, expected) if state.lease(lease).epoch == expected:
             return _with_lease(state, LeaseRecord(lease, None, expected))
         case SetSetting(key, value):
-            settings = state.settings | {key: value}
-            if not value:
-                del settings[key]
-            size = len(msgspec.msgpack.encode(settings))
-            if not value or (len(settings) <= MAX_SETTINGS and size <= MAX_SETTINGS_BYTES):
-                return replace(state, settings=settings)
+            return replace(state, settings=merge_settings(state.settings, {key: value}))
     return state
+
+
+def merge_settings(settings: dict[str, str], written: dict[str, str]) -> dict[str, str]:
+    """``settings`` after the writes, or unchanged if there is no room. An empty value removes."""
+    merged = {key: value for key, value in (settings | written).items() if value}
+    fits = len(merged) <= MAX_SETTINGS and len(msgspec.msgpack.encode(merged)) <= MAX_SETTINGS_BYTES
+    return merged if fits or not any(written.values()) else settings
 
 
 def _with_lease(state: ClusterState, record: LeaseRecord) -> ClusterState:

@@ -284,6 +284,14 @@ class ClusterView(Tagged, frozen=True):
     state: ClusterState
 
 
+class ViewDelta(Tagged, frozen=True):
+    """A new view for a node that has the one of version ``base``. Other nodes ignore it."""
+
+    base: Count
+    view: ClusterView
+    """Its state has only the settings that were written since. A removed one is empty."""
+
+
 class Heartbeat(Tagged, frozen=True):
     """A node's periodic message to the leader. It renews the node's leases."""
 
@@ -299,6 +307,8 @@ class Heartbeat(Tagged, frozen=True):
     """It is about to stop, and holds no lease any more."""
     grace_s: Seconds = 0.0
     """As in `Envelope`."""
+    accepts_delta: bool = False
+    """Whether the sender has a view, and understands `ViewDelta`. Release 0.3.0 does not."""
 
 
 class HeartbeatReply(Tagged, frozen=True):
@@ -352,6 +362,7 @@ class Response(Tagged, frozen=True):
 Message = (
     Envelope
     | ClusterView
+    | ViewDelta
     | Heartbeat
     | HeartbeatReply
     | LeaderProbe

@@ -59,6 +59,7 @@ from eagle_node.cluster.raft.messages import (
     Request,
     Response,
     Snapshot,
+    ViewDelta,
     Voter,
     new_member,
     node_of,
@@ -268,6 +269,8 @@ class RaftNode:
             case ClusterView():
                 if not self._accept_view(message, now):
                     self._heard_of(message.cluster_id, message.leader, now)
+            case ViewDelta() if view := client.view_after(message):
+                self._accept_view(view, now)
             case LeaderProbe():
                 self._heard_of(message.cluster_id, message.leader, now)
                 self._redirect(sender, now)

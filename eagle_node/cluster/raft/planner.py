@@ -240,7 +240,6 @@ class Planner:
         current = leadership.log.configuration
         voters = current.voters
         learners = current.learners
-        self._note_failed_learners(leadership, now)
         excluded = current.voting | self._failed_learners
         able = {
             node: members[node]
@@ -274,14 +273,15 @@ class Planner:
                 return Configuration(tuple(each for each in voters if each != voter), learners)
         return current if staying == current.voting else staying
 
-    def _note_failed_learners(self, leadership: Leadership, now: float) -> None:
-        """A learner fails if its heartbeats go on but it does not catch up (thesis, 4.2.1).
+    def find_failed_learners(self, leadership: Leadership, now: float) -> list[Voter]:
+        """The learners whose heartbeats go on, but that do not catch up (thesis, 4.2.1).
 
-        Heartbeats pass an MTU black hole, and the log does not. Failed nodes are tried again once
-        no other has failed for a while, so every spare node is tried first.
+        Heartbeats pass an MTU black hole, and the log does not. `next_configuration` leaves these
+        nodes out until no other has failed for a while, so every spare node is tried first.
         """
         if now - self._learner_failed_at > self._timing.dead_voter_timeout_s:
             self._failed_learners.clear()
+        failed = []
         for learner in leadership.log.configuration.learners:
             if (follower := self.followers.get(learner.node)) is None:
                 continue
@@ -290,6 +290,8 @@ class Planner:
                 self._failed_learners &= {f.heartbeat.me.member for f in self.followers.values()}
                 self._failed_learners.add(learner.member)
                 self._learner_failed_at = now
+                failed.append(learner)
+        return failed
 
     def _next_voter(self, leadership: Leadership, now: float) -> Voter | None:
         """The learner that may vote now.

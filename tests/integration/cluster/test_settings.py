@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from eagle_node.config.shared import SharedSettings, read_settings, write_settings
 from tests.support import http
 from tests.support.fleet import change_setting, fleet
 from tests.support.node import Node, cluster_key
@@ -38,6 +41,27 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
         await nodes.agreed()
         problem = await change_setting(first, "seeders", "many", status=400)
         assert "'many' is not a number" in problem["detail"]
+
+
+async def test_the_traffic_of_a_change_does_not_grow_with_the_square_of_the_settings(
+    tmp_path: Path,
+) -> None:
+    """They are 30 chunks. A whole view after each would be 30 copies for each follower."""
+    settings = SharedSettings(registries=tuple(f"host{number}.example" for number in range(1500)))
+    async with fleet(tmp_path, 3, *cluster_key(tmp_path / "cluster.key"), blobs=1) as nodes:
+        await nodes.until_voters(3)
+        leader = await nodes.leader()
+        followers = [node for node in nodes.nodes.values() if node is not leader]
+        name = nodes.host(leader).name
+        for has_mirror in (True, False):
+            before = (await nodes.net.traffic())[name].sent
+            settings = settings.changed(has_mirror=has_mirror)
+            write_settings(leader.directory / "data", settings)
+            for node in followers:
+                read = partial(asyncio.to_thread, read_settings, node.directory / "data")
+                await until_value(read, settings.__eq__)
+            sent = (await nodes.net.traffic())[name].sent - before
+            assert sent < 15 * len(followers) * len(settings.text())
 
 
 async def test_a_cluster_without_a_key_shares_blobs_and_nothing_else(tmp_path: Path) -> None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.cluster.raft import messages as wire
 from eagle_node.cluster.raft.events import MembersChanged, Received, SendMessage, Ticked
+from eagle_node.cluster.raft.log import MAX_SETTINGS
 from eagle_node.cluster.raft.messages import ClusterId, Heartbeat, LeaderProbe, NotLeader
 from eagle_node.cluster.raft.node import RaftNode
 from tests.unit.cluster.raft.builders import TIMING, member, node, node_id, voter, voters
@@ -179,3 +181,45 @@ def test_a_node_of_a_large_cluster_stays_in_it_between_its_heartbeats() -> None:
     driver = Driver(*range(2, 5000))
     driver.join()
     assert driver.wait(TIMING.forget_s + 1.0) == LARGER
+
+
+@pytest.mark.parametrize("accepts_delta", [True, False])
+def test_a_write_reaches_a_follower_as_a_delta_unless_its_release_is_older(
+    leader: Driver, accepts_delta: bool
+) -> None:
+    leader.receive(wire.Request(1, "colour", "blue"))
+    cluster_id = leader.node.cluster_id
+    leader.receive(Heartbeat(cluster_id, voter(2), 1, 1, 0, False, accepts_delta=accepts_delta))
+    update, response = leader.receive(wire.Request(2, "shape", "round"))
+    assert response == wire.Response(2, "done")
+    if accepts_delta:
+        assert isinstance(update, wire.ViewDelta)
+        assert update.view.state.settings == {"shape": "round"}
+    else:
+        assert isinstance(update, wire.ClusterView)
+        assert update.state.settings == {"colour": "blue", "shape": "round"}
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "base", "written", "expected"),
+    [
+        (LARGER, 9, {"shape": "round"}, {"colour": "blue", "shape": "round"}),
+        (LARGER, 9, {"colour": ""}, {}),
+        (LARGER, 10, {"colour": "red"}, STATE.settings),
+        (SMALLER, 9, {"colour": "red"}, STATE.settings),
+        (LARGER, 9, dict.fromkeys(map(str, range(MAX_SETTINGS)), "1"), STATE.settings),
+    ],
+    ids=["added", "removed", "after a gap", "of another cluster", "too many"],
+)
+def test_a_delta_changes_only_the_view_that_it_is_based_on(
+    follower: Driver,
+    cluster_id: ClusterId,
+    base: int,
+    written: dict[str, str],
+    expected: dict[str, str],
+) -> None:
+    state = wire.ClusterState(settings=written)
+    new = replace(view(version=base + 1), cluster_id=cluster_id, state=state)
+    follower.receive(wire.ViewDelta(base, new))
+    assert follower.node.client.view is not None
+    assert follower.node.client.view.state.settings == expected
