@@ -12,6 +12,7 @@ from aiohttp import UnixConnector
 
 from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.common.net import new_session
+from eagle_node.download.nearest_zones import SAMPLE_SIZE
 from tests.chart.manifests import CHART
 from tests.kubernetes.cluster import PUBLIC, SLEEP, WAIT_S, Cluster, Document, conditions
 from tests.support import MIB, write
@@ -22,6 +23,8 @@ from tests.support.waiting import until_value
 NAME = "eagle-node"
 """Of the release and its namespace."""
 REPOSITORY = f"{PUBLIC}/eagle-node"
+MAX_SAMPLES = 2 * 3
+"""Each of two zones times three ranges at the first pull from a registry (docs/sites.md)."""
 
 
 @dataclass(frozen=True)
@@ -42,9 +45,10 @@ class App:
         return self.image.layers[-1].digest
 
     async def copies(self) -> float:
-        """How often the registry has sent the last layer."""
-        sent = await self.cluster.registries[self.registry].blob_bytes()
-        return sent.get(self.layer, 0) / self.image.layers[-1].size
+        """How often the registry has sent the last layer, beside one measurement of the zones."""
+        sent = await self.cluster.registries[self.registry].response_sizes(self.layer)
+        probed = min(sent.count(SAMPLE_SIZE), MAX_SAMPLES) * SAMPLE_SIZE
+        return (sum(sent) - probed) / self.image.layers[-1].size
 
     async def deploy(self, replicas: int, **spec: object) -> None:
         """Apply a Deployment with at most one pod on each host."""

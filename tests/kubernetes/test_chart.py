@@ -194,7 +194,7 @@ class TestDefaults:
         said = await release.cluster.tool(
             "sh", "-c", f"kubectl -n {NAME} exec daemonset/{NAME} -- eagle-node version 2>&1"
         )
-        assert said == f"eagle-node {__version__}\n"
+        assert re.fullmatch(rf"eagle-node {re.escape(__version__)}(\+\d+\.g[0-9a-f]+)?\n", said)
 
     async def test_the_node_has_no_token_and_its_helpers_change_no_host(
         self, release: Release

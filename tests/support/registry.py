@@ -162,6 +162,10 @@ class Registry:
             counts[digest] += size
         return counts
 
+    async def response_sizes(self, digest: str) -> list[int]:
+        """Bytes of each response that had content of this blob."""
+        return [size for each, size in await self._blobs_sent() if each == digest]
+
     async def _blobs_sent(self) -> list[tuple[str, int]]:
         return [
             (access.path.rpartition("/")[2], access.bytes)

@@ -70,9 +70,8 @@ async def test_two_zones_take_one_copy_over_their_border(tmp_path: Path) -> None
         after = await net.traffic()
         for zone in ("zone:a", "zone:b"):  # one copy, manifests and gossip; not one for each node
             assert (after[zone].received - before[zone].received) / image.size < 1.8, zone
-        gets = [each for each in await registry.accesses() if each.method == "GET"]
         for layer in image.layers:
-            sent = [e.bytes for e in gets if e.path.endswith(layer.digest) and e.status < 300]
+            sent = await registry.response_sizes(layer.digest)
             assert [each for each in sent if each > SAMPLE_SIZE] == [layer.size], "one, and probes"
 
 
