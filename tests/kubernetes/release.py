@@ -24,7 +24,7 @@ NAME = "eagle-node"
 """Of the release and its namespace."""
 REPOSITORY = f"{PUBLIC}/eagle-node"
 MAX_SAMPLES = 2 * 3
-"""Each of two zones times three ranges at the first pull from a registry (docs/sites.md)."""
+"""Ranges that one measurement reads: three in each of two zones (docs/sites.md)."""
 
 
 @dataclass(frozen=True)
