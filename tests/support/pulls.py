@@ -11,7 +11,7 @@ from yarl import URL
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.support import http
+from tests.support import KIB, http
 from tests.support.images import MANIFEST_TYPE, Image
 from tests.support.node import Node
 from tests.support.origin import NAME
@@ -19,6 +19,8 @@ from tests.support.origin import NAME
 REPOSITORY = "team/app"
 AT_ONCE = 3
 """Blobs that a client fetches at a time (containerd's and dockerd's default)."""
+PROBE_SIZE = 1 + 3 * 256 * KIB
+"""The most bytes that one zone reads when an origin is measured (docs/sites.md)."""
 
 
 def blob_url(node: Node, digest: str, *, repository: str = REPOSITORY, ns: str = NAME) -> str:

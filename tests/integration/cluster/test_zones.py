@@ -13,7 +13,7 @@ from tests.support import KIB, MIB, http
 from tests.support.images import Image, push, random_image
 from tests.support.netns import network
 from tests.support.node import PATIENT, UNMEASURED, Node
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, traffic
+from tests.support.pulls import PROBE_SIZE, REPOSITORY, blob_url, pull_blob, pull_image, traffic
 from tests.support.registry import Registry, docker_registry
 from tests.support.site import Site
 from tests.support.waiting import until_value
@@ -99,6 +99,29 @@ async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
         size = sum(each.size for each in image.blobs)
         expected = [{"from_zone": "a", "to_zone": "b", "bytes": size}]
         await until_value(borders, lambda found: found == expected)
+
+
+async def test_an_origin_is_measured_again_for_a_new_zone_and_not_for_a_new_host(
+    tmp_path: Path,
+) -> None:
+    """The new zone is that of a node without a zone's name."""
+    hosts = {"a": ["origin", "a1", "a2", "a3", "nameless"], "b": ["b1"]}
+    async with zones(tmp_path, hosts) as here:
+        nodes = await start(here, ["a1", "b1"], ["a2"])
+        await until_measured(here, nodes)
+
+        async def probed_for(host: str, *flags: str) -> int:
+            """Bytes that the registry sends beyond one copy, for the first pull of a new node."""
+            node = await here.node(host, *joining(nodes[0]), *flags)
+            nodes.append(node)
+            await until_elected(nodes)
+            (layer,) = (await pushed(here, host, [4 * MIB])).layers
+            await pull_blob(node, layer.digest)
+            await node.until_logged("fetch from it")
+            return (await here.registry.blob_bytes())[layer.digest] - layer.size
+
+        assert await probed_for("a3", "--zone=a") == 0
+        assert 0 < await probed_for("nameless") <= 3 * PROBE_SIZE
 
 
 async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
