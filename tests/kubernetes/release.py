@@ -18,13 +18,12 @@ from tests.kubernetes.cluster import PUBLIC, SLEEP, WAIT_S, Cluster, Document, c
 from tests.support import MIB, write
 from tests.support.images import Image, push, runnable_image
 from tests.support.process import run
+from tests.support.pulls import PROBE_SIZE
 from tests.support.waiting import until_value
 
 NAME = "eagle-node"
 """Of the release and its namespace."""
 REPOSITORY = f"{PUBLIC}/eagle-node"
-MAX_SAMPLES = 2 * 3
-"""Ranges that one measurement reads: three in each of two zones (docs/sites.md)."""
 
 
 @dataclass(frozen=True)
@@ -44,10 +43,10 @@ class App:
     def layer(self) -> str:
         return self.image.layers[-1].digest
 
-    async def copies(self) -> float:
-        """How often the registry has sent the last layer, beside one measurement of the zones."""
+    async def copies(self, *, probes: int = 0) -> float:
+        """How often the registry has sent the last layer, beside at most so many ``probes``."""
         sent = await self.cluster.registries[self.registry].response_sizes(self.layer)
-        probed = min(sent.count(SAMPLE_SIZE), MAX_SAMPLES) * SAMPLE_SIZE
+        probed = min(sent.count(SAMPLE_SIZE) * SAMPLE_SIZE, probes * PROBE_SIZE)
         return (sum(sent) - probed) / self.image.layers[-1].size
 
     async def deploy(self, replicas: int, **spec: object) -> None:

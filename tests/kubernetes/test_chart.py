@@ -37,6 +37,7 @@ from tests.support.hub import TOKEN, Hub, running_hub
 from tests.support.images import copy_image
 from tests.support.layers import random_bytes
 from tests.support.process import CommandFailed, run
+from tests.support.pulls import PROBE_SIZE
 from tests.support.registry import USER
 
 pytestmark = [
@@ -48,6 +49,8 @@ shared = partial(pytest_asyncio.fixture, loop_scope="module")
 
 FIRST = HOSTS[:3]
 ZONE = "topology.kubernetes.io/zone"
+ZONES = 2
+"""Of the first hosts. Each zone probes an origin at the first pull after the nodes have started."""
 GPU = {"example.com/gpu": "true"}
 TAINT = yaml.safe_load((CHART / "values.yaml").read_text())["startupTaint"]["key"]
 MIRROR = "eagle-node/Mirror"
@@ -150,10 +153,10 @@ async def _reasons(cluster: Cluster) -> list[str]:
     return [f"{each['reason']}: {each['message']}" for each in found["items"]]
 
 
-async def _assert_one_copy(release: Release, name: str) -> None:
+async def _assert_one_copy(release: Release, name: str, *, probes: int = ZONES) -> None:
     app = await release.app(name)
     await app.run(len(FIRST))
-    assert await app.copies() == ONE_COPY
+    assert await app.copies(probes=probes) == ONE_COPY
 
 
 def _runtime_files(cluster: Cluster) -> list[object]:
@@ -165,6 +168,7 @@ class TestDefaults:
     async def test_a_cold_image_on_three_hosts_costs_one_copy(self, release: Release) -> None:
         """The registry's CA is only in the hosts' system stores."""
         await _assert_one_copy(release, "cold")
+        await _assert_one_copy(release, "second", probes=0)
 
     async def test_nodes_have_the_zones_of_their_hosts(self, release: Release) -> None:
         zones = [(await release.status(host))["node"]["zone"] for host in FIRST]
@@ -175,7 +179,7 @@ class TestDefaults:
     ) -> None:
         app = await release.app("private", registry=PRIVATE)
         await app.run(len(FIRST), imagePullSecrets=[{"name": "login"}])
-        assert await app.copies() == ONE_COPY
+        assert await app.copies(probes=ZONES) == ONE_COPY
 
     async def test_commands_in_the_pod_judge_the_running_node(self, release: Release) -> None:
         """kubectl does not have to choose a container either."""
@@ -276,7 +280,7 @@ class TestDefaults:
             await during.until_running(len(FIRST))
         finally:
             await cluster.net.shape("public", None)
-        assert await slow.copies() == ONE_COPY
+        assert await slow.copies(probes=ZONES) == ONE_COPY
         assert not [each for each in await _reasons(cluster) if "Failed to pull" in each]
         events = (await cluster.get(f"/api/v1/namespaces/{NAME}/events"))["items"]
         for host, pod in (await release.pods()).items():
@@ -316,7 +320,7 @@ async def _other_image(directory: Path) -> str:
 @pytest.mark.usefixtures("kept")
 class TestFeatures:
     async def test_kept_images_are_on_the_matching_hosts(
-        self, release: Release, kept: dict[str, App]
+        self, release: Release, kept: dict[str, App], hub: Hub
     ) -> None:
         """Each costs one copy, and kubectl shows what is missing."""
         await release.until_condition(KEPT, {"host1": "True", "host2": "False", "host3": "True"})
@@ -325,7 +329,8 @@ class TestFeatures:
                 listed = [each["name"] for each in (await release.status(host))["kept"]]
                 assert (kept[name].reference in listed) == (host in hosts)
             await eventually(partial(_holders, release, kept[name]), set(hosts).issubset)
-            assert await kept[name].copies() == ONE_COPY
+            assert await kept[name].copies(probes=ZONES) == ONE_COPY
+        assert len(WEIGHTS) <= hub.sent <= len(WEIGHTS) + ZONES * PROBE_SIZE
         column = f'KEPT:.status.conditions[?(@.type=="{KEPT}")].message'
         shown = partial(release.kubectl, "get", "pods", f"-o=custom-columns={column}")
         await eventually(shown, lambda text: f"2 of 3; {PUBLIC}/missing:1: " in text)
@@ -340,28 +345,34 @@ class TestFeatures:
         await eventually(partial(_reasons, release.cluster), lambda found: refused in str(found))
 
     async def test_a_new_host_shares_from_its_first_pod(
-        self, release: Release, kept: dict[str, App]
+        self, release: Release, kept: dict[str, App], hub: Hub
     ) -> None:
-        """A pod is pending when it joins. It also gets the kept images."""
+        """A pod is pending when it joins. It also gets the kept images and the kept model.
+
+        Its zone has a seeder already, so no origin is measured again.
+        """
         app = await release.app("pending")
         await app.deploy(len(FIRST) + 1)
         await app.until_running(len(FIRST))
         registry = release.cluster.registries[PUBLIC]
         before = await registry.blob_bytes()
-        async with release.cluster.host("host4", labels=GPU, taint=TAINT):
+        hub_before = hub.sent
+        async with release.cluster.host("host4", labels={ZONE: "a", **GPU}, taint=TAINT):
             await app.until_running(len(FIRST) + 1)
             await release.until_condition(KEPT, {"host4": "True"})
             assert {kept["all"].layer, kept["gpu"].layer} <= await release.blobs("host4")
         after = await registry.blob_bytes()
         assert after[app.layer] == before[app.layer]
         assert after[kept["all"].layer] == before[kept["all"].layer]
-        assert await kept["gpu"].copies() == ONE_COPY
+        assert hub.sent == hub_before
+        assert await kept["gpu"].copies(probes=ZONES) == ONE_COPY
 
     async def test_a_pod_gets_a_kept_model_with_its_own_token_and_nothing_else(
         self, release: Release, hub: Hub
     ) -> None:
         """It has a network of its own, and uses the address of the guide."""
         await release.until_condition(KEPT, {"host1": "True", "host3": "True"})
+        before = hub.sent
         curl = await release.app("curl", MIB, command=("/usr/bin/curl",))
         port = "http://$(HOST_IP):14308"
         weights = f"{port}/hf/{MODEL}/resolve/main/model.safetensors"
@@ -383,7 +394,7 @@ class TestFeatures:
         await eventually(curl.pods, lambda pods: pods[0]["status"]["phase"] == "Succeeded")
         output = await release.cluster.tool("kubectl", "logs", "curl")
         assert re.fullmatch(rf"200:{len(WEIGHTS)} 401:\d+ 403:\d+ 403:\d+ ", output)
-        assert hub.sent / len(WEIGHTS) == ONE_COPY
+        assert hub.sent == before
 
     async def test_metrics_need_no_token_and_their_port_steers_nothing(
         self, release: Release
