@@ -104,7 +104,7 @@ async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
 async def test_an_origin_is_measured_again_for_a_new_zone_and_not_for_a_new_host(
     tmp_path: Path,
 ) -> None:
-    """The new zone is that of a node without a zone's name."""
+    """The new host gets no role. A node without ``--zone`` forms the new zone."""
     hosts = {"a": ["origin", "a1", "a2", "a3", "nameless"], "b": ["b1"]}
     async with zones(tmp_path, hosts) as here:
         nodes = await start(here, ["a1", "b1"], ["a2"])
