@@ -34,8 +34,6 @@ _MAX_FOR_READERS = 8
 """Connections for the ranges of readers: as many as a client uses."""
 _MAX_CLAIM = 4 << 20
 """A reader that wants bytes of a claim waits for its connection."""
-_CLAIM_S = 0.25
-"""A fast connection claims what it gets in this time: each claim is a turn of the event loop."""
 _SOON = 512 << 10
 """A reader gets no connection if another one is within so many bytes of it."""
 _PARALLEL_TICK_S = 0.1
@@ -259,11 +257,14 @@ class OriginFetch:
         return None
 
     def _next_claim(self, file: BlobFile, stream: ResumingStream) -> ByteRange:
-        """Up to the end of a segment; further only if the blob is surely fetched to its end."""
+        """Up to the end of a segment; further only if the blob is surely fetched to its end.
+
+        Each claim is a turn of the event loop, so its size follows the connection's present rate.
+        """
         start = stream.offset
         stop = min(file.layout.at(start).stop, start + _MAX_CLAIM)
         if self._download.requested.done() and file.window.wants_all:
-            stop = max(stop, start + stream.bytes_in(_CLAIM_S))
+            stop = max(stop, start + stream.recent_bytes)
         return ByteRange(start, min(stream.stop, file.layout.aligned(ByteRange(start, stop)).stop))
 
     async def _fill(self, writer: Writer, stream: ResumingStream) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
@@ -28,6 +29,8 @@ _MAX_PAUSE_S = 5.0
 """Pauses double up to this one, so several retries fit into the 30 s that clients wait."""
 _TURN_S = 0.5
 """The thread returns to its task after this time, so that a prefetch pauses soon."""
+_RECENT_S = _TURN_S / 2
+"""The time constant of `ResumingStream.recent_bytes`. So many bytes mostly fit into one turn."""
 _RATE_KNOWN_S = 2.0
 """An origin's rate is known after it was waited for so long. A parallel range is meant to take that
 time, so a short pause of the origin makes no straggler."""
@@ -62,7 +65,9 @@ class ResumingStream:
         self.offset = wanted.start
         """Of the next byte that `copy` passes on. It moves before each ``write``."""
         self._received = 0
-        self._made_at = monotonic()
+        self.recent_bytes = 0
+        """About what has arrived in the `_RECENT_S` up to the latest byte: a decaying sum."""
+        self._since_arrival = clock.Stopwatch()
         self._waited_s = 0.0
         self._waits_since: float | None = clock.now()
         """None while this node handles bytes. That time does not count against the origin."""
@@ -106,11 +111,6 @@ class ResumingStream:
         if waited_s < _RATE_KNOWN_S:
             return self.stop
         return min(self.stop, self.offset + int(self._received / waited_s * seconds))
-
-    def bytes_in(self, seconds: float) -> int:
-        """What it gets in that time at its rate so far; at most twice what it has got."""
-        age_s = monotonic() - self._made_at
-        return int(self._received * seconds / max(age_s, seconds / 2))
 
     async def copy(
         self,
@@ -169,14 +169,20 @@ class ResumingStream:
         count = response.read_into(free[: self._skip or None])
         if not count:
             raise Unavailable(f"the source of {self._subject} ended early")
-        self._waited_s += self._current_wait_s()
-        self._waits_since = None
-        self._received += count
+        self._note_arrival(count)
         if self._skip:
             self._skip -= count
         else:
             self._filled += count
             self._failures = 0
+
+    def _note_arrival(self, count: int) -> None:
+        self._waited_s += self._current_wait_s()
+        self._waits_since = None
+        self._received += count
+        decay = math.exp(-self._since_arrival.elapsed_s / _RECENT_S)
+        self.recent_bytes = int(self.recent_bytes * decay) + count
+        self._since_arrival.restart()
 
     def _current_wait_s(self) -> float:
         since = self._waits_since
