@@ -30,7 +30,7 @@ _MAX_PAUSE_S = 5.0
 _TURN_S = 0.5
 """The thread returns to its task after this time, so that a prefetch pauses soon."""
 _RECENT_S = _TURN_S / 2
-"""The time constant of `ResumingStream.recent_bytes`. So many bytes mostly fit into one turn."""
+"""The time constant of `ResumingStream.recent_bytes`. A claim of that size takes half a turn."""
 _RATE_KNOWN_S = 2.0
 """An origin's rate is known after it was waited for so long. A parallel range is meant to take that
 time, so a short pause of the origin makes no straggler."""
