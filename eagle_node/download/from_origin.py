@@ -268,6 +268,7 @@ class OriginFetch:
         return ByteRange(start, min(stream.stop, file.layout.aligned(ByteRange(start, stop)).stop))
 
     async def _fill(self, writer: Writer, stream: ResumingStream) -> None:
+        """Fill the claim. Stop early if the stream slows down, so that others may have the rest."""
         file = writer.file
         trace = self._download.trace
 
@@ -289,6 +290,8 @@ class OriginFetch:
             finally:
                 trace.note_origin_bytes(before - writer.left, began)
             self._scheduler.record_bytes(before - writer.left)
+            if writer.left and self._next_claim(file, stream).stop < writer.run.stop:
+                return
 
 
 _MAX_ORIGINS = 256

@@ -40,6 +40,8 @@ class Behaviour:
     """Once it is set, a body that has stalled continues."""
     rate: int = 0
     """Bytes/s of the body; 0 is no limit."""
+    burst: int = 0
+    """So many bytes are sent before ``rate`` begins."""
     until: asyncio.Event | None = None
     """Once it is set, ``rate`` ends."""
     wrong: bool = False
@@ -218,7 +220,8 @@ class Origin:
             chunk = bytes(body[start : start + _CHUNK])
             await response.write(chunk)
             exchange.sent += len(chunk)
-            if behaviour.rate and not (behaviour.until and behaviour.until.is_set()):
+            is_limited = behaviour.rate and exchange.sent > behaviour.burst
+            if is_limited and not (behaviour.until and behaviour.until.is_set()):
                 await asyncio.sleep(len(chunk) / behaviour.rate)
 
 

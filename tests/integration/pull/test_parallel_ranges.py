@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import KIB, MIB
+from tests.support import KIB, MIB, http
 from tests.support.origin import Behaviour, scripted_origin
-from tests.support.pulls import pull_blob
+from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import pair
+from tests.support.waiting import until
 
 SIZE = 40 * MIB
 SLOW = Behaviour(rate=256 * KIB)
@@ -29,6 +30,27 @@ async def test_more_connections_fetch_each_byte_once_from_the_storage(tmp_path: 
         assert len(storage.gets(digest)) > 1
         assert storage.sent(digest) < 1.1 * SIZE
         assert len(nodes.origin.gets(digest)) < len(storage.gets(digest)), "ranges skip it"
+
+
+@pytest.mark.parametrize("burst", [35 * MIB, 50 * MIB])
+async def test_a_range_does_not_wait_for_a_connection_that_has_slowed_down(
+    tmp_path: Path, burst: int
+) -> None:
+    """A server may limit a response after its first bytes, as nginx's ``limit_rate_after`` does."""
+    async with pair(tmp_path) as nodes, asyncio.TaskGroup() as tasks:
+        origin = nodes.origin
+        digest = origin.add_random(burst + 24 * MIB)
+        answered = asyncio.Event()
+        origin.script(digest, Behaviour(burst=burst, rate=64 * KIB, until=answered))
+        tasks.create_task(pull_blob(nodes.seeder, digest))
+        await until(lambda: origin.sent(digest) > burst + 64 * KIB)
+
+        start = burst + 2 * MIB
+        headers = {"Range": f"bytes={start}-{start + KIB - 1}"}
+        answer = await http.get(blob_url(nodes.child, digest), headers=headers)
+        assert answer.body == origin.content(digest)[start : start + KIB]
+        assert origin.gets(digest)[0].sent < start
+        answered.set()
 
 
 @pytest.mark.parametrize(
