@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import KIB, MIB, http
+from tests.support.node import cluster_key
 from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import pair
@@ -37,7 +38,8 @@ async def test_a_range_does_not_wait_for_a_connection_that_has_slowed_down(
     tmp_path: Path, burst: int
 ) -> None:
     """A server may limit a response after its first bytes, as nginx's ``limit_rate_after`` does."""
-    async with pair(tmp_path) as nodes, asyncio.TaskGroup() as tasks:
+    key = cluster_key(tmp_path / "cluster.key")
+    async with pair(tmp_path, *key) as nodes, asyncio.TaskGroup() as tasks:
         origin = nodes.origin
         digest = origin.add_random(burst + 24 * MIB)
         answered = asyncio.Event()
