@@ -581,6 +581,17 @@ class Writer:
         """Bytes that are not written yet."""
         return self.run.stop - self.offset
 
+    def extend(self, stop: int) -> None:
+        """Add the pieces before ``stop`` to its run, as far as `BlobFile.claim_now` grants them.
+
+        It does nothing after `close`. Raises the file's error.
+        """
+        with self.file.pieces.lock:
+            if not self.is_open or stop <= self.run.stop:
+                return
+            if (following := self.file.claim_now(ByteRange(self.run.stop, stop))) is not None:
+                self.run = ByteRange(self.run.start, following.run.stop)
+
     def write(
         self, data: memoryview, hashes: bytes | None = None, *, is_from_origin: bool = False
     ) -> None:

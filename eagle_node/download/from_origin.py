@@ -250,48 +250,71 @@ class OriginFetch:
         async for _ in file.changed.changes(WINDOW_POLL_S):
             if stream.offset >= stream.stop or not file.window.is_needed(stream.offset):
                 break
-            if (writer := await file.claim(self._next_claim(file, stream))) is not None:
+            wanted = ByteRange(stream.offset, _claim_stop(file, stream.offset, stream.stop))
+            if (writer := await file.claim(wanted)) is not None:
                 return writer
             if monotonic() > blocked_until and file.window.is_waited_for:
                 break
         return None
 
-    def _next_claim(self, file: BlobFile, stream: ResumingStream) -> ByteRange:
-        """Up to the end of a segment; further only if the blob is surely fetched to its end.
-
-        Each claim is a turn of the event loop, so its size follows the connection's present rate.
-        """
-        start = stream.offset
-        stop = min(file.layout.at(start).stop, start + _MAX_CLAIM)
-        if self._download.requested.done() and file.window.wants_all:
-            stop = max(stop, start + stream.recent_bytes)
-        return ByteRange(start, min(stream.stop, file.layout.aligned(ByteRange(start, stop)).stop))
-
     async def _fill(self, writer: Writer, stream: ResumingStream) -> None:
-        """Fill the claim. Stop early if the stream slows down, so that others may have the rest."""
-        file = writer.file
-        trace = self._download.trace
-
-        def write(data: memoryview) -> None:
-            self._parallelism.received += len(data)
-            trace.origin_writers += 1
-            began = monotonic()
-            try:
-                writer.write(data, is_from_origin=True)
-            finally:
-                trace.origin_writers -= 1
-                self._parallelism.writing_s += monotonic() - began
-
-        while before := writer.left:
+        """Fill the claim, and what the thread can add to it without the event loop."""
+        while writer.left:
             await self._scheduler.pause(self._download)
-            began = monotonic()
-            try:
-                await stream.copy(before, write, unit=file.layout.piece_size, in_thread=file.run)
-            finally:
-                trace.note_origin_bytes(before - writer.left, began)
-            self._scheduler.record_bytes(before - writer.left)
-            if writer.left and self._next_claim(file, stream).stop < writer.run.stop:
-                return
+            limit = self._claim_limit(writer, stream)
+            await stream.copy(
+                limit - writer.offset,
+                partial(self._write, writer, monotonic()),
+                unit=writer.file.layout.piece_size,
+                claim=partial(_claim_arrived, writer, limit),
+                in_thread=writer.file.run,
+            )
+
+    def _write(self, writer: Writer, since: float, data: memoryview) -> None:
+        """Count and write bytes that have arrived ``since`` that time; blocks."""
+        trace = self._download.trace
+        trace.note_origin_bytes(len(data), since)
+        self._scheduler.record_bytes(len(data))
+        self._parallelism.received += len(data)
+        trace.origin_writers += 1
+        began = monotonic()
+        try:
+            writer.write(data, is_from_origin=True)
+        finally:
+            trace.origin_writers -= 1
+            self._parallelism.writing_s += monotonic() - began
+
+    def _claim_limit(self, writer: Writer, stream: ResumingStream) -> int:
+        """The offset up to which the claim may grow: over bytes that have space already.
+
+        It grows only if the blob is surely fetched to its end. It does not while ranges are wanted,
+        because their tasks wake at the end of a claim.
+        """
+        window = writer.file.window
+        rest = ByteRange(writer.run.stop, stream.stop)
+        is_whole = self._download.requested.done() and window.wants_all
+        if not rest.length or not is_whole or window.wanted_ranges():
+            return rest.start
+        free = window.claimable(rest)
+        return free.stop if free is not None and window.shortfall(free.length) <= 0 else rest.start
+
+
+def _claim_stop(file: BlobFile, offset: int, limit: int) -> int:
+    """Where the claim of a connection at ``offset`` ends: within that segment, and by ``limit``."""
+    if offset == limit:
+        return limit
+    stop = min(file.layout.at(offset).stop, offset + _MAX_CLAIM)
+    return min(limit, file.layout.aligned(ByteRange(offset, stop)).stop)
+
+
+def _claim_arrived(writer: Writer, limit: int, count: int) -> int:
+    """Extend the claim beyond ``count`` bytes that have arrived. Returns how many of them it has.
+
+    So a fast connection claims no further ahead than a slow one. If it stalls, others get the rest.
+    """
+    if count >= writer.left:
+        writer.extend(_claim_stop(writer.file, writer.offset + count, limit))
+    return min(count, writer.left)
 
 
 _MAX_ORIGINS = 256

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -55,6 +56,7 @@ class OriginScheduler:
         self._ended: asyncio.Future[None] | None = None
         self._received: deque[tuple[float, int]] = deque()
         """Times and sizes of recent chunks."""
+        self._counting = threading.Lock()
         self._listeners = 0
 
     @contextmanager
@@ -146,18 +148,19 @@ class OriginScheduler:
         return True
 
     def record_bytes(self, size: int) -> None:
-        """So many bytes have arrived from an origin."""
-        now = self._clock()
-        self._received.append((now, size))
-        while now - self._received[0][0] > _RATE_PERIOD_S:
-            self._received.popleft()
+        """So many bytes have arrived from an origin. Any thread may call it."""
+        with self._counting:
+            now = self._clock()
+            self._received.append((now, size))
+            while now - self._received[0][0] > _RATE_PERIOD_S:
+                self._received.popleft()
 
     def _speed(self, since: float) -> float:
         now = self._clock()
         oldest = max(since, now - _RATE_PERIOD_S)
-        return sum(size for at, size in self._received if at >= oldest) / max(
-            now - oldest, _CHECK_S
-        )
+        with self._counting:
+            received = sum(size for at, size in self._received if at >= oldest)
+        return received / max(now - oldest, _CHECK_S)
 
     def _busy(self) -> bool:
         return any(download.requested.done() for download in self._active)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Self
 
@@ -29,13 +28,12 @@ _MAX_PAUSE_S = 5.0
 """Pauses double up to this one, so several retries fit into the 30 s that clients wait."""
 _TURN_S = 0.5
 """The thread returns to its task after this time, so that a prefetch pauses soon."""
-_RECENT_S = _TURN_S / 2
-"""The time constant of `ResumingStream.recent_bytes`. A claim of that size takes half a turn."""
 _RATE_KNOWN_S = 2.0
 """An origin's rate is known after it was waited for so long. A parallel range is meant to take that
 time, so a short pause of the origin makes no straggler."""
 InThread = Callable[..., Awaitable[None]]
 _Write = Callable[[memoryview], object]
+_Claim = Callable[[int], int]
 
 
 class ResumingStream:
@@ -65,9 +63,6 @@ class ResumingStream:
         self.offset = wanted.start
         """Of the next byte that `copy` passes on. It moves before each ``write``."""
         self._received = 0
-        self.recent_bytes = 0
-        """About what has arrived in the `_RECENT_S` up to the latest byte: a decaying sum."""
-        self._since_arrival = clock.Stopwatch()
         self._waited_s = 0.0
         self._waits_since: float | None = clock.now()
         """None while this node handles bytes. That time does not count against the origin."""
@@ -76,7 +71,7 @@ class ResumingStream:
         self._kept = b""
         """The filled bytes, between two turns of the thread."""
         self._filled = 0
-        """Bytes at the buffer's start that are less than a unit."""
+        """Bytes at the buffer's start that are less than a unit, or could not be claimed."""
         self._skip = 0
         """Bytes at the response's start that an earlier one has had."""
         self._response: ByteStream | None = None
@@ -118,55 +113,59 @@ class ResumingStream:
         write: _Write,
         *,
         unit: int = 1,
+        claim: _Claim = lambda arrived: arrived,
         in_thread: InThread = start_thread,
     ) -> None:
         """Pass on up to ``count`` bytes: those that arrive soon. Also raises what ``write`` raises.
 
         A thread calls ``write`` with whole units, but for the last of the ``count`` bytes; it must
-        keep no view of them. Each call takes its turn in the budget, which may end it with
-        `Overloaded`.
+        keep no view of them. Before that, ``claim`` gets their number, and returns how many may be
+        written. If those are fewer, the others are kept for the next call.
+
+        Each call takes its turn in the budget, which may end it with `Overloaded`.
         """
-        assert self._response is not None
         pace = Pace(lambda: self._received)
         pool = current_budget().downloads
         async with pool.use(self._origin, THREAD_BYTES, pace):
             size = max(len(self._kept), pool.buffer_size(count))
-            await in_thread(self._take_turn, self._response, size, count, write, unit)
+            await in_thread(self._take_turn, size, count, write, unit, claim)
         if (error := self._error) is not None:
             self._error = None
             self._response = await self._responses.athrow(error)
 
-    def _take_turn(
-        self, response: ByteStream, size: int, count: int, write: _Write, unit: int
-    ) -> None:
+    def _take_turn(self, size: int, count: int, write: _Write, unit: int, claim: _Claim) -> None:
         with Buffer() as memory:
             buffer = memory.take(size)
             buffer[: len(self._kept)] = self._kept
-            self._copy(response, buffer, count, write, unit)
+            self._copy(buffer, count, write, unit, claim)
             self._kept = bytes(buffer[: self._filled])
 
     def _copy(
-        self, response: ByteStream, buffer: memoryview, count: int, write: _Write, unit: int
+        self, buffer: memoryview, count: int, write: _Write, unit: int, claim: _Claim
     ) -> None:
         until = monotonic() + _TURN_S
         while count and monotonic() < until:
             try:
-                self._receive(response, buffer[self._filled : count])
+                if self._filled < min(count, unit):
+                    self._receive(buffer[self._filled : count])
             except Unavailable as error:
                 self._error = error
                 return
-            ready = count if self._filled == count else self._filled - self._filled % unit
-            if ready:
+            arrived = count if self._filled >= count else self._filled - self._filled % unit
+            if ready := claim(arrived):
                 self.offset += ready
                 write(buffer[:ready])
                 self._filled -= ready
                 buffer[: self._filled] = buffer[ready : ready + self._filled]
                 count -= ready
+            if ready < arrived:
+                return
 
-    def _receive(self, response: ByteStream, free: memoryview) -> None:
+    def _receive(self, free: memoryview) -> None:
+        assert self._response is not None
         if self._waits_since is None:
             self._waits_since = clock.now()
-        count = response.read_into(free[: self._skip or None])
+        count = self._response.read_into(free[: self._skip or None])
         if not count:
             raise Unavailable(f"the source of {self._subject} ended early")
         self._note_arrival(count)
@@ -180,9 +179,6 @@ class ResumingStream:
         self._waited_s += self._current_wait_s()
         self._waits_since = None
         self._received += count
-        decay = math.exp(-self._since_arrival.elapsed_s / _RECENT_S)
-        self.recent_bytes = int(self.recent_bytes * decay) + count
-        self._since_arrival.restart()
 
     def _current_wait_s(self) -> float:
         since = self._waits_since

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -63,6 +64,7 @@ class Trace:
         """Whether BitTorrent waits until the seeder has all of the blob."""
         self.uses_torrent = False
         self.torrent: SourceUse | None = None
+        self._counting = threading.Lock()
         self.origin: SourceUse | None = None
         self.origin_writers = 0
         """Threads that hash and write the origin's bytes at this moment."""
@@ -76,8 +78,9 @@ class Trace:
             self.changes.append(Change(monotonic(), without_secrets(reason)[:_MAX_REASON]))
 
     def note_origin_bytes(self, count: int, since: float) -> None:
-        """The origin has sent ``count`` bytes since that time."""
-        self.origin = SourceUse(count, since, monotonic()).plus(self.origin)
+        """The origin has sent ``count`` bytes since that time. Any thread may call it."""
+        with self._counting:
+            self.origin = SourceUse(count, since, monotonic()).plus(self.origin)
 
     @contextmanager
     def receiving(self, parent: PeerAddress, transfer: Transfer, stripe: int) -> Iterator[None]:

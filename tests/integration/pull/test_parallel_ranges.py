@@ -34,8 +34,9 @@ async def test_more_connections_fetch_each_byte_once_from_the_storage(tmp_path: 
 
 
 @pytest.mark.parametrize("burst", [35 * MIB, 50 * MIB])
+@pytest.mark.parametrize("stalls", [False, True], ids=["slow", "silent"])
 async def test_a_range_does_not_wait_for_a_connection_that_has_slowed_down(
-    tmp_path: Path, burst: int
+    tmp_path: Path, burst: int, stalls: bool
 ) -> None:
     """A server may limit a response after its first bytes, as nginx's ``limit_rate_after`` does."""
     key = cluster_key(tmp_path / "cluster.key")
@@ -43,15 +44,18 @@ async def test_a_range_does_not_wait_for_a_connection_that_has_slowed_down(
         origin = nodes.origin
         digest = origin.add_random(burst + 24 * MIB)
         answered = asyncio.Event()
-        origin.script(digest, Behaviour(burst=burst, rate=64 * KIB, until=answered))
+        slow = Behaviour(burst=burst, rate=64 * KIB, until=answered)
+        silent = Behaviour(stall=burst + 64 * KIB, resume=answered)
+        origin.script(digest, silent if stalls else slow)
         tasks.create_task(pull_blob(nodes.seeder, digest))
-        await until(lambda: origin.sent(digest) > burst + 64 * KIB)
+        await until(lambda: origin.sent(digest) >= burst + 64 * KIB)
 
         start = burst + 2 * MIB
         headers = {"Range": f"bytes={start}-{start + KIB - 1}"}
         answer = await http.get(blob_url(nodes.child, digest), headers=headers)
         assert answer.body == origin.content(digest)[start : start + KIB]
         assert origin.gets(digest)[0].sent < start
+        assert "resuming" not in nodes.seeder.log(), "it has waited for the timeout"
         answered.set()
 
 

@@ -95,6 +95,24 @@ async def test_a_claim_is_exclusive_and_ends_with_its_segment_or_the_space(file:
             assert other.run == last
 
 
+async def test_a_claim_is_extended_up_to_another_claim_or_the_space(file: BlobFile) -> None:
+    with await claim(file, ByteRange(0, PIECE)) as writer:
+        with await claim(file, ByteRange(3 * PIECE, 4 * PIECE)):
+            writer.extend(file.size)
+            assert writer.run == ByteRange(0, 3 * PIECE)
+        writer.extend(file.size)
+        assert writer.run == ByteRange(0, file.window.allotted) != file.range
+    assert not file.pieces.claimed()
+
+
+async def test_a_closed_writer_claims_nothing_more(file: BlobFile) -> None:
+    """Its thread may still run after its task was cancelled."""
+    writer = await claim(file, ByteRange(0, PIECE))
+    writer.close()
+    writer.extend(file.size)
+    assert not file.pieces.claimed()
+
+
 async def test_a_blob_that_is_wanted_whole_takes_its_space_in_doubling_steps(
     cache: BlobCache,
 ) -> None:

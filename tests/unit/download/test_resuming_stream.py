@@ -1,46 +1,70 @@
-"""The rate by which a connection to an origin claims its next bytes."""
+"""Bytes that have arrived from an origin before they could be claimed."""
 
 from __future__ import annotations
 
+import asyncio
+import random
 from contextlib import nullcontext
+from functools import partial
+from itertools import cycle
 
-import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
-from eagle_node.common import clock
 from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.registry.responses import RequestedRange
-from tests.support import MIB
-from tests.support.clock import ManualClock
+
+UNIT = 16
+DATA = random.Random(0).randbytes(20 * UNIT + 5)
 
 
-class PacedResponse:
-    """Bytes that arrive at ``rate`` bytes/s of simulated time, up to 50 ms of them at once."""
+class Response:
+    """All of `DATA`, of which ``step`` bytes arrive at a time."""
 
-    size = 1 << 40
+    size = len(DATA)
     ignores_range = False
 
-    def __init__(self, rate: int) -> None:
-        self.rate = rate
-        self.time = ManualClock()
+    def __init__(self, step: int) -> None:
+        self._step = step
+        self._unread = DATA
 
     def read_into(self, buffer: memoryview) -> int:
-        count = min(len(buffer), self.rate // 20)
-        self.time.seconds += count / self.rate
-        return count
+        data = self._unread[: min(len(buffer), self._step)]
+        buffer[: len(data)] = data
+        self._unread = self._unread[len(data) :]
+        return len(data)
 
 
-@pytest.mark.parametrize(("before", "after"), [(5, 5), (1, 60), (60, 1), (60, 1000)])
-async def test_recent_bytes_are_a_quarter_second_at_the_present_rate(
-    before: int, after: int
+async def copy_all(response: Response, turns: list[tuple[int, int]]) -> bytes:
+    """Each turn asks for so many units, and can claim so many at a time."""
+    stream = ResumingStream(
+        lambda _: nullcontext(response), RequestedRange(), size=None, retries=0, subject="blob"
+    )
+    written = bytearray()
+
+    def write(max_bytes: int, data: memoryview) -> None:
+        assert len(data) <= max_bytes
+        assert len(written) % UNIT == 0
+        written.extend(data)
+
+    async with stream:
+        for asked, claimable in cycle([*turns, (1, 1)]):
+            stop = min(stream.offset + asked * UNIT, len(DATA))
+            await stream.copy(
+                stop - stream.offset,
+                partial(write, claimable * UNIT),
+                unit=UNIT,
+                claim=partial(min, claimable * UNIT),
+            )
+            assert stream.offset == len(written) <= stop
+            if stream.offset == len(DATA):
+                break
+    return bytes(written)
+
+
+@given(st.integers(1, len(DATA)), st.lists(st.tuples(st.integers(1, 21), st.integers(0, 21))))
+@example(step=len(DATA), turns=[(21, 0)])
+def test_bytes_that_cannot_be_claimed_are_written_by_a_later_turn(
+    step: int, turns: list[tuple[int, int]]
 ) -> None:
-    """Rates are MiB/s. A layer speeds up when others end, and slows down when others begin."""
-    response = PacedResponse(before * MIB)
-    with clock.replaced_by(response.time):
-        stream = ResumingStream(
-            lambda _: nullcontext(response), RequestedRange(), size=None, retries=0, subject="blob"
-        )
-        async with stream:
-            await stream.copy(10 * response.rate, len)
-            response.rate = after * MIB
-            await stream.copy(2 * response.rate, len)
-    assert stream.recent_bytes == pytest.approx(response.rate / 4, rel=0.15)
+    assert asyncio.run(copy_all(Response(step), turns)) == DATA
