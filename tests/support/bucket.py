@@ -6,6 +6,8 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from eagle_node.common.values import Digest
+from eagle_node.download.blob_store import object_name
 from tests.support import http
 from tests.support.images import Image
 
@@ -34,4 +36,4 @@ async def s3_server() -> AsyncIterator[str]:
 async def has_layers(url: str, image: Image) -> bool:
     """Whether the bucket of the server at ``url`` has all layers of ``image``."""
     listed = (await http.get(f"{url}/{BUCKET}?list-type=2")).text
-    return all(layer.digest.removeprefix("sha256:") in listed for layer in image.layers)
+    return all(object_name(Digest(layer.digest)) in listed for layer in image.layers)
