@@ -112,6 +112,7 @@ async def _wave(
     return [
         Figure("direct, s", outcome.direct_s),
         Figure("last host to direct", outcome.ratio, at_most=max_last),
+        Figure("all cores: busy, %", 100 * outcome.busy_share),
         Figure("origin copies", outcome.origin_copies),
         *cpu_figures("a node", outcome.cpu, image.size, max_to_other=max_cpu_to_other),
         Figure("busiest node: CPU s/GB", busiest, max_to_other=max_cpu_to_other),

@@ -132,6 +132,27 @@ def group_cpu_seconds(leader: int) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+class MachineMeter:
+    """Measures from now on how busy the cores are that this process may use."""
+
+    def __init__(self) -> None:
+        self._began = time.monotonic()
+        self._idle_before_s = _idle_seconds()
+
+    def busy_share(self) -> float:
+        """From 0 to 1. Near 1, hosts on this machine wait for CPU time and not for their links."""
+        idle_s = _idle_seconds() - self._idle_before_s
+        return max(0.0, 1 - idle_s / (time.monotonic() - self._began))
+
+
+def _idle_seconds() -> float:
+    """The mean of the cores' ``idle`` and ``iowait`` so far (proc_stat(5))."""
+    cores = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    lines = map(str.split, Path("/proc/stat").read_text().splitlines())
+    ticks = sum(int(fields[4]) + int(fields[5]) for fields in lines if fields[0] in cores)
+    return ticks / len(cores) / os.sysconf("SC_CLK_TCK")
+
+
 def written_bytes(pid: int) -> int:
     """Bytes that a process has written to disks, less those deleted before their write-back."""
     lines = (line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())

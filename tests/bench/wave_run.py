@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from eagle_node.common.tasks import background
 from tests.bench import sink
 from tests.bench.installed import until_elected
-from tests.bench.usage import metered, peak_rss_mib, touch_memory
+from tests.bench.usage import MachineMeter, metered, peak_rss_mib, touch_memory
 from tests.bench.wave_faults import NO_ANSWER, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
@@ -194,7 +194,9 @@ class Wave:
             meters = await limits.enter_async_context(metered(self._live_pids(), settle_s=SETTLE_S))
             if scenario.watched:
                 await limits.enter_async_context(background(self._watch(), name="watch"))
+            machine = MachineMeter()
             pulls = await self._pull_all(direct.took)
+            busy_share = machine.busy_share()
         after = await self._counters()
         for pull, client in zip(pulls, self._clients, strict=True):
             try:
@@ -214,6 +216,7 @@ class Wave:
                 zone: (n - before.received[zone]) / size for zone, n in after.received.items()
             },
             cpu=[meter.used for meter in meters],
+            busy_share=busy_share,
             peak_rss_mib=max(map(peak_rss_mib, self._live_pids()), default=0.0),
             elections=after.term - before.term if scenario.counts_elections else None,
             moved_leases=after.epoch - before.epoch if scenario.counts_elections else None,

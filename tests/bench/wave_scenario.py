@@ -192,6 +192,8 @@ class Outcome:
     """TCP payload (image, metainfo, plans, gossip) into each zone, divided by the image size."""
     cpu: list[Cpu]
     """CPU time of each node."""
+    busy_share: float
+    """`MachineMeter.busy_share` during the pulls. It includes the clients and the origin."""
     peak_rss_mib: float
     elections: int | None = None
     """Terms of raft that began during the wave; None unless `Scenario.counts_elections`."""

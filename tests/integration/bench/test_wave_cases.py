@@ -18,6 +18,7 @@ def _outcome(*pulls: Pull) -> Outcome:
         seeder_copies=1.0,
         zone_copies={"zone:z0": 1.01, "zone:z1": 1.03},
         cpu=[],
+        busy_share=0.0,
         peak_rss_mib=90.0,
     )
 
