@@ -69,7 +69,7 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
         port = str(default_port)
     if ":" in host:
         ipaddress.IPv6Address(host.partition("%")[0])
-    elif not _HOST.match(host):
+    elif not (_HOST.match(host) and is_authority(host)):
         raise ValueError(f"{text!r} is not an address; write host:port")
     if not _PORT.match(port) or int(port) > 65535:
         raise ValueError(f"{text!r} has no port from 0 to 65535; write host:port")
@@ -77,11 +77,30 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
 
 
 def parse_url(text: str, *, encoded: bool = False) -> URL:
-    """Parse an untrusted URL. Raises `ValueError`, also where `yarl` raises `IndexError`."""
+    """Parse an untrusted URL, which may be relative. Raises `ValueError`.
+
+    `yarl` checks host and port only when they are first read, so they are read here.
+    """
     try:
-        return URL(text, encoded=encoded)
+        url = URL(text, encoded=encoded)
+        host = url.host
     except IndexError as error:
         raise ValueError("it has no host") from error
+    except UnicodeError as error:
+        raise ValueError("its host is not a valid international name (RFC 5890)") from error
+    if host == "" or (host is None and url.raw_authority):
+        raise ValueError("it has no host")
+    if host and ":" in host and parse_ip(host.partition("%")[0]) is None:
+        raise ValueError("its host is not an IPv6 address")
+    return url
+
+
+def is_authority(text: str) -> bool:
+    """Whether `parse_url` accepts this ``[user@]host[:port]``."""
+    try:
+        return bool(parse_url(f"//{text}").host)
+    except ValueError:
+        return False
 
 
 def raw_url(text: str) -> URL:

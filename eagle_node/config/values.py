@@ -17,7 +17,14 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
 
-from eagle_node.common.net import Address, is_host_local, is_loopback, parse_address, parse_ip
+from eagle_node.common.net import (
+    Address,
+    is_authority,
+    is_host_local,
+    is_loopback,
+    parse_address,
+    parse_ip,
+)
 from eagle_node.common.text import format_exact_size, parse_duration, parse_size
 
 HTTPS_PORT = 443
@@ -511,7 +518,7 @@ def parse_http_url(text: str, forms: str = "http://host:port or https://host:por
     with suppress(ValueError):
         url = urlsplit(text)
         is_plain = text.isprintable() and not (url.query or url.fragment or " " in text)
-        has_host = url.hostname and url.port != 0 and "@" not in url.netloc
+        has_host = is_authority(url.netloc) and url.port != 0 and "@" not in url.netloc
         if url.scheme in ("http", "https") and has_host and is_plain:
             return text.rstrip("/")
     raise ValueError(f"{text!r} is not a base URL; write {forms}")
@@ -535,7 +542,7 @@ def parse_registry_url(text: str) -> str:
 
 def parse_registry_name(text: str) -> str:
     """The ``host[:port]`` of image references, in lower case. Raises `ValueError`."""
-    if not _REGISTRY.match(text.lower()):
+    if not (_REGISTRY.match(text.lower()) and is_authority(text)):
         raise ValueError(f"{text!r} is not a registry name; write host or host:port")
     return text.lower()
 
@@ -584,11 +591,11 @@ def _parse_proxy_url(text: str) -> str:
     with suppress(ValueError):
         parts = urlsplit(url)
         is_plain = parts.path in ("", "/") and not (parts.query or parts.fragment)
-        if parts.scheme == "http" and parts.hostname and parts.port != 0 and is_plain:
+        if parts.scheme == "http" and is_authority(parts.netloc) and parts.port != 0 and is_plain:
             return url.rstrip("/")
     raise ValueError(
-        "this is not an HTTP proxy; write http://host:port (user and password go before the host) "
-        "or none"
+        "this is not an HTTP proxy; write http://host:port (user and password go before the host, "
+        "percent-encoded) or none"
     )
 
 

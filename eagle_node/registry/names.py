@@ -29,6 +29,7 @@ from eagle_node.common.errors import (
     Unavailable,
     Unverifiable,
 )
+from eagle_node.common.net import is_authority
 from eagle_node.common.text import is_secret_parameter
 from eagle_node.common.values import (
     Digest,
@@ -236,7 +237,7 @@ def _canonical_host(host: str) -> str:
     if host.startswith("["):
         return f"[{ipaddress.IPv6Address(host[1:-1])}]"
     labels = host.split(".")
-    if len(host) > _MAX_HOST or not all(map(_LABEL.match, labels)):
+    if len(host) > _MAX_HOST or not all(map(_LABEL.match, labels)) or not is_authority(host):
         raise ValueError
     return str(ipaddress.IPv4Address(host)) if labels[-1].isdecimal() else host
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -25,6 +26,7 @@ from eagle_node.common.net import Address
         ("::1", "::1", 7),
         ("[::1]", "::1", 7),
         ("my_host:0", "my_host", 0),
+        ("xn--bcher-kva.test", "xn--bcher-kva.test", 7),
     ],
 )
 def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> None:
@@ -38,12 +40,27 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
         *("", ":80", "host", "host:", "host:x", "host:-1", "host:65536", "host:" + "9" * 5000),
         *("host:\u0668", "[::1", "[::1]80", "[]:80", "[host]:80", "[127.0.0.1]:80", "1::2::3"),
         *("http://host:80", "http://host", "a b:80", "user@host:80", "host/path", "host:80:90"),
-        "-host:80",
+        *("-host:80", "xn--a.test:80"),
     ],
 )
 def test_invalid_addresses_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="no port" if text == "host" else None):
         net.parse_address(text)
+
+
+@pytest.mark.parametrize("encoded", [False, True])
+@pytest.mark.parametrize("scheme", ["", "https:"])
+def test_each_part_of_a_parsed_url_can_be_read(scheme: str, encoded: bool) -> None:
+    parts = ("", "a", ":", "@", "[", "]", ".", "1", "99999", "::1", ":a", "xn--", "é")
+    for authority in map("".join, product(parts, repeat=3)):
+        try:
+            url = net.parse_url(f"{scheme}//{authority}/p", encoded=encoded)
+        except ValueError:
+            continue
+        assert (url.host is None) == (url.host_port_subcomponent is None) == (not authority)
+        assert str(url).endswith("/p")
+        if scheme and authority:
+            assert str(url.origin()).startswith(scheme)
 
 
 @given(st.ip_addresses().map(str), st.integers(0, 65535))

@@ -77,11 +77,20 @@ def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
     assert (config.no_proxy, config.otlp_endpoint) == ("a,b", "http://own")
 
 
-@pytest.mark.parametrize("url", ["socks5://u:secret@p:1080", "https://u:secret@p", "http://u:se:p"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "socks5://u:secret@p:1080",
+        "https://u:secret@p",
+        "http://u:se:p",
+        "u:secret@xn--a.test",
+        r"domain\u:secret@p",
+    ],
+)
 def test_an_invalid_proxy_is_reported_by_its_variable_without_its_password(url: str) -> None:
     assert refusal(lambda: loaded(HTTPS_PROXY=url)) == (
         "HTTPS_PROXY: this is not an HTTP proxy; write http://host:port (user and password go "
-        "before the host) or none"
+        "before the host, percent-encoded) or none"
     )
 
 
@@ -244,10 +253,20 @@ def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
             TABLE + "plain-http-storage = 'yes'",
             "node.toml:4: [[registry]] plain-http-storage: 'yes' is not true or false",
         ),
+        (
+            "[[registry]]\nname = 'a:65536'",
+            "node.toml:2: [[registry]] name: 'a:65536' is not a registry name; "
+            "write host or host:port",
+        ),
         ("[[registry]]\nname = 1", "node.toml:2: [[registry]] name: 1 is not a string"),
         (
             "[[registry]]\nname = 'a'\nurl = 'a'",
             "node.toml:3: [[registry]] url: 'a' is not a base URL; write https://host[:port]",
+        ),
+        (
+            "[[registry]]\nname = 'a'\nurl = 'http://xn--a'",
+            "node.toml:3: [[registry]] url: 'http://xn--a' is not a base URL; "
+            "write https://host[:port]",
         ),
         (
             TABLE + "client-cert-file = 'x'",

@@ -56,6 +56,10 @@ def test_other_and_malformed_events_are_ignored(changes: dict[str, object]) -> N
     assert parse_distribution(notification(**changes)) == []
 
 
+def test_a_push_whose_url_lacks_a_host_has_that_of_its_request() -> None:
+    assert parse_distribution(notification(target=TARGET | {"url": "//:5000/v2/"})) == [PUSHED]
+
+
 def test_the_number_of_events_is_bounded() -> None:
     events = [{"action": "push", "target": TARGET}] * (MAX_EVENTS + 1)
     assert len(parse_distribution(json.dumps({"events": events}).encode())) == MAX_EVENTS
@@ -110,6 +114,7 @@ def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
         *[("type", "file"), ("scope", "everybody"), ("scope", []), ("url", "not a url")],
         *[("url", "http://\u048ea/v2/a/b/manifests/c"), ("url", "/v2/a/b/manifests/c")],
         ("url", "https://r.example/v2/team/app/blobs/sha256:0"),
+        ("url", "https://xn--a.test/v2/a/b/manifests/c"),
     ],
 )
 def test_an_invalid_dragonfly_request_names_the_wrong_field(field: str, value: object) -> None:

@@ -60,6 +60,7 @@ def route(path: str, *, method: str = "GET", **query: str) -> Route:
         ("GHCR.io:0443", "ghcr.io:443"),
         ("localhost:5000", "localhost:5000"),
         ("registry", "registry"),
+        ("XN--bcher-kva.test", "xn--bcher-kva.test"),
         ("10.0.0.1:5000", "10.0.0.1:5000"),
         ("[2001:DB8::0:1]:5000", "[2001:db8::1]:5000"),
         ("index.docker.io", "docker.io"),
@@ -75,7 +76,7 @@ def test_registry_names_have_one_spelling(text: str, name: str) -> None:
     [
         *("", "https://ghcr.io", "ghcr.io/owner", "user@ghcr.io", "a b", "a.test\n"),
         *("ghcr.io:0", "ghcr.io:65536", "ghcr.io:٣"),
-        *("-a.test", "a..test", "a_b.test", "exämple.test"),
+        *("-a.test", "a..test", "a_b.test", "exämple.test", "xn--a.test"),
         *("a" * 64 + ".test", ".".join(["abcdefg"] * 32)),
         *("256.0.0.1", "1.2.3", "[::1", "[fe80::1%eth0]", "[:::]"),
     ],
