@@ -8,6 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Self
 
@@ -204,7 +205,7 @@ class Torrent:
 class TorrentSession:
     """libtorrent's session; an async context manager that raises `StartError`.
 
-    It listens at ``listen_host`` (empty: everywhere). Other nodes reach this one at ``own_host``.
+    It listens at ``listen_host`` (``::``: everywhere). Other nodes reach this one at ``own_host``.
     """
 
     def __init__(
@@ -269,7 +270,7 @@ class TorrentSession:
     @property
     def host(self) -> str:
         """An address of this machine that the session's own sockets can dial."""
-        return self._listen_host or "127.0.0.1"
+        return "127.0.0.1" if ip_address(self._listen_host).is_unspecified else self._listen_host
 
     @property
     def root_certificate(self) -> bytes:
@@ -358,7 +359,7 @@ class TorrentSession:
 
     def _listen_interfaces(self) -> str:
         """libtorrent's setting of that name. The suffix ``s`` admits SSL torrents only."""
-        hosts = [self._listen_host.strip("[]")] if self._listen_host else ["0.0.0.0", "::"]
+        hosts = ["0.0.0.0", "::"] if self._listen_host == "::" else [self._listen_host]
         suffix = "s" if self._identity else ""
         return ",".join(f"{Address(host, self.port)}{suffix}" for host in hosts)
 
@@ -448,7 +449,7 @@ class TorrentSession:
         message = alert.error.message()
         if self._listening.done():
             log.error("BitTorrent cannot listen on %s: %s", alert.address, message)
-        elif self._listen_host or ":" not in str(alert.address):
+        elif self._listen_host != "::" or ":" not in str(alert.address):
             self._listening.set_exception(StartError(message))
 
 
@@ -470,7 +471,7 @@ def _apply(alert: Any, torrent: Torrent) -> None:
 
 
 def _free_port(host: str) -> int:
-    with listen_tcp(Address(host or "0.0.0.0", 0), flag="--bind") as probe:
+    with listen_tcp(Address(host, 0), flag="--bind") as probe:
         return bound_address(probe).port
 
 

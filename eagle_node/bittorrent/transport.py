@@ -12,6 +12,7 @@ import logging
 from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
+from ipaddress import ip_address
 from typing import Self
 
 from eagle_node.bittorrent.local_tracker import LocalTracker
@@ -193,9 +194,10 @@ class BitTorrent:
                 self._remove(digest)
 
     def _listen_host(self) -> str:
-        """``--bind``, else the advertised host if it is local, else "" for all addresses."""
-        host = self._own_node.host
-        return self._config.bind or (host if is_local(host) else "")
+        """A specific ``--bind``, else the advertised host if it is local, else a wildcard."""
+        bound = self._config.listen_address(0).host
+        advertised = self._own_node.host
+        return advertised if ip_address(bound).is_unspecified and is_local(advertised) else bound
 
     # Downloading
 

@@ -11,10 +11,11 @@ import pytest
 from eagle_node.cache.files import blob_directory
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB
+from tests.support.images import random_image
 from tests.support.node import UNMEASURED, Node, cluster_key
 from tests.support.process import run
 from tests.support.pulls import pull_blob, traffic, until_traffic
-from tests.support.site import scripted_site
+from tests.support.site import scripted_site, site
 
 SIZE = 4 * MIB + 99
 FLAGS = ("--transport=bittorrent", "--log-level=debug", UNMEASURED)
@@ -43,6 +44,19 @@ async def test_libtorrent_carries_a_wave_and_a_restarted_holder_seeds(
         for node in (first, second, late):
             await node.until_logged(BY_TORRENT)
         assert here.registry.sent(digest) == SIZE
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+async def test_nodes_that_bind_all_addresses_use_torrents(tmp_path: Path, wildcard: str) -> None:
+    """One of them advertises an address that it does not have, as behind NAT."""
+    image = random_image(tmp_path / "image", [4 * MIB, 4 * MIB])
+    flags = (*FLAGS, *cluster_key(tmp_path / "key"), f"--bind={wildcard}")
+    async with site(tmp_path, *flags, image=image, hosts=["seeder", "a", "b"]) as here:
+        seeder, direct = await here.nodes("seeder", "a")
+        behind_nat = await here.node("b", *seeder.pins, "--advertise=10.77.9.9")
+        for node, layer in zip((direct, behind_nat), image.layers, strict=True):
+            await pull_blob(node, layer.digest)
+            await node.until_logged(BY_TORRENT)
 
 
 async def test_ranges_small_blobs_and_default_nodes_need_no_torrent(tmp_path: Path) -> None:
