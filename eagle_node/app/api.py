@@ -34,7 +34,7 @@ from eagle_node.catalog.messages import UPLOAD_PATH
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import http_server, yamux
 from eagle_node.common.errors import UsageError
-from eagle_node.common.net import Address, bound_address, is_loopback, new_session
+from eagle_node.common.net import Address, bound_address, is_loopback, new_session, parse_ip
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.common.tls_server import TlsServer
@@ -198,10 +198,14 @@ async def _ask_node(
 ) -> web.StreamResponse:
     """Forward ``/v1/nodes/NODE/…``. Raises `ApiError` if the node cannot be asked."""
     node = request.match_info["node"]
+    node = str(parse_ip(node) or node)
     if node in (parts.own.node_id, parts.config.name, parts.own.host):
         added = _own_authorization(parts)
         return await own.forward(route, request, _own_api(parts), to="this node", added=added)
-    member = _find_member(parts.own.cluster.members().values() if parts.own.cluster else (), node)
+    if parts.own.cluster is None:
+        why = "a node with static roles cannot ask other nodes"
+        raise ApiError(f"{why}; run the command on {node[:80]!r}, or use --role auto", status=404)
+    member = _find_member(parts.own.cluster.members().values(), node)
     name = member.meta.name or member.node_id
     host = member.address.host
     if others is None:

@@ -40,7 +40,7 @@ from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, er
 from eagle_node.common.files import read_findings
 from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
+from eagle_node.common.net import Address, address_of, error_text, is_host_local, is_of_this_host
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
@@ -265,7 +265,7 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
     own = URL(f"http://{addresses[0]}{MIRROR_PATH}")
     remedy = f"export HF_ENDPOINT={own}"
     if not (endpoint := environment.get("HF_ENDPOINT", "")):
-        if not (hub_home(environment) / "hub").is_dir():
+        if not os.access(hub_home(environment) / "hub", os.R_OK):
             return []
         return [warning("models", "HF_ENDPOINT is not set: models come past the node", remedy)]
     try:
@@ -291,7 +291,7 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
 
 async def check_nodes(config: Config) -> list[Finding]:
     """Whether static seeders and trackers accept connections."""
-    trackers = [Address(url.host or "", url.port or 0) for url in map(URL, config.tracker)]
+    trackers = [address_of(URL(url)) for url in config.tracker]
     return await asyncio.gather(
         *(_connects("seeder", address) for address in config.seeder),
         *(_connects("tracker", address) for address in trackers),

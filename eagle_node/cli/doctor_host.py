@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import datetime
+import errno
 import os
 import re
 import resource
@@ -109,6 +110,10 @@ def _check_free_ports(config: Config) -> list[Finding]:
             findings += late
         elif not (reason := _bind_error(address, with_udp=name == "peer")):
             free.append(f"{address.port} ({name})")
+        elif reason == os.strerror(errno.EADDRNOTAVAIL):
+            text = f"cannot listen on {address} ({name}): this host has no address {address.host}"
+            host_flag = "--bind" if flag.endswith("-port") else flag
+            findings.append(error("ports", text, f"choose another with {host_flag}"))
         elif (pid := _process_at(address)) and _node_flags(pid):
             nodes.setdefault(pid, []).append(f"{address.port} ({name})")
         else:

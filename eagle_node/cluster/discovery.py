@@ -63,7 +63,10 @@ class Dns:
     def __init__(self, server: Address | None) -> None:
         from aiodns import DNSResolver
 
-        servers = [str(server)] if server else None
+        servers = None
+        if server is not None:
+            ip, percent, interface = server.host.partition("%")
+            servers = [f"{Address(ip, server.port)}{percent}{interface}"]  # as c-ares writes it
         # Without `lookups`: pycares 5.2 frees that text before c-ares reads it.
         self._resolver = DNSResolver(nameservers=servers, timeout=_DNS_TIMEOUT_S, tries=2)
 

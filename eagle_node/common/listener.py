@@ -120,7 +120,7 @@ def _bind(address: Address) -> tuple[socket.socket, socket.socket]:
     attempts_left = _PORT_ATTEMPTS if address.port == 0 else 1
     while True:
         attempts_left -= 1
-        tcp = listen_tcp(address, flag=_FLAG)
+        tcp = listen_tcp(address, flag=_FLAG, host_flag="--bind")
         try:
             return tcp, _bind_udp(tcp)
         except OSError as error:

@@ -68,8 +68,10 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
             raise ValueError(f"{text!r} has no port; write host:port")
         port = str(default_port)
     if ":" in host:
-        ipaddress.IPv6Address(host.partition("%")[0])
-    elif not (_HOST.match(host) and is_authority(host)):
+        is_host = parse_ip(host) is not None and is_authority(f"[{host}]")
+    else:
+        is_host = bool(_HOST.match(host)) and is_authority(host)
+    if not is_host:
         raise ValueError(f"{text!r} is not an address; write host:port")
     if not _PORT.match(port) or int(port) > 65535:
         raise ValueError(f"{text!r} has no port from 0 to 65535; write host:port")
@@ -79,20 +81,27 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
 def parse_url(text: str, *, encoded: bool = False) -> URL:
     """Parse an untrusted URL, which may be relative. Raises `ValueError`.
 
-    `yarl` checks host and port only when they are first read, so they are read here.
+    `yarl` checks host and port only when they are first read, so they are read here. The host is
+    also encoded as by `socket.getaddrinfo`, which refuses empty and overlong labels.
     """
     try:
         url = URL(text, encoded=encoded)
         host = url.host
+        (url.raw_host or "").encode("idna")
     except IndexError as error:
         raise ValueError("it has no host") from error
     except UnicodeError as error:
-        raise ValueError("its host is not a valid international name (RFC 5890)") from error
+        raise ValueError("its host is not a valid DNS name (RFC 1035, RFC 5890)") from error
     if host == "" or (host is None and url.raw_authority):
         raise ValueError("it has no host")
     if host and ":" in host and parse_ip(host.partition("%")[0]) is None:
         raise ValueError("its host is not an IPv6 address")
     return url
+
+
+def address_of(url: URL) -> Address:
+    """Where an absolute HTTP URL leads: its host in ASCII, and its own or its scheme's port."""
+    return Address(url.raw_host or "", url.port or 0)
 
 
 def is_authority(text: str) -> bool:
@@ -173,9 +182,12 @@ def _has_ipv6() -> bool:
     return True
 
 
-def listen_tcp(address: Address, *, flag: str, may_come_later: bool = False) -> socket.socket:
+def listen_tcp(
+    address: Address, *, flag: str, host_flag: str = "", may_come_later: bool = False
+) -> socket.socket:
     """Open a TCP listener. `StartError` suggests changing ``flag``.
 
+    ``host_flag`` is the option for the host, if ``flag`` sets only the port.
     With ``may_come_later`` the host need not have the address: connections come once it has.
     """
     try:
@@ -198,6 +210,8 @@ def listen_tcp(address: Address, *, flag: str, may_come_later: bool = False) -> 
             errno.EADDRNOTAVAIL: f"this host has no address {address.host};",
             errno.EACCES: f"{error.strerror}; ports below 1024 need root,",
         }.get(error.errno or 0, f"{error.strerror}; stop what uses it or")
+        if error.errno == errno.EADDRNOTAVAIL and host_flag:
+            flag = host_flag
         raise StartError(
             f"cannot listen on {address}: {reason} choose another with {flag}"
         ) from error

@@ -56,6 +56,8 @@ _HOST_NAME = re.compile(r"(?!\d+\Z)[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,251}[A-Za-z0-
 _REGISTRY = re.compile(r"(?:\[[0-9a-f:.]+\]|[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?)(?::\d{1,5})?\Z")
 _INTERFACE = re.compile(r"(?!\.{1,2}\Z)[!-.0-~]{1,15}\Z")
 """What the kernel takes as a device's name: at most 15 characters, no blank, no slash."""
+_SCOPE = re.compile(r"[A-Za-z0-9._-]{1,15}\Z")
+"""What c-ares takes as the interface of a link-local DNS server."""
 
 
 class TunnelPolicy(enum.StrEnum):
@@ -368,7 +370,7 @@ def _parse_regex(text: str) -> str:
         raise ValueError("an empty regular expression matches everything; write .* if meant")
     try:
         return re.compile(text).pattern
-    except re.error as error:
+    except (re.error, OverflowError, RecursionError) as error:
         raise ValueError(f"{text!r} is not a regular expression: {error}") from None
 
 
@@ -482,9 +484,14 @@ def _parse_join(text: str) -> JoinTarget:
 def _parse_dns_server(text: str) -> Address:
     with suppress(ValueError):
         parsed = parse_address(text, default_port=53)
-        if parse_ip(parsed.host) and parsed.port:
+        ip = ipaddress.ip_address(parsed.host)
+        interface = parsed.host.partition("%")[2]
+        needs_interface = ip.version == 6 and ip.is_link_local
+        is_scope_right = _SCOPE.match(interface) if needs_interface else not interface
+        if parsed.port and is_scope_right:
             return parsed
-    raise ValueError(f"{text!r} is not a DNS server; write IP[:PORT], like 10.0.0.53")
+    forms = "write IP[:PORT], like 10.0.0.53 or fe80::1%eth0"
+    raise ValueError(f"{text!r} is not a DNS server; {forms}")
 
 
 def _parse_vip(text: str) -> VipAddress:
@@ -578,9 +585,11 @@ def _parse_keep(text: str) -> KeepEntry:
 
 
 def _parse_blob_store_url(text: str) -> str:
-    if not re.match(r"[a-z][a-z0-9+.-]*://", text) or not text.isprintable():
-        raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
-    return text
+    with suppress(ValueError):
+        scheme = urlsplit(text).scheme
+        if scheme and text.startswith(f"{scheme}://") and text.isprintable():
+            return text
+    raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
 
 
 def _parse_proxy_url(text: str) -> str:

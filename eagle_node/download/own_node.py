@@ -7,13 +7,7 @@ from typing import TYPE_CHECKING
 
 from yarl import URL
 
-from eagle_node.common.net import (
-    Address,
-    is_host_local,
-    is_local,
-    is_loopback,
-    parse_address,
-)
+from eagle_node.common.net import Address, address_of, is_host_local, is_local, is_loopback
 from eagle_node.common.values import BoundedDict, NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
@@ -58,7 +52,7 @@ class OwnNode:
             self.own_seeders = own_among(config.seeder, port) or {Address(host, port)}
         self.own_trackers: set[str] = set()
         if port := ports["tracker"]:
-            named = {url: parse_address(URL(url).authority) for url in config.tracker}
+            named = {url: address_of(URL(url)) for url in config.tracker}
             own = own_among(list(named.values()), port)
             urls = [url for url, address in named.items() if address in own]
             self.own_trackers = {

@@ -21,7 +21,7 @@ from yarl import URL
 from eagle_node.common import clock
 from eagle_node.common.budget import current_budget
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.net import Address, first_line
+from eagle_node.common.net import Address, address_of, first_line
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.thread_socket import EndOfStream, IdleConnections, ThreadSocket
 from eagle_node.common.threads import start_thread
@@ -124,7 +124,7 @@ class Connections:
         return lambda connection: self._idle.keep(route, connection)
 
     async def _connect(self, route: Route, proxy: OutboundProxy | None) -> ThreadSocket:
-        server = Address(route.origin.raw_host or "", route.origin.port or 0)
+        server = address_of(route.origin)
         connection = ThreadSocket(await self._dial(route.proxy or server, route.named_by))
         if route.tls is None:
             return connection

@@ -35,7 +35,14 @@ from eagle_node.common.dial import (
     numeric_address,
 )
 from eagle_node.common.errors import Denied, Unavailable, UsageError
-from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host, parse_url
+from eagle_node.common.net import (
+    Address,
+    address_of,
+    error_text,
+    is_host_local,
+    is_of_this_host,
+    parse_url,
+)
 from eagle_node.common.text import register_secret
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import NO_PROXY, RegistryConfig, default_registry_url
@@ -91,7 +98,7 @@ class OutboundProxy:
     @property
     def address(self) -> Address:
         """Where to connect to the proxy; port 80 if its URL names none."""
-        return Address(self.url.host or "", self.url.port or 80)
+        return address_of(self.url)
 
     def __str__(self) -> str:
         return str(self.url)
@@ -150,7 +157,7 @@ class Endpoints:
     def at(self, url: URL) -> RegistryEndpoint:
         """The configured endpoint with the origin of ``url``, or else a default one."""
         found = (each for each in self.configured.values() if same_origin(each.base, url))
-        return next(found, None) or RegistryEndpoint(name=url.authority, base=url.origin())
+        return next(found, None) or RegistryEndpoint(name=authority_of(url), base=url.origin())
 
     def proxy_to(self, url: URL, endpoint: RegistryEndpoint | None = None) -> OutboundProxy | None:
         """The proxy for a request of ``endpoint`` to ``url``; None for a direct connection.

@@ -50,6 +50,7 @@ from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import (
     Address,
+    address_of,
     error_text,
     first_line,
     limit_receive_buffer,
@@ -133,7 +134,7 @@ class RegistryRequest(Struct, frozen=True):
     @property
     def name(self) -> str:
         """The server's name in messages."""
-        via = "" if self.is_at_registry else f" (via {self.url.authority})"
+        via = "" if self.is_at_registry else f" (via {authority_of(self.url)})"
         return f"registry {self.endpoint.name}{via}"
 
     @property
@@ -353,7 +354,7 @@ class Transport:
         # DNS times out before the connection attempt, so that the error names the cause.
         self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self.timeout_s))
         self._connections = Connections(self._dial, self.timeout_s)
-        self._unreachable = BoundedDict[str, bool](_MAX_WARNED)
+        self._unreachable = BoundedDict[Address, bool](_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
         for named_by, may_reuse in product(NamedBy, (True, False)):
@@ -431,8 +432,8 @@ class Transport:
 
     def note_failure(self, request: RegistryRequest, error: Unavailable) -> None:
         """Log that a server does not answer, once until it answers again."""
-        if request.url.authority not in self._unreachable:
-            self._unreachable[request.url.authority] = True
+        if (server := address_of(request.url)) not in self._unreachable:
+            self._unreachable[server] = True
             log.warning("%s", error)
 
     def _socket(self, named_by: NamedBy, info: aiohttp.AddrInfoType) -> socket.socket:
@@ -472,7 +473,7 @@ class Transport:
         """Send one request, directly or through the HTTP proxy."""
         url = request.url
         endpoint = request.endpoint
-        target = Address(url.host or "", url.port or 0)
+        target = address_of(url)
         name = request.name
         named_by = request.named_by
         if endpoint.is_configured and request.is_at_registry:
@@ -503,8 +504,8 @@ class Transport:
                 error = NoResponse(f"{name}: {dns_timeout_text(host)}")
             self.note_failure(request, error)
             raise error from error.__cause__
-        if self._unreachable.pop(url.authority, False):
-            log.info("%s answers again", url.authority)
+        if self._unreachable.pop(target, False):
+            log.info("%s answers again", target)
         if _head_length(response) > MAX_HEAD:
             response.release()
             raise Unavailable(f"{request.name} sent more than {MAX_HEAD} bytes of headers")
@@ -651,7 +652,7 @@ def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) ->
         target = target.with_user(None) if target.raw_user is not None else target
         check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
     except ValueError:
-        raise Unavailable(f"{current.authority} redirects to no usable URL") from None
+        raise Unavailable(f"{authority_of(current)} redirects to no usable URL") from None
     # Query and user are left out: they may contain secrets.
     trail = " -> ".join(f"{u.scheme}://{authority_of(u)}{u.raw_path}" for u in [*seen, target])
     if target in seen:
@@ -667,10 +668,11 @@ def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
     Its address is checked later, when connecting (`common.dial`).
     """
     if target.scheme not in ("http", "https") or not target.host:
-        raise Unavailable(f"{source.authority} leads to a URL that is not HTTP; refused")
+        raise Unavailable(f"{authority_of(source)} leads to a URL that is not HTTP; refused")
     if (source.scheme, target.scheme) == ("https", "http"):
         raise Unavailable(
-            f"{source.authority} leads from https to plain http at {target.authority}; {remedy}"
+            f"{authority_of(source)} leads from https to plain http at {authority_of(target)}; "
+            f"{remedy}"
         )
 
 

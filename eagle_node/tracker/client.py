@@ -10,16 +10,17 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self, TypeVar
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
 from msgspec import Struct
 from msgspec.structs import replace
+from yarl import URL
 
 from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.expiring import ExpiringDict
-from eagle_node.common.net import Address, error_text, new_session, read_body
+from eagle_node.common.net import Address, address_of, error_text, new_session, read_body
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
@@ -444,9 +445,7 @@ class TrackerClient:
 
     def _is_slow(self, url: str) -> bool:
         """Whether a silent tracker is alive, and has answered the last call."""
-        parts = urlsplit(url)
-        address = Address(parts.hostname or "", parts.port or 0)
-        return not self._status(url).failures and self._is_alive(address)
+        return not self._status(url).failures and self._is_alive(address_of(URL(url)))
 
     def _check_versions(self, url: str, headers: Mapping[str, str]) -> None:
         try:

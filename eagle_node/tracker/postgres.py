@@ -165,7 +165,7 @@ class PostgresEngine:
                 connection = existing or self._connect(thread)
                 with connection.raw.transaction() if is_transaction else nullcontext():
                     return work(connection)
-            except psycopg.Error as error:
+            except (psycopg.Error, UnicodeError) as error:  # the latter: a malformed host
                 if thread in self._connections:
                     self._connections.pop(thread).raw.close()
                 if existing is None:

@@ -23,7 +23,7 @@ from eagle_node.common.errors import BadDigest, EagleError, Malformed, Unavailab
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import error_text, is_loopback
+from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, TaskSet, monotonic, wait_for_event
 from eagle_node.common.ticks import until_tick
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
@@ -243,11 +243,12 @@ class TrackerServer:
     async def _plan(self, request: web.Request) -> web.Response:
         asked = self._with_checked_address(await _decoded(request, PlanRequest), request)
         plan = await self.plan(asked)
-        stripes = (", ".join(f"{p.host}:{p.port}" for p in peers) for peers in plan.stripes)
+        stripes = (", ".join(str(Address(p.host, p.port)) for p in peers) for peers in plan.stripes)
         peers = " / ".join(stripes) or ("nobody" if plan.stripes else "it has finished")
         if asked.stalled:
             peers += f", {len(asked.stalled)} stalled"
-        log.debug("%s: plan for %s:%d: %s", asked.digest, asked.node.host, asked.node.port, peers)
+        node = Address(asked.node.host, asked.node.port)
+        log.debug("%s: plan for %s: %s", asked.digest, node, peers)
         self._metrics.tracker_plans.inc()
         return _json(plan)
 

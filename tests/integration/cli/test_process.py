@@ -109,3 +109,13 @@ async def test_watch_with_json_prints_one_line_per_interval(tmp_path: Path) -> N
             assert await process.wait() == 130
     first, second, *_, last = map(json.loads, process.log().splitlines())
     assert ("node" in first, "node" in second, list(last)) == (True, True, ["error"])
+
+
+@pytest.mark.parametrize("command", ["run", "doctor"])
+async def test_an_address_that_the_host_lacks_is_blamed_on_bind(
+    tmp_path: Path, command: str
+) -> None:
+    flags = [f"--data-dir={tmp_path}/data", "--bind=192.0.2.77", *ANY_PORT]
+    async with running([*EAGLE_NODE, command, *flags], log=tmp_path / "log") as process:
+        assert await process.wait() == 1
+    assert "choose another with --bind" in process.log()

@@ -14,7 +14,7 @@ from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
 from tests.support.netns import network
-from tests.support.node import DEFAULT_PORT, eagle_node, problems
+from tests.support.node import DEFAULT_PORT, cluster_key, eagle_node, problems
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
@@ -93,6 +93,24 @@ async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
                 for node in (first, second):
                     await pull_blob(node, image.layers[0].digest)
             assert await registry.blob_requests() == {image.layers[0].digest: 1}
+
+
+async def test_static_roles_work_over_ipv6(tmp_path: Path) -> None:
+    """Both hosts name the same seeder and tracker. The first one finds itself there."""
+    image = random_image(tmp_path / "image", [MIB])
+    digest = image.layers[0].digest
+    key = cluster_key(tmp_path / "key")
+    async with site(tmp_path, DEFAULT_PORT, *key, image=image, hosts=["a", "b"]) as here:
+        await here.net.add_ipv6()
+        address = here.net["a"].ipv6
+        flags = (f"--seeder=[{address}]", f"--tracker=http://[{address}]")
+        first = await here.node("a", *flags, "--role=proxy,peer,seeder,tracker", advertise=False)
+        second = await here.node("b", *flags, advertise=False)
+        await pull_blob(second, digest)
+        await first.until_holders(digest, 2)
+        assert await here.registry.blob_requests() == {digest: 1}
+        url = f"{second.api_url}/v1/nodes/{address}/v1/status"
+        assert "--role auto" in (await http.get(url, namespace=second.namespace)).text
 
 
 async def test_hosts_behind_nat_advertise_the_address_that_leads_to_the_join_name(

@@ -78,6 +78,7 @@ async def test_a_cluster_without_a_key_shares_blobs_and_nothing_else(tmp_path: P
 async def assert_no_forwarding(first: Node, second: Node) -> None:
     """Without a cluster key no node forwards API requests or reports another node's traffic."""
     assert "eagle-node init" in await refusal(first, f"/v1/nodes/{second.host}/v1/status", 409)
+    await refusal(first, f"/v1/nodes/::FFFF:{second.host}/v1/status", 409)
     summary = await first.api("/v1/cluster")
     assert len(summary["nodes"]) == 1
     assert "cluster key" in summary["error"]

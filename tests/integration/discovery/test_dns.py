@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 
-from eagle_node.cluster.discovery import Discovery, LocalNode
+from eagle_node.cluster.discovery import Discovery, Dns, LocalNode
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import DnsTarget, JoinTarget
 from tests.support.dns import dns_server
+from tests.support.http import entered
+from tests.support.netns import network
 from tests.support.waiting import until
 
 SERVER = ("127.0.0.53", 53)
@@ -65,3 +68,15 @@ async def test_changes_and_outages_are_followed(
             assert await anext(changes) == {Address("10.0.0.2", 14301)}
     reported = [r.levelname for r in caplog.records if r.name == "eagle_node.cluster.discovery"]
     assert reported == ["WARNING", "INFO"]
+
+
+async def test_a_link_local_server_is_asked_on_its_interface(tmp_path: Path) -> None:
+    async with network(["host", "router"]) as net:
+        host, router = net.hosts
+        await host.ip("address add fe80::2/64 dev eth0 nodad")
+        await router.ip("address add fe80::1/64 dev eth0 nodad")
+        async with dns_server(tmp_path, "fe80::1", 53, HOSTS, namespace=router.namespace):
+            with entered(host.namespace):
+                dns = Dns(Address("fe80::1%eth0", 53))
+                async with aclosing(dns):
+                    assert list(await dns.find(Address("b.test", 7))) == [Address("10.0.0.2", 7)]

@@ -167,6 +167,7 @@ async def test_database_errors_give_the_cause_but_no_password(server: Postgres) 
         (server.url(password="wr0ng"), "password authentication failed"),
         (server.url("none"), 'database "none" does not exist'),
         (f"postgresql://x:wr0ng@127.0.0.1:{free_port()}/x", "Connection refused"),
+        ("postgresql://x:wr0ng@a..test/x", "label empty"),
     ):
         async with HolderStorage(PostgresEngine(url)) as table:
             with pytest.raises(Unavailable, match=message) as caught:

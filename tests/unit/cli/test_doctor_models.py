@@ -32,3 +32,4 @@ def test_the_endpoint_must_be_the_nodes_mirror(tmp_path: Path, endpoint: str, le
 
 def test_a_user_without_models_is_told_nothing(tmp_path: Path) -> None:
     assert not check_hub_endpoint(Config(data_dir=tmp_path), {"HF_HOME": str(tmp_path)})
+    assert not check_hub_endpoint(Config(data_dir=tmp_path), {"HF_HOME": "x" * 300})

@@ -40,7 +40,7 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
         *("", ":80", "host", "host:", "host:x", "host:-1", "host:65536", "host:" + "9" * 5000),
         *("host:\u0668", "[::1", "[::1]80", "[]:80", "[host]:80", "[127.0.0.1]:80", "1::2::3"),
         *("http://host:80", "http://host", "a b:80", "user@host:80", "host/path", "host:80:90"),
-        *("-host:80", "xn--a.test:80"),
+        *("-host:80", "xn--a.test:80", "a..test:80", "x" * 64 + ":80", "[fe80::1%a..b]:80"),
     ],
 )
 def test_invalid_addresses_are_refused(text: str) -> None:
@@ -61,6 +61,18 @@ def test_each_part_of_a_parsed_url_can_be_read(scheme: str, encoded: bool) -> No
         assert str(url).endswith("/p")
         if scheme and authority:
             assert str(url.origin()).startswith(scheme)
+
+
+@pytest.mark.parametrize(
+    ("url", "address"),
+    [
+        ("http://[::1]:81", "[::1]:81"),
+        ("https://user:word@[2001:db8::1]/p", "[2001:db8::1]:443"),
+        ("http://bücher.test", "xn--bcher-kva.test:80"),
+    ],
+)
+def test_a_url_leads_to_an_address(url: str, address: str) -> None:
+    assert net.address_of(net.parse_url(url)) == net.parse_address(address)
 
 
 @given(st.ip_addresses().map(str), st.integers(0, 65535))
