@@ -5,8 +5,9 @@ from __future__ import annotations
 import enum
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
-from eagle_node.common.text import without_secrets
+from eagle_node.common.text import printable_lines, without_secrets
 
 
 class EagleError(Exception):
@@ -142,6 +143,11 @@ class Finding(Struct, frozen=True, kw_only=True):
     """A runtime, ``node``, ``ports`` …"""
     text: str
     remedy: str = ""
+
+    def __post_init__(self) -> None:
+        # The texts quote paths and headers, whose bytes need not be UTF-8, and are sent as JSON.
+        for name in ("subject", "text", "remedy"):
+            force_setattr(self, name, printable_lines(getattr(self, name)))
 
 
 def ok(subject: str, text: str) -> Finding:

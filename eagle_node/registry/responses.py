@@ -23,6 +23,7 @@ from eagle_node.common.errors import (
     Unverifiable,
 )
 from eagle_node.common.metrics import Source
+from eagle_node.common.text import escaped, printable
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.registry.transport import Reply
@@ -50,11 +51,7 @@ _MAX_MEDIA_TYPE_LENGTH = 255
 
 def accepted(headers: Iterable[str]) -> frozenset[str]:
     """The media types that ``Accept`` headers name, without parameters; none named means any."""
-    named = {
-        each.partition(";")[0].strip().lower()[:_MAX_MEDIA_TYPE_LENGTH]
-        for header in headers
-        for each in header.split(",")
-    } - {""}
+    named = {_media_type(each).lower() for header in headers for each in header.split(",")} - {""}
     kinds = sorted({ANY if "*" in each else each for each in named})
     return frozenset(kinds[:_MAX_MEDIA_TYPES] or [ANY])
 
@@ -103,7 +100,7 @@ class RequestedRange(Struct, frozen=True):
 
 def check_content_type(reply: Reply, subject: str) -> None:
     """Raise `Unavailable` for an HTML response: login pages have status 200 too."""
-    media_type = _media_type(reply.headers).lower()
+    media_type = _media_type(reply.headers.get("Content-Type", "")).lower()
     if media_type in ("text/html", "application/xhtml+xml"):
         raise Unavailable(
             f"{reply.name} sent a web page ({media_type}) instead of {subject}: is a login page or "
@@ -111,8 +108,9 @@ def check_content_type(reply: Reply, subject: str) -> None:
         )
 
 
-def _media_type(headers: Mapping[str, str]) -> str:
-    return headers.get("Content-Type", "").partition(";")[0].strip()
+def _media_type(value: str) -> str:
+    """The media type in a header's value, without parameters, and fit to be stored."""
+    return printable(value.partition(";")[0].strip()[:_MAX_MEDIA_TYPE_LENGTH])
 
 
 def content_coding(headers: Mapping[str, str]) -> str:
@@ -128,8 +126,11 @@ def content_length(headers: Mapping[str, str]) -> int | None:
 
 
 def validator_of(headers: Mapping[str, str]) -> str:
-    """``ETag`` or ``Last-Modified``; empty if the server sends neither."""
-    return headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip()
+    """``ETag`` or ``Last-Modified``; empty if the server sends neither.
+
+    It is only stored and compared. Bytes that are not UTF-8 (RFC 9110 section 8.8.3) are escaped.
+    """
+    return escaped(headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip())
 
 
 def whole_size(
@@ -254,7 +255,7 @@ def manifest_response(
     Raises `DigestMismatch` if the body differs from the requested digest, or for a tag from
     ``Docker-Content-Digest``. The header alone is trusted only if there is no body.
     """
-    media_type = _media_type(headers)
+    media_type = _media_type(headers.get("Content-Type", ""))
     named = headers.get("Docker-Content-Digest", "").strip()
     try:
         reported = parse_digest(named)
@@ -301,7 +302,6 @@ class BlobStream:
         self._source = reply.name
         self._subject = name
         self.size = size
-        self.validator = validator_of(reply.headers)
         self.ignores_range = reply.status == 200 and bool(wanted.headers())
         """Whether the server ignored ``Range`` and sends the whole blob."""
         self.start = 0 if self.ignores_range else wanted.start

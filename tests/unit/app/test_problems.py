@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from eagle_node.api.schema import NodeProblem
 from eagle_node.app.problems import Problems
 from eagle_node.common.tasks import failed_tasks
@@ -54,3 +56,8 @@ async def test_an_image_that_cannot_be_pulled_is_a_warning(tmp_path: Path) -> No
     (problem,) = await problems(tmp_path, nginx="no such tag")
     assert (problem.level, problem.subject) == ("warning", "image nginx")
     assert "no such tag" in problem.text
+
+
+async def test_a_problem_that_quotes_bytes_other_than_utf8_can_be_sent(tmp_path: Path) -> None:
+    found = await problems(tmp_path, nginx="cannot read /caf\udce9")
+    assert "/caf\ufffd" in msgspec.json.encode(found).decode()

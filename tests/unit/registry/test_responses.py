@@ -113,6 +113,14 @@ def test_accept_headers_are_a_set_without_order_case_and_parameters() -> None:
     assert accepted(["application/*, a/b"]) == {ANY, "a/b"}
 
 
+def test_header_values_that_are_stored_are_unicode() -> None:
+    """aiohttp turns other bytes into surrogates, which SQLite and JSON refuse."""
+    assert accepted(["a/\udce9"]) == {"a/\ufffd"}
+    assert made(BODY, "v1", kind="a/\udce9").media_type == "a/\ufffd"
+    first, second = (validator_of({"ETag": etag}) for etag in ('"\udce8"', '"\udce9"'))
+    assert first.encode() != second.encode()
+
+
 def test_accepted_media_types_are_bounded() -> None:
     """They are stored with the tag."""
     assert len(accepted(map(str, range(999)))) == 32
