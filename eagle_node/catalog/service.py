@@ -29,7 +29,7 @@ from eagle_node.catalog.contents import (
 from eagle_node.catalog.exchange import Exchange, Node
 from eagle_node.catalog.messages import MAX_CONTENT, Content, StoredManifest, Upload
 from eagle_node.catalog.replicas import Replicas, check_room, missing_blobs
-from eagle_node.common.errors import BadDigest, NoSpace, UsageError
+from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.values import IMPORTED, Digest, Origin, looks_like_digest
 from eagle_node.download.own_node import OwnNode
 from eagle_node.hub.names import Hub, full_name, is_model, parse_model
@@ -209,7 +209,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
     def _full_name(self, text: str) -> str:
         try:
             name = full_name(text, default_registry=self.default_registry)
-        except (BadName, BadDigest) as error:
+        except BadName as error:
             raise UsageError(str(error)) from error
         if not is_model(name) or name in self.catalog.imported:
             return name

@@ -29,7 +29,7 @@ from eagle_node.catalog.contents import (
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.archives import CHUNK, GZIP, ZSTD, Archive, ArchivedFile, Folder, ScannedFile
 from eagle_node.cli.download_image import FULL_NAME, REF_NAME
-from eagle_node.common.errors import BadDigest, EagleError, UsageError
+from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.values import Digest, digest_hex, digest_of, looks_like_digest
 from eagle_node.hub.documents import matches
 from eagle_node.hub.names import is_commit, parse_model
@@ -260,7 +260,7 @@ class ImageArchive:
 
 
 def _normalized(name: str) -> str:
-    with suppress(BadName, BadDigest):
+    with suppress(BadName):
         return str(parse_image(name, default_registry=DOCKER_HUB))
     return ""
 

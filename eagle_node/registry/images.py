@@ -43,23 +43,26 @@ def parse_image(text: str, *, default_registry: str) -> ImageReference:
     """The image that ``[registry/]repository[:tag][@digest]`` names; a digest wins over a tag.
 
     The first part is a registry if it holds a dot or a colon, or is ``localhost``. Docker Hub's
-    repositories without a slash are in ``library/``. `BadName` and `BadDigest` say what is wrong.
+    repositories without a slash are in ``library/``. `BadName` says what is wrong.
     """
-    name, _, digest = text.strip().partition("@")
+    name, at, digest = text.strip().partition("@")
     first, slash, rest = name.partition("/")
     if slash and (first == "localhost" or "." in first or ":" in first):
         registry = parse_registry(first)
     else:
         registry = parse_registry(default_registry)
         rest = name
-    path, _, tag = rest.partition(":")
+    path, colon, tag = rest.partition(":")
     if registry == DOCKER_HUB and "/" not in path:
         path = f"library/{path}"
     if ":" in tag:
         raise BadName(f"{text[:140]!r} has two tags")
-    if tag:
-        parse_reference(tag)
-    reference = parse_reference(digest) if digest else Tag(tag or "latest")
+    reference = parse_reference(tag) if colon else Tag("latest")
+    if at:
+        try:
+            reference = parse_digest(digest)
+        except BadDigest as error:
+            raise BadName(f"{text[:140]!r}: {error}") from error
     return ImageReference(Repository(registry, parse_repository_name(path)), reference)
 
 

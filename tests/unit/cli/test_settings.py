@@ -80,6 +80,7 @@ def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Pat
         ("set cache-sise 5GB", "did you mean cache-size?"),
         ("set zone a b", "takes one value"),
         ("set zone", "KEY and VALUE are missing"),
+        ("set keep nginx@sha256:1", "keep: 'nginx@sha256:1': 'sha256:1' is not a digest"),
         ("set keep UPPER/CASE", "is not a repository name"),
         ("set registry r.example ca-fil=x", "did you mean ca-file?"),
         ("set registry r.example ca-file=/missing.pem", "/missing.pem, which does not exist"),

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from eagle_node.common.errors import BadDigest, Unavailable, UsageError
+from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.images import (
     ALL,
@@ -140,10 +140,14 @@ def test_another_default_registry_has_no_library() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", ":", "@", "App", "a//b", "a.b/", "a:b:c", "https://a/b", "a b", "-/a", "a@sha256:"]
+    "text",
+    [
+        *("", ":", "@", "App", "a//b", "a.b/", "a:b:c", "https://a/b", "a b", "-/a"),
+        *("a:", "a:1@", "a@latest", "a@sha256:", "a@sha256:1", "a@" + "0" * 64),
+    ],
 )
 def test_an_invalid_image_name_is_refused(text: str) -> None:
-    with pytest.raises(BadDigest if "sha256" in text else BadName):
+    with pytest.raises(BadName):
         parse_image(text, default_registry="docker.io")
 
 
