@@ -29,6 +29,7 @@ from eagle_node.api.schema import PreheatJob
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
 from eagle_node.common.local_sockets import socket_name
 from eagle_node.common.net import error_text, new_session
+from eagle_node.common.text import printable
 
 D = TypeVar("D", bound=Struct)
 _EVENTS_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
@@ -92,7 +93,7 @@ class ApiClient:
     def of_node(self, node: str) -> ApiClient:
         """A client for another node (name, address or id), through this node and its session."""
         other = copy(self)
-        other.url = f"{self.url}/v1/nodes/{quote(node, safe='')}"
+        other.url = f"{self.url}/v1/nodes/{quote(printable(node), safe='')}"
         return other
 
     async def __aenter__(self) -> Self:

@@ -15,6 +15,7 @@ from eagle_node import __version__
 from eagle_node.api import schema
 from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.schema import about
+from eagle_node.common.text import printable
 from eagle_node.common.tracing import REQUEST_ID_HEADER
 
 MAX_BLOBS = 1000
@@ -73,7 +74,7 @@ class Route(Struct, frozen=True):
 
     def path_with(self, parameters: Mapping[str, str]) -> str:
         """The percent-encoded path with these parameters. None can leave its path segment."""
-        encoded = {name: quote(value, safe=":") for name, value in parameters.items()}
+        encoded = {name: quote(printable(value), safe=":") for name, value in parameters.items()}
         return self.template.format_map(
             {name: value.replace(".", "%2E") for name, value in encoded.items()}
         )

@@ -302,11 +302,11 @@ def _shown_path(request: web.Request) -> str:
 def read_token(path: Path) -> str:
     """The token in a file, kept out of logs from now on; `UsageError` when there is none."""
     try:
-        token = path.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read the API token in {path}: {error}") from error
-    if not token or not token.isprintable() or " " in token:
-        raise UsageError(f"{path} holds no API token: one line of printable characters")
+        token = path.read_text(errors="replace").strip()
+    except OSError as error:
+        raise UsageError(f"cannot read the token in {path}: {error.strerror}") from error
+    if not (token and token.isascii() and token.isprintable()) or " " in token:
+        raise UsageError(f"{path} holds no token: write one word of printable ASCII")
     register_secret(token)
     return token
 

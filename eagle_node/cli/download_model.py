@@ -20,7 +20,7 @@ from eagle_node.cli.download_image import (
     gather_or_cancel,
     writing,
 )
-from eagle_node.common.errors import EagleError
+from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
@@ -28,16 +28,18 @@ from eagle_node.registry.endpoints import next_link
 
 
 def hub_token(environment: Mapping[str, str] = os.environ) -> str:
-    """The token that huggingface_hub would send; empty if there is none."""
-    if token := environment.get("HF_TOKEN", "").strip():
-        return token
-    with suppress(OSError, UnicodeError):
-        return (
-            Path(environment.get("HF_TOKEN_PATH") or hub_home(environment) / "token")
-            .read_text()
-            .strip()
-        )
-    return ""
+    """The token that huggingface_hub would send; empty if there is none.
+
+    Raises `UsageError` if no header can carry it.
+    """
+    source = "HF_TOKEN"
+    if not (token := environment.get(source, "").strip()):
+        source = environment.get("HF_TOKEN_PATH") or str(hub_home(environment) / "token")
+        with suppress(OSError):
+            token = Path(source).read_text(errors="replace").strip()
+    if not (token.isascii() and token.isprintable()):
+        raise UsageError(f"{source} holds no token: write one line of printable ASCII")
+    return token
 
 
 def hub_home(environment: Mapping[str, str] = os.environ) -> Path:

@@ -80,6 +80,8 @@ def _authorization(headers: list[str]) -> str | None:
         if name.lower() != "authorization" or not found:
             reason = "only Authorization is passed on, since other nodes may fetch this for us"
             raise UsageError(f"-H {name[:40]!r}: {reason}")
+        if not found.isprintable():
+            raise UsageError("-H Authorization: write its value on one line")
     return found
 
 
@@ -107,7 +109,7 @@ def _image_or_blob(arguments: argparse.Namespace) -> tuple[ImageReference | Sour
         raise UsageError("--digest and --trust-new are for files; an image is IMAGE@sha256:…")
     try:
         image = parse_image(arguments.what, default_registry=DOCKER_HUB)
-    except (BadName, BadDigest) as error:
+    except BadName as error:
         raise UsageError(str(error)) from error
     if arguments.blob:
         if ":" not in image.reference:

@@ -41,6 +41,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stderr.close()
         return Exit.FAILURE
     except OSError as error:
+        if error.filename is not None:
+            return _report(EagleError(f"cannot use {error.filename}: {error.strerror}"))
         if error.errno not in _WRITE_ERRORS:
             raise
         # What is left in the buffer would be written again at the end of the process.

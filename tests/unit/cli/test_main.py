@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from eagle_node.cli.arguments import COMMANDS, given_options, parse_arguments
 from eagle_node.cli.help_texts import START, TEXTS
 from eagle_node.config.config import COMMON, OPTIONS, deprecated_in
 from eagle_node.config.load import load
+from tests.support import write
 from tests.unit.cli.conftest import Cli
 
 EXAMPLES = re.findall(r"^  eagle-node (.*?)(?:  | [|>] |$)", START + "".join(TEXTS.values()), re.M)
@@ -84,6 +86,7 @@ def test_a_deprecated_option_works_and_is_named() -> None:
         ("logs", "journalctl -u eagle-node"),
         ("restart", "systemctl restart eagle-node"),
         ("token --ttl 1y", "write 1s to 366d"),
+        ("run --blob-store s3://[", "is not a blob store"),
         ("run extra", "unknown argument extra"),
         ("run --upload-limit 5Q", "--upload-limit: '5Q' is not a size; write it like"),
         ("run --config /nonexistent.toml", "cannot read configuration file /nonexistent"),
@@ -100,6 +103,7 @@ def test_a_deprecated_option_works_and_is_named() -> None:
         ("get UPPER/CASE", "is not a repository name"),
         ("get a/b --blob", "named by its digest"),
         ("get a/b -H Cookie:x", "only Authorization"),
+        ("get a/b -H Authorization:a\x01b", "on one line"),
         ("get a/b -o -", "--format docker"),
         ("get a/b --platform x", "is not like linux/amd64"),
         ("mirror install --runtime conatinerd", "did you mean containerd?"),
@@ -116,3 +120,24 @@ def test_an_unreachable_node_is_status_1(cli: Cli, command: str, flag: str) -> N
     error = cli.error(f"{command} {flag} http://127.0.0.1:9", status=1)
     assert error.startswith("eagle-node: no node answers at http://127.0.0.1:9: ")
     assert error.endswith(f"; start one with eagle-node run, or name another with {flag}\n")
+
+
+@pytest.mark.parametrize("command", ["import", "mirror check --root", "config set zone a --config"])
+def test_a_path_that_the_system_refuses_is_named(cli: Cli, command: str) -> None:
+    path = "x" * 300
+    assert cli.error(f"{command} {path}", status=1).endswith(f"{path}: File name too long\n")
+
+
+def test_a_node_name_that_is_not_unicode_is_sent(cli: Cli) -> None:
+    line = "status --node caf\udce9 --api http://127.0.0.1:9"
+    assert "/v1/nodes/caf%EF%BF%BD" in cli.error(line, status=1)
+
+
+def test_a_hub_token_of_two_lines_is_refused_by_its_source(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("HF_TOKEN", "first\nsecond")
+    monkeypatch.setenv("HF_TOKEN_PATH", str(write(tmp_path / "token", "first\nsecond")))
+    assert cli.error("get hf://a/b").startswith("eagle-node: HF_TOKEN holds no token")
+    monkeypatch.delenv("HF_TOKEN")
+    assert cli.error("get hf://a/b").startswith(f"eagle-node: {tmp_path}/token holds no token")
