@@ -25,7 +25,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from eagle_node.catalog.catalog import MAX_BYTES, Catalog
-from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Checksum, Entries
+from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Checksum, Entries, FromMember
 from eagle_node.common import clock, json
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import Address, error_text, peer_address, read_body
@@ -36,6 +36,7 @@ from eagle_node.common.values import Digest, NodeId, digest_of
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 S = TypeVar("S", bound=Struct)
+M = TypeVar("M", bound=FromMember)
 _PREFIX = "/v1/catalog"
 _CALL_S = 30.0
 """The called node may fetch the caller's catalog before it answers."""
@@ -98,25 +99,33 @@ class Members(Struct, frozen=True, kw_only=True):
             raise Unavailable(f"node {node} answers {response.status}: {reason}")
         return answer
 
+    def add_call(
+        self,
+        app: web.Application,
+        path: str,
+        kind: type[M],
+        answer: Callable[[M, Address], Awaitable[Struct]],
+    ) -> None:
+        """Answer the POST of a ``kind``. ``answer`` also gets the address of the caller's port.
 
-def add_call(
-    app: web.Application, path: str, kind: type[S], answer: Callable[[S, str], Awaitable[Struct]]
-) -> None:
-    """Answer the POST of a ``kind``. ``answer`` also gets the caller's IP address."""
+        That is the advertised one: a call may come through NAT, or from another address of its
+        host. Only for a caller that is not known as a member is it the connection's source.
+        """
 
-    async def handle(request: web.Request) -> web.Response:
-        try:
-            call = json.decode(await request.read(), kind)
-        except ValueError as error:
-            raise web.HTTPBadRequest(text=str(error)) from error
-        if (caller := peer_address(request.get_extra_info("peername"))) is None:
-            raise web.HTTPBadRequest(text="the caller has gone")
-        try:
-            return _json(await answer(call, caller.host))
-        except EagleError as error:
-            raise web.HTTPServiceUnavailable(text=str(error)) from error
+        async def handle(request: web.Request) -> web.Response:
+            try:
+                call = json.decode(await request.read(), kind)
+            except ValueError as error:
+                raise web.HTTPBadRequest(text=str(error)) from error
+            if (source := peer_address(request.get_extra_info("peername"))) is None:
+                raise web.HTTPBadRequest(text="the caller has gone")
+            advertised = (each.address for each in self.live() if each.id == call.sender)
+            try:
+                return _json(await answer(call, next(advertised, Address(source.host, call.port))))
+            except EagleError as error:
+                return web.Response(status=503, text=str(error))
 
-    app.router.add_post(f"{_PREFIX}/{path}", handle)
+        app.router.add_post(f"{_PREFIX}/{path}", handle)
 
 
 def add_document(app: web.Application, path: str, document: Callable[[], Struct]) -> None:
@@ -161,7 +170,7 @@ class Exchange:
 
     def add_to(self, app: web.Application) -> None:
         """Answer other members at ``app``, which must require the cluster key."""
-        add_call(app, "checksum", Checksum, self._answer_checksum)
+        self._members.add_call(app, "checksum", Checksum, self._answer_checksum)
         add_document(app, "entries", lambda: Entries(tuple(self._catalog.entries)))
         app.router.add_get(f"{_PREFIX}/contents/{{content}}", self._send_content)
 
@@ -223,11 +232,14 @@ class Exchange:
         self._agreed[node] = theirs.checksum
 
     def _checksum(self) -> Checksum:
-        return Checksum(checksum=self._catalog.checksum, port=self._members.own_port)
+        members = self._members
+        return Checksum(
+            checksum=self._catalog.checksum, port=members.own_port, sender=members.own_id
+        )
 
-    async def _answer_checksum(self, theirs: Checksum, host: str) -> Checksum:
+    async def _answer_checksum(self, theirs: Checksum, caller: Address) -> Checksum:
         if theirs.checksum != self._catalog.checksum:
-            await self.fetch_from(Address(host, theirs.port))
+            await self.fetch_from(caller)
         return self._checksum()
 
     async def _send_content(self, request: web.Request) -> web.Response:

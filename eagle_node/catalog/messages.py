@@ -80,20 +80,25 @@ class Entries(Struct, frozen=True):
     entries: tuple[Entry, ...]
 
 
-class Checksum(Struct, frozen=True, kw_only=True):
+class FromMember(Struct, frozen=True, kw_only=True):
+    """A message whose receiver may call its sender back."""
+
+    port: _Port
+    """The sender's peer port."""
+    sender: Annotated[str, Meta(max_length=64)] = ""
+    """Its node id. Release 0.3.0 sends none."""
+
+
+class Checksum(FromMember, frozen=True, kw_only=True):
     """It is sent and answered. A node that gets another one than its own fetches the `Entries`."""
 
     checksum: Annotated[str, Meta(max_length=128)]
-    port: _Port
-    """The sender's peer port."""
 
 
-class HoldRequest(Struct, frozen=True, kw_only=True):
+class HoldRequest(FromMember, frozen=True, kw_only=True):
     """A holder of ``content`` asks a node to be a replica. The answer is a `ReplicaState`."""
 
     content: _Digest
-    port: _Port
-    """The sender's peer port."""
 
 
 class ReplicaState(Struct, frozen=True):

@@ -21,7 +21,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.put import copy_external
 from eagle_node.catalog.answers import CatalogIndex
 from eagle_node.catalog.catalog import Catalog, Imported
-from eagle_node.catalog.exchange import Exchange, Members, Node, add_call, add_document, ask_each
+from eagle_node.catalog.exchange import Exchange, Members, Node, add_document, ask_each
 from eagle_node.catalog.messages import Holdings, HoldRequest, ReplicaState
 from eagle_node.common.errors import EagleError, Finding, NoSpace, Unavailable, warning
 from eagle_node.common.expiring import ExpiringDict
@@ -125,7 +125,7 @@ class Replicas:
 
     def add_to(self, app: web.Application) -> None:
         """Answer other members at ``app``, which must require the cluster key."""
-        add_call(app, "hold", HoldRequest, self._answer_hold)
+        self._members.add_call(app, "hold", HoldRequest, self._answer_hold)
         add_document(app, "holdings", self._holdings)
 
     def wake(self) -> None:
@@ -230,11 +230,12 @@ class Replicas:
 
     async def _ask_to_hold(self, content: Digest, node: Node) -> ReplicaState:
         """Raises `Unavailable` if the node cannot."""
-        if node.id == self._members.own_id:
+        members = self._members
+        if node.id == members.own_id:
             answer = self._hold(content)
         else:
-            request = HoldRequest(content=content, port=self._members.own_port)
-            answer = await self._members.ask(node.address, "hold", ReplicaState, request)
+            request = HoldRequest(content=content, port=members.own_port, sender=members.own_id)
+            answer = await members.ask(node.address, "hold", ReplicaState, request)
         if answer.state == "failed":
             raise Unavailable(printable(answer.error))
         return answer
@@ -258,8 +259,7 @@ class Replicas:
         imported = self._wanted.get(content)
         return imported is not None and not missing_blobs(self._cache, imported.content.blobs)
 
-    async def _answer_hold(self, request: HoldRequest, host: str) -> ReplicaState:
-        source = Address(host, request.port)
+    async def _answer_hold(self, request: HoldRequest, source: Address) -> ReplicaState:
         if request.content not in self._wanted:
             await self._exchange.fetch_from(source)
         return self._hold(request.content, source)

@@ -28,7 +28,7 @@ from tests.support.fleet import until_converged
 from tests.support.hub import running_hub
 from tests.support.images import MANIFEST_TYPE, Image, copy_image, push, random_image
 from tests.support.model_clients import HuggingFace, files_in
-from tests.support.node import ELECTED, UNMEASURED, Node, cluster_key, eagle_node
+from tests.support.node import DEFAULT_PORT, ELECTED, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image
@@ -291,3 +291,18 @@ async def test_only_root_and_the_nodes_user_import_without_a_token(node: Node) -
     curl = ["curl", "--silent", "--unix-socket", SOCKET_FILE, "-X", "PUT", f"http://n{UPLOAD_PATH}"]
     of_group = ["setpriv", "--reuid=65534", f"--regid={data.stat().st_gid}", "--clear-groups"]
     assert "may not import" in (await run(["env", "-C", str(data), *of_group, *curl])).stdout
+
+
+async def test_a_node_that_calls_from_another_address_than_it_listens_on_gets_replicas(
+    tmp_path: Path, image: Image
+) -> None:
+    archive = tmp_path / "app.tar"
+    await copy_image(image.source, f"oci-archive:{archive}:{IMAGE}")
+    flags = ("--role=auto", DEFAULT_PORT, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with site(tmp_path, *flags, "--join=10.77.5.1", hosts=["a", "b"]) as here:
+        await here.net["a"].ip("address add 10.77.5.1/16 dev eth0")
+        first = await here.node("a", "--name=a", "--bind=10.77.5.1", advertise=False)
+        second = await here.node("b", "--name=b")
+        await until_converged(first, second)
+        await imported(first, archive)
+        assert sorted((await holders(second))[IMAGE]) == ["a", "b"]
