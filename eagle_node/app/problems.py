@@ -175,8 +175,8 @@ class Problems(Struct, frozen=True, kw_only=True):
             yield warning(
                 "address",
                 f"{advertised}which is not an address of this host",
-                "correct --advertise, unless NAT forwards that address; without --advertise the "
-                "node detects its address",
+                "correct --advertise, unless NAT forwards that address, also for this host's own "
+                "connections; without --advertise the node detects its address",
             )
         elif is_loopback(host) and not all(map(is_loopback, cluster.known_hosts())):
             yield warning(
