@@ -320,7 +320,8 @@ class RaftConnections:
             await self._server_tls.accept(connection, protocol)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
-        if not is_peer(address.host, self._host):
+        is_former_id = address == Address(self._host, self._listener.address.port)
+        if is_former_id or not is_peer(address.host, self._host):
             self._dial_failed(node)
             return
         try:
