@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.common import clock
-from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
@@ -97,8 +96,7 @@ class Peers(Struct, frozen=True, kw_only=True):
 
     def dialable(self, peers: Sequence[PeerAddress]) -> list[PeerAddress]:
         """Those of ``peers`` that are other nodes, at addresses where a node can be."""
-        own = self.own_node
-        return [p for p in peers if p.node_id != own.node_id and is_peer(p.host, own.host)]
+        return list(filter(self.own_node.info().may_dial, peers))
 
 
 class BlobRoles(Struct, frozen=True):
@@ -142,11 +140,10 @@ async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -
     """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
     try:
         async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
-            holders = await tracker.holders(digest, near)
+            return list(await tracker.holders(digest, near))
     except (Unavailable, TimeoutError) as error:
         log.debug("%s: its holders are unknown: %s", digest, error)
         return []
-    return [each for each in holders if each.peer.node_id != near.node_id]
 
 
 async def follow_plan(
@@ -182,11 +179,10 @@ async def follow_plan(
                 changed.notify()
             await asyncio.sleep(TRACKER_S)
             continue
-        stripes = tuple(tuple(p for p in each if p.node_id != own.node_id) for each in plan.stripes)
-        if plan.revision != revision and stripes:
-            parents = sorted({str(each[0].address) for each in stripes if each})
+        if plan.revision != revision and plan.stripes:
+            parents = sorted({str(each[0].address) for each in plan.stripes if each})
             log.debug("%s: parents: %s", file.digest, ", ".join(parents) or "nobody")
         revision = plan.revision
-        choice.note_plan(stripes, plan.batch_size)
+        choice.note_plan(plan.stripes, plan.batch_size)
         changed.notify()
         await asyncio.sleep(PAUSE_S)

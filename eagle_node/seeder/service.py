@@ -293,7 +293,7 @@ class RootService:
     async def _whole_holders(self, call: FetchCall) -> list[PeerAddress]:
         found = await find_holders(self._tracker, call.blob.digest, call.node)
         whole = (each.peer for each in found if each.segments is None)
-        return [each for each in whole if each.node_id != self._own_node.node_id]
+        return list(filter(self._own_node.info().may_dial, whole))
 
     def _header(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Header:
         return Header(

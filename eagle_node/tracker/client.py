@@ -249,13 +249,13 @@ class TrackerClient:
         return list({peer: None for r in self._replies().values() for peer in r.probe_targets})
 
     async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
-        """The nearest holders of a blob. Trackers in back-off are not asked.
+        """The holders of a blob that are nearest to ``node``, without itself.
 
-        Raises `Unavailable` if no tracker answers.
+        Trackers in back-off are not asked. Raises `Unavailable` if no tracker answers.
         """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
         found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
-        return tuple(each for each in found if is_peer(each.peer.host, node.host))
+        return tuple(each for each in found if node.may_dial(each.peer))
 
     async def nodes(self) -> list[NodeInfo]:
         """The live nodes. Raises `Unavailable` if no tracker answers."""
@@ -489,8 +489,7 @@ class TrackerClient:
 
 
 def _dialable(peers: Iterable[PeerAddress], node: NodeInfo) -> tuple[PeerAddress, ...]:
-    """The peers that ``node`` may dial."""
-    return tuple(peer for peer in peers if is_peer(peer.host, node.host))
+    return tuple(filter(node.may_dial, peers))
 
 
 def _no_answer(errors: Iterable[object]) -> Unavailable:

@@ -19,6 +19,7 @@ from msgspec.structs import force_setattr
 
 from eagle_node.common import json
 from eagle_node.common.buffers import MAX_BATCH
+from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.net import Address
@@ -110,6 +111,19 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     def __post_init__(self) -> None:
         force_setattr(self, "host", canonical_ip(self.host))
+
+    @property
+    def address(self) -> Address:
+        """Its host and peer port."""
+        return Address(self.host, self.port)
+
+    def may_dial(self, peer: PeerAddress) -> bool:
+        """Whether ``peer`` is another node, at an address where a node can be.
+
+        Another id at this node's own address is a former one of this host.
+        """
+        is_self = peer.node_id == self.node_id or peer.address == self.address
+        return not is_self and is_peer(peer.host, self.host)
 
 
 class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

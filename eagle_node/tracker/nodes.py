@@ -15,7 +15,7 @@ import bisect
 import math
 import socket
 import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 
@@ -104,6 +104,8 @@ class NodeRecord(Struct, gc=False):
     """When it last called this process."""
     has_announced: bool = False
     """It has announced its blobs, or was asked to."""
+    is_replaced: bool = False
+    """Another id has taken its host and port since its last call."""
     swarms: dict[SwarmKey, None] = {}
     """The swarms of which it is a member."""
     transfers: frozenset[SwarmKey] = frozenset()
@@ -154,10 +156,11 @@ class LiveNodes:
         self.by_id: dict[NodeId, NodeRecord] = {}
         self.listeners: dict[tuple[str, int], NodeId] = {}
         """By host and BitTorrent port."""
-        self.hosts: Counter[str] = Counter()
+        self.hosts: dict[str, tuple[NodeId, ...]] = {}
+        """The nodes at each IP address."""
         self.seeders: set[NodeId] = set()
         self.unreachable: set[NodeId] = set()
-        """Nodes that a peer has reported since their last call."""
+        """Nodes that a peer has reported since their last call, or that are replaced."""
         self._rings: dict[tuple[str, str], list[NodeId]] = {}
         """The ids of each group and zone, ascending."""
         self._complaints: deque[tuple[float, NodeRecord]] = deque()
@@ -169,7 +172,7 @@ class LiveNodes:
         self.by_id[node.node_id] = record
         if node.torrent_port:
             self.listeners[node.host, node.torrent_port] = node.node_id
-        self.hosts[node.host] += 1
+        self.hosts[node.host] = (*self.hosts.get(node.host, ()), node.node_id)
         if node.seeder:
             self.seeders.add(node.node_id)
         bisect.insort(self._rings.setdefault((node.group, node.zone), []), node.node_id)
@@ -179,15 +182,19 @@ class LiveNodes:
         del self.by_id[node.node_id]
         if self.listeners.get((node.host, node.torrent_port)) == node.node_id:
             del self.listeners[node.host, node.torrent_port]
-        self.hosts[node.host] -= 1
-        if not self.hosts[node.host]:
-            del self.hosts[node.host]
+        if others := tuple(each for each in self.hosts.pop(node.host) if each != node.node_id):
+            self.hosts[node.host] = others
         self.seeders.discard(node.node_id)
         self.unreachable.discard(node.node_id)
         ring = self._rings[node.group, node.zone]
         del ring[bisect.bisect_left(ring, node.node_id)]
         if not ring:
             del self._rings[node.group, node.zone]
+
+    def others_at(self, node: NodeInfo) -> list[NodeRecord]:
+        """The records of other ids with the host and port of ``node``."""
+        on_host = (self.by_id[each] for each in self.hosts.get(node.host, ()))
+        return [e for e in on_host if e.info.port == node.port and e.info.node_id != node.node_id]
 
     def add_complaint(self, record: NodeRecord, reporter: NodeRecord, now: float) -> bool:
         """Note that ``reporter`` got no progress from a node; whether that counts as new."""
@@ -234,7 +241,9 @@ class LiveNodes:
     def check(self) -> None:
         """Assert that the indexes agree with the records."""
         nodes = [record.info for record in self.by_id.values()]
-        assert self.hosts == Counter(node.host for node in nodes)
+        indexed = [(host, each) for host, node_ids in self.hosts.items() for each in node_ids]
+        assert sorted(indexed) == sorted((node.host, node.node_id) for node in nodes)
+        assert all(n in self.unreachable for n, each in self.by_id.items() if each.is_replaced)
         assert self.seeders == {node.node_id for node in nodes if node.seeder}
         assert self.listeners.items() <= {((n.host, n.torrent_port), n.node_id) for n in nodes}
         assert sum(map(len, self._rings.values())) == len(nodes)

@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
@@ -221,6 +221,8 @@ class TrackerServer:
         resend_all = self._state.announce(announcement, self._clock())
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
+        others = self._nodes.others_at(announcement.node)
+        self._forget([each.info.node_id for each in others if each.is_replaced])
         self._end_long_polls()
         has_missed = await self._storage.apply(announcement)
         return has_missed or resend_all
@@ -229,9 +231,7 @@ class TrackerServer:
         """Forget nodes and other clients that missed two intervals."""
         self._external_clients.expire(self._clock() - MISSED_INTERVALS * self._interval_s)
         while expired := self._state.expire(self._clock()):
-            self._storage.forget(expired)
-            for node_id in expired:
-                self._summaries.pop(node_id, None)
+            self._forget(expired)
             self._end_long_polls()
             await asyncio.sleep(0)
 
@@ -239,6 +239,12 @@ class TrackerServer:
         """The zone of a live node; None if there is no such node."""
         record = self._nodes.by_id.get(NodeId(node_id))
         return None if record is None else record.info.zone
+
+    def _forget(self, nodes: Sequence[NodeId]) -> None:
+        """Drop the holdings and the summaries of nodes that are gone."""
+        self._storage.forget(nodes)
+        for node_id in nodes:
+            self._summaries.pop(node_id, None)
 
     async def _plan(self, request: web.Request) -> web.Response:
         asked = self._with_checked_address(await _decoded(request, PlanRequest), request)
@@ -290,7 +296,7 @@ class TrackerServer:
     def _find_duplicate(self, node: NodeInfo) -> TrackerAddress | None:
         """The other address of an id that returns to an address which it has just left."""
         record = self._nodes.by_id.get(node.node_id)
-        if record is None or (record.info.host, record.info.port) == (node.host, node.port):
+        if record is None or record.info.address == node.address:
             return None
         other = record.info
         ttl_s = MISSED_INTERVALS * self._state.interval_s
@@ -323,7 +329,7 @@ class TrackerServer:
 
     async def _list_nodes(self, _: web.Request) -> web.Response:
         _check_count(len(self._nodes.by_id), _MAX_LISTED)
-        return _json([record.info for record in self._nodes.by_id.values()])
+        return _json([each.info for each in self._nodes.by_id.values() if not each.is_replaced])
 
     async def _list_summaries(self, _: web.Request) -> web.Response:
         _check_count(len(self._summaries), _MAX_SUMMARIES)

@@ -5,6 +5,7 @@ The caller adds the stored holders of a blob (`TrackerState.load`) before it ask
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Collection, Iterable
 from itertools import islice
@@ -109,7 +110,7 @@ class TrackerState:
             return
         if len(self.nodes.by_id) >= MAX_NODES:
             raise Unavailable(f"it knows {MAX_NODES} nodes already")
-        if self.nodes.hosts[node.host] >= MAX_NODES_OF_HOST:
+        if len(self.nodes.hosts.get(node.host, ())) >= MAX_NODES_OF_HOST:
             raise Unavailable(f"it knows {MAX_NODES_OF_HOST} nodes at {node.host} already")
 
     def load(self, key: SwarmKey, holdings: Iterable[Holding], now: float) -> BlobSwarm:
@@ -260,6 +261,8 @@ class TrackerState:
         self.nodes.expire_complaints(now)
         expires = now + MISSED_INTERVALS * self.interval_s
         record = self.nodes.by_id.get(node.node_id)
+        if record is None or record.called == -math.inf or record.info.address != node.address:
+            self._replace_others_at(node)
         if record is None:
             record = NodeRecord(node, expires)
             self.nodes.add(record)
@@ -273,8 +276,22 @@ class TrackerState:
             self._update_swarms(record)
         record.expires = expires
         record.called = now
+        record.is_replaced = False
         self.nodes.unreachable.discard(node.node_id)
         return record
+
+    def _replace_others_at(self, node: NodeInfo) -> None:
+        """At a node's first call from an address, other ids there leave all plans and lists.
+
+        A host that has lost its data directory returns with a new id. Nobody would report the
+        former one, because its address answers. Its record stays until it expires: nodes behind
+        one NAT may share an address, and would otherwise replace each other with every call.
+        """
+        for record in self.nodes.others_at(node):
+            self._leave_swarms(record)
+            record.is_replaced = True
+            record.has_announced = False
+            self.nodes.unreachable.add(record.info.node_id)
 
     def _report_unreachable(
         self,

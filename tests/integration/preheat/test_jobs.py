@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from functools import partial
@@ -16,9 +17,9 @@ from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
 from tests.integration.tracker.support import tracker
 from tests.support import http, write
-from tests.support.fleet import fleet
+from tests.support.fleet import fleet, until_converged
 from tests.support.images import Image, many_layers_image
-from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
+from tests.support.node import DEFAULT_PORT, EAGLE_NODE, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, pull_image
@@ -55,6 +56,31 @@ async def has_bytes(node: Node) -> bool:
 
 def are_three_complete(holders: list[dict[str, object]]) -> bool:
     return [each["segments"] for each in holders] == [None] * 3
+
+
+async def test_a_reinstalled_host_pulls_and_is_preheated_as_one_node(
+    tmp_path: Path, image: Image
+) -> None:
+    """It has a new id at its old address."""
+    key = cluster_key(tmp_path / "cluster.key")
+    flags = ("--role=auto", DEFAULT_PORT, UNMEASURED, *key)
+    async with site(tmp_path, *flags, image=image, hosts=["a", "b", "c"]) as here:
+        first = await here.node("a")
+        join = f"--join={first.host}"
+        second = await here.node("b", join)
+        host = await here.node("c", join, "--exclude-role=seeder,tracker")
+        await until_converged(first, second, host, excluded=1)
+        await pull_image(host, image)
+        for node in (first, second):
+            await node.until_holders(image.layers[0].digest, 2)
+        await host.kill()
+        shutil.rmtree(host.directory / "data")
+        await host.start()
+        await pull_image(host, image)
+        assert f"node {host.host}" not in host.log(), "it was its own parent"
+        done = await run(command(first, IMAGE, "--json"), namespace=first.namespace)
+        assert [each.state for each in decode(done.stdout, PreheatJob).targets] == ["succeeded"] * 3
+        assert "a copy" not in host.log(), "its raft has dialled the former id"
 
 
 async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(

@@ -65,6 +65,16 @@ async def holders(server: RunningTracker, near: NodeInfo) -> list[int]:
     return [number_of(each.peer.node_id) for each in await server.client.holders(BLOB, near)]
 
 
+async def test_a_replaced_id_is_not_listed_or_counted(server: RunningTracker) -> None:
+    await server.announce(holds(node(1), full=True), holds(node(2), full=True))
+    successor = node(7, host=node(1).host)
+    assert await holders(server, successor) == [2], "it does not dial itself"
+    await server.announce(Announcement(node=successor))
+    assert await server.client.nodes() == [node(2), successor]
+    assert await holders(server, node(3)) == [2]
+    assert await server.client.count_holders([BLOB]) == 1
+
+
 async def test_a_plan_lists_holders_and_earlier_downloaders(server: RunningTracker) -> None:
     assert await server.client.announce(holds(node(1)))
     assert not await server.client.announce(holds(node(1), full=True))

@@ -133,6 +133,34 @@ def test_one_plan_request_cannot_mark_all_nodes_unreachable() -> None:
     assert len(tracker.state.nodes.unreachable) == MAX_COMPLAINTS
 
 
+@pytest.mark.parametrize("arrival", ["is new", "has moved", "is restored"])
+def test_a_node_replaces_the_former_id_at_its_address(arrival: str) -> None:
+    successor = node(7, host=node(1).host)
+    tracker = Tracker()
+    tracker.state.restore([node(1), *[successor] * (arrival == "is restored")], 0.0)
+    stored = [Holding(node_id=node_id(1))]
+    tracker.state.load(KEY, stored, 0.0)
+    if arrival == "has moved":
+        tracker.announce(node(7))
+    assert tracker.peers(2) == [[1]]
+    tracker.announce(successor)
+    tracker.state.load(KEY, stored, 0.0)
+    assert tracker.parents(2) == [None]
+    assert tracker.peers(7) == [[2]]
+
+
+def test_nodes_on_other_ports_of_a_host_stay() -> None:
+    tracker = Tracker(1)
+    assert tracker.peers(node(7, host=node(1).host, port=15000)) == [[1]]
+
+
+def test_nodes_behind_one_nat_replace_each_other_only_once() -> None:
+    tracker = Tracker(1, node(7, host=node(1).host))
+    assert tracker.announce(1), "it is asked for its blobs again"
+    assert not any(map(tracker.announce, (7, 1, 7, 1)))
+    assert not tracker.state.nodes.unreachable
+
+
 def test_groups_do_not_see_each_other() -> None:
     tracker = Tracker(node(1, group="blue", seeder=True))
     tracker.join(node(2, group="blue"))
@@ -286,13 +314,13 @@ class AnyHistory(RuleBasedStateMachine):
         self.tracker = Tracker(interval_s=10.0)
         self.stored: dict[Digest, dict[NodeId, bytes | None]] = defaultdict(dict)
         for number in range(1, 13):
-            self.moves(number, "abc"[number % 3])
+            self.moves(number, "abc"[number % 3], number)
 
-    @rule(number=numbers, zone=st.sampled_from("abc"))
-    def moves(self, number: int, zone: str) -> None:
+    @rule(number=numbers, zone=st.sampled_from("abc"), to=numbers)
+    def moves(self, number: int, zone: str, to: int) -> None:
         group, rate = "g" if number > 9 else "", (0, 10_000_000, 100_000)[number % 3]
         fields = {"rack": "xy"[number % 2], "upload_rate": rate, "seeder": number in (1, 10)}
-        self.tracker.info(node(number, zone=zone, group=group, **fields))
+        self.tracker.info(node(number, host=node(to).host, zone=zone, group=group, **fields))
 
     @rule(
         number=numbers,
