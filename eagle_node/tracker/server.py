@@ -392,7 +392,10 @@ class TrackerServer:
         """Refuse a caller that acts for another node."""
         owner = self._callers.get(node_id)
         if owner is None or not owner.is_same(Caller.of(request)):
-            raise web.HTTPForbidden(text="only the node itself may, after it has announced itself")
+            raise web.HTTPForbidden(
+                text="only the node itself may, after it has announced itself; after a restart at "
+                "a new address, that takes two announce intervals"
+            )
 
     async def _look_up(self, digest: Digest, near: NodeInfo) -> list[Holding]:
         """No holders while the database fails: an error would make nodes avoid this tracker."""
