@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
@@ -14,7 +13,7 @@ from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic
-from eagle_node.common.values import NodeId, rendezvous
+from eagle_node.common.values import rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.shared import read_settings
 from eagle_node.download.own_node import OwnNode
@@ -30,10 +29,6 @@ from eagle_node.security.rotation import (
     StepRequest,
 )
 from eagle_node.tracker.client import TrackerClient
-
-if TYPE_CHECKING:
-    from eagle_node.cluster.cluster import Cluster
-    from eagle_node.cluster.swim.messages import Member
 
 _MAX_JOIN_ADDRESSES = 5
 """Members that a new host looks for at each start."""
@@ -95,7 +90,7 @@ class KeyService:
         except Unavailable as error:
             if own.cluster is None:
                 raise web.HTTPConflict(text=f"the nodes are unknown: {error}") from error
-        members = _not_replaced(own.cluster) if own.cluster else {}
+        members = {**own.cluster.departed(), **own.cluster.members()} if own.cluster else {}
         for node_id, member in members.items():
             name = member.meta.name or member.address.host
             found[node_id] = KeyHolder(id=node_id, name=name, address=member.address)
@@ -129,11 +124,3 @@ class KeyService:
             self._rotation = Rotation()
             remedy = "where others manage the file, change it there (eagle-node keys --help)"
             raise UsageError(f"{error}; {remedy}") from error
-
-
-def _not_replaced(cluster: Cluster) -> dict[NodeId, Member]:
-    """The live members, and the departed ones whose address no live member has taken."""
-    live = cluster.members()
-    taken = {each.address for each in live.values()}
-    departed = {node: m for node, m in cluster.departed().items() if m.address not in taken}
-    return {**departed, **live}

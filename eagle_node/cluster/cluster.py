@@ -320,8 +320,13 @@ class Cluster:
         return self._membership.member(node_id)
 
     def departed(self) -> Mapping[NodeId, Member]:
-        """Nodes that died or left within the last day."""
-        return self._membership.departed()
+        """Nodes that died or left within the last day, unless a live one has their address now.
+
+        So a host that was installed again counts once.
+        """
+        departed = self._membership.departed().items()
+        taken = {each.address for each in self.members().values()} if departed else set()
+        return {node_id: each for node_id, each in departed if each.address not in taken}
 
     def dead_members(self) -> list[Member]:
         """Those of `departed` that have not left. They may only be cut off."""

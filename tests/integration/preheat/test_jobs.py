@@ -81,6 +81,7 @@ async def test_a_reinstalled_host_pulls_and_is_preheated_as_one_node(
         done = await run(command(first, IMAGE, "--json"), namespace=first.namespace)
         assert [each.state for each in decode(done.stdout, PreheatJob).targets] == ["succeeded"] * 3
         assert "a copy" not in host.log(), "its raft has dialled the former id"
+        await first.until_status(lambda status: len(status["cluster"]["members"]) == 3)
 
 
 async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
