@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from eagle_node.cluster.swim.messages import MemberState, Packet, Suspect
+from eagle_node.cluster.swim.messages import MemberState, Packet, RawId, Suspect
 from eagle_node.cluster.swim.node import DuplicateId
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Host, Net
@@ -202,6 +202,27 @@ def test_all_members_get_the_metadata_of_a_node_that_restarts_at_once(counted: b
     assert not net.converged()
     assert net.run(2, until=net.converged)
     assert not has_deaths(net)
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(("down_s", "has_new_id"), [(16, False), (16, True), (1, True)])
+def test_the_address_of_a_host_that_is_back_is_not_silent(
+    seed: int, down_s: float, has_new_id: bool
+) -> None:
+    """Otherwise nodes would report that UDP is blocked there, since TCP passes."""
+    net = cluster(12, seed=seed)
+    net.faults.refusals = False
+    net.run(5 + seed / 3)
+    first, host, *_ = net.hosts
+    net.crash(host)
+    net.run(down_s)
+    if has_new_id:
+        host.node_id = RawId(b"n" * 16)
+    net.start(host, [first])
+    net.run(2)
+    for _ in range(20):
+        net.run(1)
+        assert not any(each.swim.silent_addresses(net.now) for each in net.hosts)
 
 
 def test_a_node_that_moved_is_back_once_its_old_address_is_silent() -> None:

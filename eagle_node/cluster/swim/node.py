@@ -341,6 +341,9 @@ class SwimNode:
             self._set_suspicion_timers(node_id)
             if (change := change_of(before, others.by_id[node_id])) is not None:
                 self._effects.append(change)
+            if isinstance(update, Alive) and update.member.address in self._failed_probes:
+                # Its next probe may be far off. An ack shows now that UDP passes again.
+                self._send(update.member.address, Ping(self._rng.getrandbits(64), node_id), node_id)
             if was_alone != (not others.live):
                 self._schedule_reconnect()
 
@@ -517,9 +520,15 @@ class SwimNode:
             self._change_health(len(probe.helpers - probe.nacks) if probe.helpers else 1)
             target = self.others.by_id.get(probe.target)
             if target is not None and self.own.state.live:
-                count, _ = self._failed_probes.get(target.address, (0, 0.0))
-                self._failed_probes[target.address] = count + 1, self._now
+                self._count_failed_probe(target)
                 self._apply(Suspect(target.id, target.incarnation, (self.own.id,)))
+
+    def _count_failed_probe(self, target: Member) -> None:
+        """It says nothing about the address if another id is there now, after a reinstallation."""
+        live = (self.own, *(self.others.by_id[node_id] for node_id in self.others.live))
+        if not any(each.address == target.address and each.id != target.id for each in live):
+            count, _ = self._failed_probes.get(target.address, (0, 0.0))
+            self._failed_probes[target.address] = count + 1, self._now
 
     def _probe_indirectly(self, nonce: int, probe: _Probe) -> None:
         """Ping through k members, because the direct path may be broken.
