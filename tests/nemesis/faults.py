@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import shutil
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -54,6 +55,16 @@ async def kill(strike: Strike) -> None:
         with victim.downtimes.during("kill"):
             await victim.node.kill()
             await asyncio.sleep(strike.draw.choice((0, strike.seconds)))
+            await victim.node.start(timeout=120)
+
+
+async def reinstall(strike: Strike) -> None:
+    """SIGKILL, and a start with an empty data directory: the node has a new id at its address."""
+    victim = strike.victim
+    async with victim.lock:
+        with victim.downtimes.during("reinstall"):
+            await victim.node.kill()
+            await asyncio.to_thread(_empty, victim.disk)
             await victim.node.start(timeout=120)
 
 
@@ -181,7 +192,7 @@ Fault = Callable[[Strike], Awaitable[None]]
 FAULTS: dict[str, Fault] = {
     each.__name__: each
     for each in (
-        *(kill, freeze, starve, partition, one_way, loss),
+        *(kill, reinstall, freeze, starve, partition, one_way, loss),
         *(full_disk, stalled_disk, flipped_bits, slow_registry, absent_registry, rotation),
     )
 }
@@ -261,6 +272,14 @@ def _fill(path: Path) -> None:
     with suppress(OSError), path.open("ab", buffering=0) as file:
         while file.write(bytes(MIB)):
             pass
+
+
+def _empty(directory: Path) -> None:
+    for path in directory.iterdir():
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def _flip_bits(directory: Path, draw: random.Random) -> None:
