@@ -167,17 +167,20 @@ def _configure_logging(config: Config) -> None:
     handler.setFormatter(JsonLines() if config.log_format == "json" else TextLines())
     logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
-    logging.getLogger("asyncio").addFilter(_is_no_second_close)
+    logging.getLogger("asyncio").addFilter(is_no_lost_connection)
     for name in _NOISY:
         logging.getLogger(name).setLevel(logging.WARNING)
     logging.captureWarnings(True)
 
 
-def _is_no_second_close(record: logging.LogRecord) -> bool:
-    """Python 3.11 ends a TLS connection twice if it is reset while writing resumes.
+def is_no_lost_connection(record: logging.LogRecord) -> bool:
+    """A log filter for what asyncio says of a lost connection, whose owner hears of the loss.
 
-    The second time fails, and does no harm.
+    It warns of each reply to the messages that had arrived before. And Python 3.11 ends a TLS
+    connection twice if it is reset while writing resumes; the second time fails.
     """
+    if record.msg == "socket.send() raised exception.":
+        return False
     error = record.exc_info[1] if record.exc_info else None
     return not (isinstance(error, AttributeError) and "_call_connection_lost" in str(record.msg))
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cli.run import JsonLines, TextLines
+from eagle_node.cli.run import JsonLines, TextLines, is_no_lost_connection
 from eagle_node.cli.systemd import ServiceManager
 from eagle_node.common.tracing import request_id
 from tests.support.process import running
@@ -50,6 +50,18 @@ sys.exit(status)
 def record(message: str, *args: object, **more: object) -> logging.LogRecord:
     fields = {"name": "eagle_node.proxy.server", "levelname": "WARNING", "created": 1767323045.678}
     return logging.makeLogRecord({**fields, "msg": message, "args": args, **more})
+
+
+async def test_writes_to_a_lost_connection_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    own, other = socket.socketpair()
+    other.close()
+    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, sock=own)
+    for _ in range(10):
+        transport.write(b"a reply")
+    transport.close()
+    warnings = [each for each in caplog.records if each.levelno == logging.WARNING]
+    assert warnings
+    assert not any(map(is_no_lost_connection, warnings))
 
 
 def test_a_log_line_has_time_level_logger_and_message() -> None:
