@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import lru_cache, partial
 from pathlib import Path
@@ -232,7 +232,7 @@ class ScriptedTracker(TrackerClient):
     """All trackers, as one node sees them."""
 
     def __init__(self) -> None:
-        super().__init__([])
+        super().__init__(["http://tracker.invalid"])
         self.known_holders: list[Holder] = []
         self.requests: list[PlanRequest] = []
         self.announcements: list[Announcement] = []
@@ -251,7 +251,8 @@ class ScriptedTracker(TrackerClient):
     def add_holders(self, *nodes: LocalNode) -> None:
         self.known_holders += [Holder(peer=each.peer) for each in nodes]
 
-    async def plan(self, request: PlanRequest, **_: object) -> Plan:
+    async def _request_plan(self, url: str, request: PlanRequest, failed: Collection[str]) -> Plan:
+        """In place of the HTTP call, so the client still checks the peers of a plan."""
         self.requests.append(request)
         self.changed.notify()
         await self.may_answer.wait()
