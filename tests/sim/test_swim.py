@@ -262,6 +262,20 @@ def test_duplicate_ids_do_not_raise_incarnations_forever() -> None:
         assert host.swim.own.incarnation < (1 << 32) + 20
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_two_partitions_in_a_minute_leave_no_member_unreachable(count: int) -> None:
+    """Probes from the time of a partition fail after its end. They must not each be refuted."""
+    for seed in range(20):
+        net = cluster(count, seed=seed, checked=False)
+        for _ in range(2):
+            net.partition(net.hosts[:1], net.hosts[1:])
+            net.run(net.rng.uniform(5, 20))
+            net.heal()
+            net.run(8)
+        net.run(5)
+        assert not any(host.swim.is_unreachable(net.now) for host in net.hosts), seed
+
+
 def test_replayed_packets_do_not_revive_a_member() -> None:
     net = cluster(4)
     net.faults.replay = 0.5

@@ -106,6 +106,8 @@ class _Probe(Struct):
     """A target that has not answered yet."""
 
     target: RawId
+    incarnation: int
+    """The target's, when the ping was sent. A failure says nothing about a later one."""
     is_indirect: bool = False
     helpers: frozenset[RawId] = frozenset()
     """The members that were sent a ping-req."""
@@ -449,7 +451,7 @@ class SwimNode:
             else:
                 target = self.others.next_target()
             nonce = self._ping(target.address, target.id, timing.ack_timeout_s * factor)
-            self._probes[nonce] = _Probe(target.id)
+            self._probes[nonce] = _Probe(target.id, target.incarnation)
 
     @property
     def _is_idle(self) -> bool:
@@ -521,7 +523,7 @@ class SwimNode:
             target = self.others.by_id.get(probe.target)
             if target is not None and self.own.state.live:
                 self._count_failed_probe(target)
-                self._apply(Suspect(target.id, target.incarnation, (self.own.id,)))
+                self._apply(Suspect(target.id, probe.incarnation, (self.own.id,)))
 
     def _count_failed_probe(self, target: Member) -> None:
         """It says nothing about the address if another id is there now, after a reinstallation."""

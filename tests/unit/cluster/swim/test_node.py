@@ -198,6 +198,16 @@ def test_only_an_ack_of_the_target_ends_a_direct_probe(
     assert driver[target].state is state
 
 
+def test_a_failed_probe_suspects_only_the_incarnation_that_it_has_pinged() -> None:
+    driver = Driver(1)
+    driver.run_until_sent(Ping)
+    driver.receive(alive(1, 2))
+    driver.run(1.6)
+    assert driver[1].state is ALIVE
+    driver.run(1.0)
+    assert driver[1].state is SUSPECT
+
+
 def test_a_silent_target_is_pinged_through_k_others() -> None:
     driver = Driver(6)
     target, ping = driver.run_until_sent(Ping)
