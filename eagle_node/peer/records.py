@@ -49,9 +49,15 @@ class BadFrame(ConnectionError):
 
 
 class RecordCipher:
-    """Seals or opens the records of one direction, in their order. It does no I/O."""
+    """Seals or opens the records of one direction, in their order. It does no I/O.
+
+    A payload and its body must not share memory: cryptography refuses that from release 51 on.
+    """
 
     def __init__(self, secret: bytes, *, max_key_bytes: int = MAX_KEY_BYTES) -> None:
+        from cryptography.exceptions import InvalidTag
+
+        self._invalid_tag = InvalidTag
         self._secret = secret
         self._max_key_bytes = max_key_bytes
         self._has_failed = False
@@ -64,12 +70,10 @@ class RecordCipher:
 
     def open(self, head: bytes, body: bytes | memoryview, payload: memoryview) -> None:
         """Decrypt ``body`` into ``payload``. Raises `BadFrame`, and then for all later records."""
-        from cryptography.exceptions import InvalidTag
-
         try:
             if not self._has_failed:
                 self._aead.decrypt_into(self._number.to_bytes(_NONCE_SIZE), body, head, payload)
-        except InvalidTag:
+        except self._invalid_tag:
             self._has_failed = True
         if self._has_failed:
             raise BadFrame("a record was changed on its way")
