@@ -67,6 +67,23 @@ def limit_unread_time(connection: socket.socket, timeout_s: float = UNREAD_S) ->
         connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT)
 
 
+def disable_local_pacing(connection: socket.socket) -> None:
+    """Use Reno for a client on this host. Other connections keep the host's congestion control.
+
+    Loopback has no queue to protect, but BBR paces there too, with a timer for each packet. That
+    triples the CPU time of ``sendfile``. Every kernel has Reno, and lets any user choose it.
+    """
+    with suppress(OSError):  # it is closed, or is not TCP
+        if connection.family != socket.AF_UNIX and _is_local(connection):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+
+
+def _is_local(connection: socket.socket) -> bool:
+    """A client that dials another address of its own host has that one as its source."""
+    remote = connection.getpeername()[0]
+    return remote == connection.getsockname()[0] or is_loopback(remote)
+
+
 def reset(transport: asyncio.Transport) -> None:
     """End a connection at once. Threads that write to it wake up, and unsent bytes are freed."""
     if (connection := transport.get_extra_info("socket")) is not None:

@@ -31,6 +31,7 @@ from eagle_node.common import yamux
 from eagle_node.common.accepted import (
     UNREAD_S,
     TcpPace,
+    disable_local_pacing,
     host_of,
     limit_unread_time,
     reset,
@@ -381,11 +382,13 @@ class HttpServer(web.Server):
         """Count a new connection for its client's address; aiohttp calls this."""
         super().connection_made(handler, transport)
         assert isinstance(handler, HttpProtocol)
+        connection = transport.get_extra_info("socket")
         if self._is_for_nodes:
             handler.idle_bytes = 0
             handler.request_bytes = 0
             handler.is_charged = not transport.get_extra_info("peercert")
-        connection = transport.get_extra_info("socket")
+        else:
+            disable_local_pacing(connection)
         limit_unread_time(connection, self._open.unread_s)
         handler.host = host_of(connection)
         pace = TcpPace(connection)

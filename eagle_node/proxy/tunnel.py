@@ -10,7 +10,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import cast
 
-from eagle_node.common.accepted import host_of, limit_unread_time
+from eagle_node.common.accepted import disable_local_pacing, host_of, limit_unread_time
 from eagle_node.common.budget import Claim, Pace, current_budget
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import monotonic
@@ -44,6 +44,7 @@ class ConnectClient(asyncio.Protocol):
         transport.set_protocol(self)
         connection = transport.get_extra_info("socket")
         limit_unread_time(connection)
+        disable_local_pacing(connection)
         self.claim = current_budget().connections.empty_claim(host_of(connection))
         """Its memory until it is handed over. The caller releases it."""
 
