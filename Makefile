@@ -275,8 +275,9 @@ $(BIN)/uv:
 	@.ci/install $(VENV) .ci/requirements.txt 100
 
 # The demo needs only the runtime dependencies. Other targets also need the development ones.
+# Once both are installed, they are updated together: old ones may conflict with new ones.
 $(RUN_TIME): requirements.lock .ci/requirements.txt pyproject.toml
-	@.ci/install $(VENV) requirements.lock 200
+	@.ci/install $(VENV) $(if $(wildcard $(STAMP)),requirements-dev.lock 600,requirements.lock 200)
 	@$(BIN)/uv pip install --quiet --python $(VENV) --no-deps --no-build-isolation --editable .
 	@touch $@
 

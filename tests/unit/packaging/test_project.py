@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ast
+import os
+import subprocess
 import tomllib
 from dataclasses import astuple
 from importlib.metadata import requires
+from pathlib import Path
 
 import pytest
 from eagle_packaging.lock import normalized, parse_lock, runtime_pins
@@ -63,6 +66,22 @@ def test_developers_have_what_a_node_runs_with() -> None:
     pins = parse_lock((ROOT / "requirements-dev.lock").read_text())
     developers = {(pin.name, pin.version) for pin in pins}
     assert {(pin.name, pin.version) for pin in runtime_pins(ROOT)} <= developers
+
+
+@pytest.mark.parametrize(
+    ("stamps", "lock"),
+    [(["run-time"], "requirements.lock"), (["run-time", "stamp"], "requirements-dev.lock")],
+)
+def test_new_locks_update_all_installed_packages_in_one_step(
+    stamps: list[str], lock: str, tmp_path: Path
+) -> None:
+    """Each step ends with ``pip check``, which old development packages may fail."""
+    for name in stamps:
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (1, 1))
+    command = ["make", "--dry-run", "demo", f"VENV={tmp_path}"]
+    steps = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    assert [step.split()[2] for step in steps if step.startswith(".ci/install")] == [lock]
 
 
 @pytest.mark.skipif(not HAS_LIBTORRENT, reason="libtorrent has no build for this Python")
