@@ -9,12 +9,11 @@ from __future__ import annotations
 import heapq
 from collections.abc import Container, Iterator
 from ipaddress import ip_address
-from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from msgspec import Struct
 
-from eagle_node.common.bencode import bencode
+from eagle_node.common.bencode import Value, bencode
 from eagle_node.common.errors import Malformed
 from eagle_node.common.net import is_loopback
 from eagle_node.common.values import InfoHash
@@ -61,7 +60,7 @@ class _ClientSwarm(Struct):
     downloaded: int = 0
     """Completions that were announced."""
 
-    def counts(self) -> dict[bytes, Any]:
+    def counts(self) -> dict[bytes, Value]:
         complete = sum(client.is_complete for client, _ in self.clients.values())
         return {b"complete": complete, b"incomplete": len(self.clients) - complete}
 
@@ -109,7 +108,9 @@ class ExternalClients:
         except Malformed as error:
             return self._failure(str(error))
         known = {each: self._swarms[each] for each in hashes if each in self._swarms}
-        files: Any = {each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()}
+        files: Value = {
+            each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()
+        }
         return bencode({b"files": files})
 
     def expire(self, before: float) -> None:
@@ -121,11 +122,10 @@ class ExternalClients:
 
     def _failure(self, reason: str) -> bytes:
         """Without an interval, libtorrent 2.1.1 waits for 30 minutes before it tries again."""
-        reply: Any = {b"failure reason": reason.encode(), b"interval": round(self._interval_s)}
-        return bencode(reply)
+        return bencode({b"failure reason": reason.encode(), b"interval": round(self._interval_s)})
 
     def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _ClientSwarm) -> bytes:
-        reply = swarm.counts() | {
+        reply: dict[bytes, Value] = swarm.counts() | {
             b"interval": round(self._interval_s),
             b"min interval": max(1, round(self._interval_s / 2)),
             b"external ip": ip_address(announce.client.host).packed,
@@ -136,12 +136,16 @@ class ExternalClients:
             if six := b"".join(peer for peer in packed if len(peer) == 18):
                 reply[b"peers6"] = six
         else:
-            reply[b"peers"] = [
-                {b"ip": peer.host.encode(), b"port": peer.port}
-                | ({} if announce.no_peer_id else {b"peer id": peer.peer_id})
-                for peer in peers
-            ]
+            reply[b"peers"] = [_entry_of(peer, has_id=not announce.no_peer_id) for peer in peers]
         return bencode(reply)
+
+
+def _entry_of(peer: ExternalClient, *, has_id: bool) -> Value:
+    """A peer in a list that is not compact (BEP 3)."""
+    entry: dict[bytes, Value] = {b"ip": peer.host.encode(), b"port": peer.port}
+    if has_id:
+        entry[b"peer id"] = peer.peer_id
+    return entry
 
 
 def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:
