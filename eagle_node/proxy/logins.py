@@ -229,12 +229,11 @@ class Logins:
         """The result of ``in_outage``, if ``fresh`` fails, is rate-limited or is too late."""
         repository = Repository(client.registry, "", client.named_by)
         try:
-            found: T | S = await self._registry_client.fresh_or_stale(repository, fresh, in_outage)
+            return await self._registry_client.fresh_or_stale(repository, fresh, in_outage)
         except EagleError as error:
             if is_outage(error) and (other := await in_outage()) is not None:
                 return other
             raise
-        return found
 
     async def _forward(
         self, request: web.BaseRequest, client: Client, url: URL, body: bytes | None

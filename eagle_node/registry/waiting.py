@@ -31,6 +31,7 @@ from eagle_node.registry.names import Repository
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 T = TypeVar("T")
+S = TypeVar("S")
 PING_AFTER_S = 2.0
 """A registry with an open request is pinged after this time without any response. One that works
 answers within a second."""
@@ -105,9 +106,9 @@ class Waiter:
         self,
         repository: Repository,
         fresh: Coroutine[Any, Any, T],
-        stale: Callable[[], Awaitable[T | None]],
+        stale: Callable[[], Awaitable[S | None]],
         limit_s: float = math.inf,
-    ) -> T:
+    ) -> T | S:
         """The outcome of ``fresh``; or that of ``stale``, if the registry takes too long.
 
         That is the case if it is silent, or after ``limit_s`` or ``--registry-timeout``. ``fresh``
