@@ -12,18 +12,18 @@ from hypothesis import strategies as st
 from eagle_node.cluster.cluster import role_holders
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, RawId
 from eagle_node.common.net import Address
-from eagle_node.common.wire import FIRST, SPOKEN
+from eagle_node.common.wire import FIRST, SPOKEN, Versions
 from eagle_node.config.values import Role
 from eagle_node.download.nearest_zones import SAMPLE_SIZE, Race
 from eagle_node.download.zones import Zones
 from eagle_node.peer.protocol import NearestZone, Timing
 
 
-def member(number: int, zone: str, **meta: Any) -> Member:
+def member(number: int, zone: str, wire_versions: Versions = SPOKEN, **meta: Any) -> Member:
     return Member(
         id=RawId(number.to_bytes(16)),
         address=Address(f"10.0.0.{number}", 14301),
-        meta=NodeMetadata(zone=zone, **{"wire_versions": SPOKEN} | meta),
+        meta=NodeMetadata(zone=zone, wire_versions=wire_versions, **meta),
     )
 
 

@@ -26,7 +26,11 @@ from eagle_node.security.trust import Trust
 from tests.support import http
 from tests.unit.peer.examples import BLOB, FIRST, Seeder, serving
 
-NAME = {"registry": BLOB.registry, "repository": BLOB.repository.name, "digest": BLOB.digest}
+NAME: dict[str, Any] = {
+    "registry": BLOB.registry,
+    "repository": BLOB.repository.name,
+    "digest": BLOB.digest,
+}
 CHECK = {"versions": [1, 200], "blob": NAME}
 
 
