@@ -117,9 +117,11 @@ class Database:
         """How often the file was replaced by an empty one."""
         return self._file.generation
 
-    def second_connection(self) -> Database:
+    def second_connection(
+        self, *, prepare: Callable[[sqlite3.Connection], None] | None = None
+    ) -> Database:
         """Another `Database` of this file. If one of them replaces the file, the other follows."""
-        other = Database(self._path, self._migrations)
+        other = Database(self._path, self._migrations, prepare=prepare)
         other._file = self._file
         return other
 

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
-from eagle_node.common.tasks import TaskSet
 from eagle_node.common.threads import started_executor
 from eagle_node.tracker.messages import TrackerAddress, encode
-from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, SqlConnection, find_holders
+from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, LookUp, SqlConnection, find_holders
 
 if TYPE_CHECKING:
     import psycopg
@@ -27,8 +26,6 @@ _TABLES = "eagle_node_5"
 """The schema. Each change of the tables gets a new one, so that releases run side by side."""
 _CONNECTIONS = 4
 _ANSWER_S = 10.0
-_LOOK_UP_S = 0.8
-"""A node waits a second for its first plan."""
 _DIALECT = {
     "INTEGER PRIMARY KEY": "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
     " WITHOUT ROWID": "",
@@ -67,9 +64,6 @@ class PostgresEngine:
         self._threads = started_executor(_CONNECTIONS, "postgresql")
         self._connections: dict[int, _PostgresConnection] = {}
         """By thread."""
-        self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []
-        self._has_look_ups = asyncio.Event()
-        self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
         try:
@@ -79,11 +73,9 @@ class PostgresEngine:
                 "--tracker-store needs the driver of PostgreSQL, which is not installed here: pip "
                 f"install 'eagle-node[postgresql]', or leave out --tracker-store; {error}"
             ) from error
-        self._tasks.spawn(self._answer_look_ups(), name="tracker look-ups", essential=True)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._tasks.cancel()
         self._interrupt()
         await asyncio.to_thread(self._threads.shutdown)
         for connection in self._connections.values():
@@ -97,19 +89,9 @@ class PostgresEngine:
         """Run ``work`` in a thread, as one transaction."""
         return await self._submit(work, is_transaction=True)
 
-    async def look_up(self, blob: int, location: int) -> list[str]:
-        """`find_holders` for one blob, batched with the other look-ups that wait.
-
-        Raises `Unavailable` if the server does not answer in time.
-        """
-        found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
-        self._look_ups.append((blob, location, found))
-        self._has_look_ups.set()
-        try:
-            async with clock.timeout(_LOOK_UP_S):
-                return await found
-        except TimeoutError:
-            raise Unavailable(f"PostgreSQL: no answer within {_LOOK_UP_S:g} s") from None
+    async def look_up(self, look_ups: Sequence[LookUp]) -> list[list[str]]:
+        """`find_holders`, on any free connection."""
+        return await self.read(partial(find_holders, look_ups=look_ups))
 
     async def register_tracker(
         self, own: TrackerAddress | None, ttl_s: float
@@ -124,23 +106,6 @@ class PostgresEngine:
             return [TrackerAddress(*row) for row in rows]
 
         return await self.read(work)
-
-    async def _answer_look_ups(self) -> None:
-        """Answer all waiting look-ups with one query."""
-        while True:
-            await self._has_look_ups.wait()
-            self._has_look_ups.clear()
-            waiting = [each for each in self._look_ups if not each[2].done()]
-            self._look_ups = []
-            find = partial(find_holders, look_ups=[each[:2] for each in waiting])
-            try:
-                for (_, _, found), holdings in zip(waiting, await self.read(find), strict=True):
-                    if not found.done():
-                        found.set_result(holdings)
-            except Unavailable as error:
-                for _, _, found in waiting:
-                    if not found.done():
-                        found.set_exception(Unavailable(str(error)))
 
     async def _submit(self, work: Callable[[SqlConnection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()

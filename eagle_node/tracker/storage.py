@@ -19,14 +19,23 @@ from typing import Self, TypeVar
 import msgspec
 from msgspec import Raw, Struct
 
+from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
+from eagle_node.common.threads import settle
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker import tables
 from eagle_node.tracker.messages import Announcement, Holder, NodeInfo, address_of, encode
 from eagle_node.tracker.nodes import SEEDER_BIT, location_of
 from eagle_node.tracker.state import MAX_NODES, Holding
-from eagle_node.tracker.tables import Engine, NodeRow, QueuedUpdate, SqlConnection, blob_keys
+from eagle_node.tracker.tables import (
+    Engine,
+    LookUp,
+    NodeRow,
+    QueuedUpdate,
+    SqlConnection,
+    blob_keys,
+)
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -36,6 +45,8 @@ _SHORT_QUEUE = 1000
 """Below this many queued holdings, an announcement is answered after it is written ..."""
 _WRITE_WAIT_S = 0.5
 """... or after this long."""
+_LOOK_UP_S = 0.8
+"""A node waits a second for its first plan."""
 _RETRY_S = 1.0
 _PAUSE_PER_NODE_S = 0.05 / 100_000
 """The pause between transactions grows with the site, so that each has more updates."""
@@ -54,11 +65,49 @@ class _StoredNode(Struct, array_like=True, gc=False):
     version: int = 0
 
 
+class _LookUps:
+    """Answers all waiting look-ups with one query, while `run` runs."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._waiting: dict[asyncio.Future[list[str]], LookUp] = {}
+        self._has_waiting = asyncio.Event()
+
+    async def find(self, blob: int, location: int) -> list[str]:
+        """`tables.find_holders` for one blob. Raises `Unavailable`, also after `_LOOK_UP_S`."""
+        found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
+        self._waiting[found] = (blob, location)
+        self._has_waiting.set()
+        try:
+            async with clock.timeout(_LOOK_UP_S):
+                return await found
+        except TimeoutError:
+            raise Unavailable(f"the database gives no answer within {_LOOK_UP_S:g} s") from None
+        finally:
+            self._waiting.pop(found, None)
+
+    async def run(self) -> None:
+        while await self._has_waiting.wait():
+            self._has_waiting.clear()
+            batch = self._waiting
+            self._waiting = {}
+            try:
+                answers = await self._engine.look_up(list(batch.values()))
+            except Unavailable as error:
+                for found in batch:
+                    settle(found, Unavailable(str(error)))
+            else:
+                for found, holdings in zip(batch, answers, strict=True):
+                    if not found.done():
+                        found.set_result(holdings)
+
+
 class HolderStorage:
     """The holdings of all nodes; an async context manager."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._look_ups = _LookUps(engine)
         self._generation = 0
         self._nodes: dict[NodeId, _StoredNode] = {}
         self._by_number: dict[int, _StoredNode] = {}
@@ -77,6 +126,7 @@ class HolderStorage:
         await self._stack.enter_async_context(self._engine)
         tasks = await self._stack.enter_async_context(TaskSet())
         tasks.spawn(self._write_queue(), name="tracker writes", essential=True)
+        tasks.spawn(self._look_ups.run(), name="tracker look-ups", essential=True)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -139,7 +189,7 @@ class HolderStorage:
         """
         self._follow_engine()
         location = location_of(near)
-        found = await self._engine.look_up(blob_keys([digest])[0], location)
+        found = await self._look_ups.find(blob_keys([digest])[0], location)
         parsed = self._parsed.get
         holdings = [each for text in found if (each := parsed(text) or self._parse(text))]
         holdings.sort(key=lambda each: each.location ^ location)

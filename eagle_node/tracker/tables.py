@@ -84,7 +84,6 @@ _SIDE = (
     f" ORDER BY location {{}} LIMIT {MAX_NEAR}) AS side), '')"
 )
 _AROUND = f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}"
-_LOOK_UP = f"SELECT {_AROUND} FROM (SELECT ? AS wanted, ? AS near)"
 HOLDERS = (
     "WITH given (number, wanted, near) AS ({})"
     f" SELECT group_concat(number || ' ' || {_AROUND}, ',') FROM given"
@@ -97,6 +96,8 @@ COUNT_HOLDERS = (
 
 Offer = str
 """What a node has of a blob: the column ``segments``."""
+LookUp = tuple[int, int]
+"""The columns ``blob`` and ``location``."""
 
 
 class SqlConnection(Protocol):
@@ -136,8 +137,8 @@ class Engine(Protocol):
     async def write(self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work`` in a transaction."""
 
-    async def look_up(self, blob: int, location: int) -> list[str]:
-        """`find_holders` for one blob."""
+    async def look_up(self, look_ups: Sequence[LookUp]) -> list[list[str]]:
+        """Run `find_holders`. It does not queue behind a long `read`."""
 
 
 class QueuedUpdate(Struct, frozen=True, gc=False):
@@ -182,7 +183,7 @@ def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
     return array("q", unpack(f">{len(prefixes) // 8}q", prefixes))
 
 
-def find_holders(connection: SqlConnection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
+def find_holders(connection: SqlConnection, look_ups: Sequence[LookUp]) -> list[list[str]]:
     """For each blob and location, the holdings around it as ``node:segments``."""
     rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
     found: list[list[str]] = [[] for _ in look_ups]
@@ -295,10 +296,12 @@ class SqliteEngine:
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self._direct: sqlite3.Connection | None = None
-        self._direct_generation = 0
         self._writer = Database(path, MIGRATIONS, prepare=self._prepare)
-        self._reader = self._writer.second_connection() if path is not None else self._writer
+        self._reader = self._writer
+        self._look_up_reader = self._writer
+        if path is not None:
+            self._reader = self._writer.second_connection()
+            self._look_up_reader = self._writer.second_connection(prepare=_enlarge_cache)
 
     @property
     def generation(self) -> int:
@@ -307,9 +310,8 @@ class SqliteEngine:
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
-            for database in dict.fromkeys((self._writer, self._reader)):
+            for database in dict.fromkeys((self._writer, self._reader, self._look_up_reader)):
                 await stack.enter_async_context(database)
-            stack.callback(self._close_direct)
             self._stack = stack.pop_all()
         return self
 
@@ -324,31 +326,15 @@ class SqliteEngine:
         """Run ``work`` in the writer's thread, as one transaction."""
         return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
 
-    async def look_up(self, blob: int, location: int) -> list[str]:
-        """On the event loop: it reads a page or two, which costs less than waking a thread.
+    async def look_up(self, look_ups: Sequence[LookUp]) -> list[list[str]]:
+        """Run `find_holders`. A database in a file has its own connection for that.
 
-        It never waits for a lock there. After any error the thread tries, and reports its own.
+        Even a read of cached pages needs a thread. It writes to the mapped index of the WAL, which
+        blocks while the disk stalls (sqlite.org/walformat.html, read marks).
         """
-        if self._path is not None:
-            with suppress(sqlite3.Error, UnicodeDecodeError):
-                ((text,),) = self._open_direct(self._path).execute(_LOOK_UP, (blob, location))
-                return str(text).split()
-        return (await self.read(lambda each: find_holders(each, [(blob, location)])))[0]
-
-    def _open_direct(self, path: Path) -> sqlite3.Connection:
-        """The event loop's connection to the current file. It never creates one."""
-        if self._direct is None or self._direct_generation != self.generation:
-            self._close_direct()
-            self._direct_generation = self.generation
-            uri = f"{path.absolute().as_uri()}?mode=rw"
-            self._direct = sqlite3.connect(uri, uri=True, timeout=0)
-            self._direct.execute(f"PRAGMA cache_size = -{_READ_CACHE_KIB}")
-        return self._direct
-
-    def _close_direct(self) -> None:
-        if self._direct is not None:
-            self._direct.close()
-            self._direct = None
+        return await self._look_up_reader.read(
+            lambda connection: find_holders(_SqliteConnection(connection), look_ups)
+        )
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
         """Have large batches sorted in the data directory: a container may have no other.
@@ -363,6 +349,10 @@ class SqliteEngine:
         connection.execute("PRAGMA threads = 2")
         connection.execute(f"PRAGMA journal_size_limit = {16 << 20}")
         connection.execute("CREATE TEMP TABLE staged (blobs, location, node, segments)")
+
+
+def _enlarge_cache(connection: sqlite3.Connection) -> None:
+    connection.execute(f"PRAGMA cache_size = -{_READ_CACHE_KIB}")
 
 
 class _SqliteConnection:

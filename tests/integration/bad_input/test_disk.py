@@ -23,7 +23,7 @@ from tests.support.process import run
 from tests.support.pulls import blob_url, pull_blob, pull_image
 from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until
-from tests.unit.tracker.builders import blob, holds, node
+from tests.unit.tracker.builders import blob, holds, node, peers_of, request
 
 DISK = 20 * MIB
 
@@ -138,6 +138,13 @@ async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
     await run(["umount", "--lazy", str(directory)])
 
 
+def put_data_on(disk: Path, name: str) -> None:
+    """The node ``name`` will have its data directory on ``disk``, but not its log."""
+    (disk.parent / name).mkdir()
+    (disk / "data").mkdir(mode=0o700)
+    (disk.parent / name / "data").symlink_to(disk / "data")
+
+
 @contextlib.asynccontextmanager
 async def full(disk: Path) -> AsyncIterator[None]:
     fill(disk)
@@ -166,9 +173,7 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
     ext4: Path, fault: Callable[[Path], contextlib.AbstractAsyncContextManager[None]], place: str
 ) -> None:
     """The open response goes on, a new pull passes through, and the status names the disk."""
-    (ext4.parent / place).mkdir()
-    (ext4 / "data").mkdir(mode=0o700)
-    (ext4.parent / place / "data").symlink_to(ext4 / "data")
+    put_data_on(ext4, place)
     async with scripted_site(ext4.parent, "--cache-reserve=0", UNMEASURED) as here:
         origin = here.registry
         digest = origin.add_random(24 * MIB)
@@ -184,3 +189,17 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
                 await node.until_status(has_disk_problem)
                 assert await http.answers(f"{node.api_url}/readyz")
         assert "Traceback" not in seeder.log() + host.log()
+
+
+async def test_a_tracker_plans_while_its_disk_stalls(ext4: Path) -> None:
+    """The first reader after a write hangs too: it changes the mapped index of SQLite's WAL."""
+    put_data_on(ext4, "tracker")
+    async with scripted_site(ext4.parent, "--cache-reserve=0", UNMEASURED) as here:
+        server = await here.node("tracker")
+        async with TrackerClient([server.tracker_url], timeout_s=10) as client:
+            await client.announce(holds(node(1), blob("held"), full=True))
+            async with stalled(ext4):
+                await client.plan(request(2))
+                assert 2 in peers_of(await client.plan(request(3)))[0]
+                assert await http.answers(f"{server.api_url}/readyz")
+            await until(lambda: client.holders(blob("held"), node(2)))

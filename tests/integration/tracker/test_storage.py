@@ -67,7 +67,7 @@ async def store(table: HolderStorage, *announcements: Announcement) -> None:
 
 
 async def look_up(table: HolderStorage, digest: Digest = BLOB) -> list[Holding]:
-    """Asks again while a busy machine misses the short timeout of PostgreSQL's look-ups."""
+    """Asks again while a busy machine misses the short timeout of look-ups."""
     while True:
         try:
             return await table.holders(digest, node(0, zone="z0", rack="r0"))
