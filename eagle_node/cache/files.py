@@ -13,6 +13,7 @@ miss like any other damage.
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import errno
 import hashlib
@@ -34,11 +35,12 @@ from msgspec.structs import replace
 from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
-from eagle_node.common.errors import BadDigest, DiskFailure
+from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded
 from eagle_node.common.files import memory_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import TableStore, tables
+from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
 log = logging.getLogger(__name__)
@@ -85,14 +87,33 @@ class Header(Struct, frozen=True, kw_only=True):
 
 
 class Descriptor:
-    """An open file. It is closed with its last reference, since a thread may hang in a call."""
+    """An open file. It is closed with its last reference, since a thread may hang in a call.
+
+    The event loop leaves that to a thread: closing a deleted file frees its blocks, which is slow.
+    """
 
     def __init__(self, number: int) -> None:
         self.number = number
 
     def __del__(self) -> None:
-        with suppress(OSError):
-            os.close(self.number)
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            _close(self.number)
+        else:
+            # Not at once: the garbage collector may have interrupted `start_thread` in its lock.
+            call_in_loop(loop, _close_in_thread, self.number)
+
+
+def _close_in_thread(number: int) -> None:
+    closing = start_thread(_close, number)
+    if closing.done() and isinstance(closing.exception(), Overloaded):
+        _close(number)
+
+
+def _close(number: int) -> None:
+    with suppress(OSError):
+        os.close(number)
 
 
 class BlobFiles(Struct, frozen=True):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import sqlite3
+import struct
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -16,12 +18,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from eagle_node.cache.files import FORMAT, Header, blob_directory
+from eagle_node.cache.files import FORMAT, Descriptor, Header, blob_directory
 from eagle_node.cache.hashes import root_of
 from eagle_node.common.errors import StartError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, Origin, digest_hex, digest_of
+from tests.support.waiting import until
 from tests.unit.cache import kill_victim
 from tests.unit.cache.builders import (
     MIB,
@@ -243,3 +246,21 @@ async def test_a_killed_process_leaves_no_wrong_blob_and_no_uncounted_bytes(root
                 assert data is None or digest_of(data) == digest
             assert cache.blobs()
         assert bytes_on_disk(root) <= kill_victim.LIMIT
+
+
+async def test_an_event_loop_goes_on_while_a_descriptor_is_slow_to_close() -> None:
+    """A socket that lingers stands for a deleted file on a slow disk."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        unread = socket.create_connection(listener.getsockname())
+        unread.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 60))
+        with suppress(BlockingIOError):
+            while True:
+                unread.send(bytes(1 << 20), socket.MSG_DONTWAIT)
+        link = Path(f"/proc/self/fd/{unread.fileno()}")
+
+        async def drop_last_reference() -> None:
+            Descriptor(unread.detach())
+            await until(lambda: not link.exists())
+
+        async with asyncio.timeout(10):  # the loop that may block is a second one
+            await asyncio.to_thread(asyncio.run, drop_last_reference())
