@@ -61,6 +61,13 @@ async def pull_all(nodes: Sequence[Node], image: Image) -> None:
 async def test_the_dashboard_and_the_explanation_name_the_true_cause(
     tmp_path: Path, slow: str, expected: str
 ) -> None:
+    """Links are not measured, so ``a`` may be behind a slow ``b``, and wait for its uplink."""
+    causes = [expected, "the link from b to a"] if slow == "b" else [expected]
+
+    def is_cause_after(words: str, shown: str) -> bool:
+        line = shown.partition(words)[2].split("\n")[0]
+        return any(cause in line for cause in causes)
+
     image = random_image(tmp_path / "image", [10 * MIB, 4 * MIB, MIB])
     limit = () if slow else (f"--upload-limit={SLOW_RATE // 8}",)
     key = cluster_key(tmp_path / "key")
@@ -75,11 +82,11 @@ async def test_the_dashboard_and_the_explanation_name_the_true_cause(
                 await until_traffic(b, "peer_download_bytes", 2 * MIB)
                 await until_value(
                     partial(screen.shows, "the bottleneck is"),
-                    lambda shown: expected in shown.partition("bottleneck is")[2].split("\n")[0],
+                    partial(is_cause_after, "bottleneck is"),
                 )
                 await pulls
             shown = await screen.shows("2 done", "registry sent 15.0 MiB", "the bottleneck was")
-            assert expected in shown.partition("bottleneck was")[2].split("\n")[0]
+            assert is_cause_after("bottleneck was", shown), shown
         (pull,) = json.loads(await output(b, "explain", "--json"))["pulls"]
         assert expected in pull["conclusion"].partition(" % for")[2].partition(" and ")[0]
         assert sum(each["bytes"] for each in pull["sources"]) >= image.size
