@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import zipfile
 
 from PyInstaller.utils.hooks import collect_data_files, collect_submodules, copy_metadata
 
@@ -49,6 +50,16 @@ def without_docstrings(name, source, kind):
     return name, source, "PYMODULE-2" if is_standard else kind
 
 
+def sort_members(path):
+    """PyInstaller takes their order from a set, which has another one once its bytecode is cached."""
+    with zipfile.ZipFile(path) as archive:
+        members = {name: archive.read(name) for name in sorted(archive.namelist())}
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, content in members.items():
+            archive.writestr(zipfile.ZipInfo(name), content)
+
+
+sort_members(os.path.join(workpath, "base_library.zip"))
 binaries = [without_debug_information(*each) for each in analysis.binaries]
 # That hook imports multiprocessing into every process, for start methods other than fork.
 scripts = [each for each in analysis.scripts if each[0] != "pyi_rth_multiprocessing"]

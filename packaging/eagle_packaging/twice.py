@@ -2,8 +2,8 @@
 
 The first build runs here, like ``make package``. The second uses a copy of the project at another
 path and depth, with another umask, time zone, language, hash seed and home, and no earlier
-downloads. Both use the same date. A table shows which artefacts are identical and where the others
-differ.
+downloads or bytecode. Both use the same date. A table shows which artefacts are identical and where
+the others differ.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import platform
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -55,6 +56,7 @@ def main(argv: Sequence[str]) -> int:
         shutil.copytree(ROOT, root, ignore=NOT_SOURCE, symlinks=True)
         Place(root=ROOT, work=here, dist=here, epoch=0).note_version(root)
         there = root / "dist"
+        _remove_bytecode_of_pyinstaller()
         if status := _build(root, there, wanted, _other_environment(root)):
             return status
         files = sorted(here.glob("eagle*"))
@@ -85,6 +87,12 @@ def _build(root: Path, dist: Path, wanted: Sequence[str], environment: Mapping[s
     argv = [sys.executable, "-m", "eagle_packaging", *options, *wanted]
     umask = 0o022 if root == ROOT else UMASK
     return subprocess.run(argv, env=around, cwd=root, umask=umask).returncode
+
+
+def _remove_bytecode_of_pyinstaller() -> None:
+    """The next build is then like the first one in a fresh clone."""
+    for cache in list(Path(sysconfig.get_path("purelib"), "PyInstaller").rglob("__pycache__")):
+        shutil.rmtree(cache)
 
 
 def _other_environment(root: Path) -> dict[str, str]:
