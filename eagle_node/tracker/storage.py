@@ -93,7 +93,7 @@ class _LookUps:
             self._waiting = {}
             try:
                 answers = await self._engine.look_up(list(batch.values()))
-            except Unavailable as error:
+            except (Unavailable, ValueError, IndexError) as error:  # the last two: a damaged row
                 for found in batch:
                     settle(found, Unavailable(str(error)))
             else:

@@ -323,3 +323,13 @@ async def test_nodes_announce_again_after_damage_while_the_tracker_runs(tmp_path
         assert await table.apply(KEEPALIVE)
         await store(table, FULL)
         assert [each.node_id for each in await look_up(table)] == [node_id(1)]
+
+
+async def test_look_ups_go_on_after_a_damaged_row(table: HolderStorage, engine: Engine) -> None:
+    await store(table, holds(node(1), full=True))
+    await engine.write(lambda each: list(each.execute("UPDATE holding SET segments = 'f,f'")))
+    await store(table, holds(node(2), blob("intact"), full=True))
+    async with asyncio.timeout(10):
+        with pytest.raises(Unavailable):
+            await look_up(table)
+        assert await holders(table, blob("intact")) == {2: None}
