@@ -51,7 +51,7 @@ def without_docstrings(name, source, kind):
 
 
 def sort_members(path):
-    """PyInstaller takes their order from a set, which has another one once its bytecode is cached."""
+    """Sort a zip file by name. PyInstaller's order changes once its own bytecode is cached."""
     with zipfile.ZipFile(path) as archive:
         members = {name: archive.read(name) for name in sorted(archive.namelist())}
     with zipfile.ZipFile(path, "w") as archive:
