@@ -629,10 +629,24 @@ def _parse_lease_store(text: str) -> EtcdOption:
     )
 
 
+_DATABASE_HOST = r"(\[[^\]]+\]|[^\[@/?:,]*)(:\d*)?"
+_DATABASE_URL = (
+    rf"\w+://([^@/]*@)?{_DATABASE_HOST}(,{_DATABASE_HOST})*(/[^?]*)?(\?([^&=]+=[^&=]*(&|$))*)?"
+)
+"""libpq's connection URIs. Its errors about other texts quote parts of the password."""
+_NOT_ENCODED = r"%(00|(?![0-9a-fA-F]{2}))|@.*@|//[^/]*password=[^/]*@"
+"""A ``%`` that begins no valid escape, or an ``@`` that libpq may take for the end of a login."""
+
+
 def _parse_tracker_store(text: str) -> str:
     """Errors omit the text: it may hold a password."""
     if not re.match(r"postgres(ql)?://\S+\Z", text) or not text.isprintable():
         raise ValueError("this is not a database; write postgresql://USER:PASSWORD@HOST:5432/NAME")
+    if not re.fullmatch(_DATABASE_URL, text) or re.search(_NOT_ENCODED, text):
+        raise ValueError(
+            "this URL is malformed; check its host and port, and percent-encode the password: "
+            "%25 for %, %40 for @, %2F for /, %26 for &, %3D for ="
+        )
     return text
 
 

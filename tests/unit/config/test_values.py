@@ -205,3 +205,35 @@ def test_virtual_ips_round_trip(ip: IPv4Address | IPv6Address, interface: str | 
     for length in (ip.max_prefixlen - 1, ip.max_prefixlen):
         vip = values.VipAddress(ip=ip, length=length, interface=interface)
         assert values.VIP.parse(str(vip)) == vip
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "u:se%40c?r#e:t@db/eagle",
+        "u@a:5432,[::1]:5433/eagle?target_session_attrs=read-write&sslmode=require",
+        "/eagle?host=/run/postgresql&user=u@site",
+        "%2Frun%2Fpostgresql",
+    ],
+)
+def test_the_tracker_store_takes_the_urls_of_libpq(rest: str) -> None:
+    url = f"postgresql://{rest}"
+    assert values.TRACKER_STORE.parse(url) == url
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "u:se%cret@db",
+        "u:se%00cret@db",
+        "u:se@cret@db",
+        "u:se/cret@db",
+        "u:se@cret/x@db",
+        "db?password=se&cret",
+        "db?password=se@cret",
+    ],
+)
+def test_a_password_that_is_not_encoded_is_refused_and_not_shown(rest: str) -> None:
+    with pytest.raises(ValueError, match="percent-encode the password") as caught:
+        values.TRACKER_STORE.parse(f"postgresql://{rest}")
+    assert "cret" not in str(caught.value)
