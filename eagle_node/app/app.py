@@ -210,6 +210,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     parts.idle_checks.append(preheater.is_idle)
     if imports is not None:
         parts.idle_checks.append(imports.is_idle)
+        parts.problem_checks.append(imports.replicas.problems)
     reports = PullReports(parts.events)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
@@ -259,6 +260,7 @@ async def serve_nodes(
         tracker = TrackerServer(config, parts.metrics, database, own_address=address)
         app = (await parts.open(tracker)).app(names)
         serve_board(app, tracker.zone_of)
+        parts.problem_checks.append(tracker.problems)
     calls = CallServer(app, parts.trust, config.registry, parts.tracer, parts.registry)
     _add_calls(parts, calls, prefetcher)
     serve_probes(app, parts.traffic.upload)

@@ -113,7 +113,7 @@ class NodeControl:
             incompatible=(parts.seeder_client.incompatible, parts.tracker.incompatible),
             network=network,
             keeper=keeper,
-            imports=imports.replicas.problems if imports else tuple,
+            services=parts.problem_checks,
             mirror_check_file=config.mirror_check_file,
         )
         self._rates = TransferRates(parts, rollouts.note_upload)

@@ -201,12 +201,14 @@ class SavedState(TableStore):
         now = datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
         first = "INSERT INTO start SELECT ? WHERE NOT EXISTS (SELECT * FROM start)"
         await self._optional.attempt(self._execute((first, [(now,)])))
-        (self._since,) = await self._row("SELECT since FROM start") or (now,)
-        self._before = dict(await self._parsed_rows("SELECT name, bytes FROM total", _total))
+        (self._since,) = await self._row(tuple[str], "SELECT since FROM start") or (now,)
+        self._before = dict(await self._rows(tuple[str, int], "SELECT name, bytes FROM total"))
         """Totals of all former processes."""
-        for digest, names in await self._parsed_rows("SELECT * FROM image ORDER BY rowid", _names):
-            self._images.blob_names[digest] = names
-        for image in await self._parsed_rows("SELECT * FROM known_image ORDER BY rowid", _image):
+        query = "SELECT * FROM image ORDER BY rowid"
+        for digest, names in await self._rows(tuple[Digest, str], query):
+            self._images.blob_names[digest] = tuple(names.split("\n"))
+        query = "SELECT * FROM known_image ORDER BY rowid"
+        for image in await self._parsed_rows(tuple[str, str, str, float], query, _image):
             self._images.by_name[image.name] = image
         return self
 
@@ -256,14 +258,6 @@ class SavedState(TableStore):
             known.unsaved |= keys
             raise
         self._saved = totals
-
-
-def _total(name: str, count: int) -> tuple[str, int]:
-    return name, int(count)
-
-
-def _names(digest: str, names: str) -> tuple[Digest, tuple[str, ...]]:
-    return Digest(digest), tuple(names.split("\n"))
 
 
 def _row(image: KnownImage) -> tuple[object, ...]:

@@ -6,7 +6,7 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -24,7 +24,7 @@ from eagle_node.catalog.catalog import Catalog
 from eagle_node.catalog.exchange import Members, Node
 from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import Denied, EagleError, StartError, UsageError
+from eagle_node.common.errors import Denied, EagleError, Finding, StartError, UsageError
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
@@ -107,6 +107,8 @@ class Parts:
         self.images = KnownImages()
         self.idle_checks: list[Callable[[], bool]] = []
         """Each says whether a service could stop now without harm."""
+        self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
+        """Each gives the current problems of a service that only some nodes run."""
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""

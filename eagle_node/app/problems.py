@@ -62,7 +62,8 @@ class Problems(Struct, frozen=True, kw_only=True):
     """By the name of their port."""
     network: NetworkMonitor | None = None
     keeper: Keeper | None = None
-    imports: Callable[[], Iterable[Finding]] = tuple
+    services: Sequence[Callable[[], Iterable[Finding]]] = ()
+    """See `Parts.problem_checks`."""
     mirror_check_file: Path | None = None
     failed: Mapping[str, str] = field(default_factory=lambda: failed_tasks.get({}))
     """The failed tasks of the context in which it is created."""
@@ -122,7 +123,8 @@ class Problems(Struct, frozen=True, kw_only=True):
             remedy = self._image_remedy(image, why, "give its client a login for it")
             yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
         yield from self._check_kept()
-        yield from self.imports()
+        for problems in self.services:
+            yield from problems()
         if self.mirror_check_file is not None:
             for each in read_findings(self.mirror_check_file):
                 if each.level is not Level.OK:

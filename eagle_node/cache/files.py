@@ -415,7 +415,8 @@ class CacheIndex(TableStore):
 
     async def origins(self) -> list[tuple[Digest, Origin]]:
         """Which blobs came from where, the oldest first."""
-        return await self._rows("SELECT digest, origin FROM came_from ORDER BY rowid")
+        query = "SELECT digest, origin FROM came_from ORDER BY rowid"
+        return await self._rows(tuple[Digest, Origin], query)
 
     async def add_origins(self, rows: Sequence[tuple[Digest, Origin]]) -> None:
         """Record that each origin has sent its blob."""
@@ -427,7 +428,8 @@ class CacheIndex(TableStore):
 
     async def pins(self) -> set[Digest]:
         """The pinned blobs."""
-        return {digest for (digest,) in await self._rows("SELECT digest FROM pinned")}
+        rows = await self._rows(tuple[Digest], "SELECT digest FROM pinned")
+        return {digest for (digest,) in rows}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
         """Record a pin, or remove it. Raises `Unavailable`."""

@@ -7,9 +7,10 @@ import logging
 import shutil
 import sqlite3
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+import zlib
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 import msgspec
 
 from eagle_node.common import clock
-from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
+from eagle_node.common.errors import DatabaseFull, Malformed, StartError, Unavailable
 from eagle_node.common.files import set_aside
 from eagle_node.common.tasks import TaskSet, retrieve_error
 
@@ -34,15 +35,18 @@ _SIGNS_OF_DAMAGE = (
     "values were supplied",
     "ON CONFLICT clause does not match",
     "already exists",
+    "NOT NULL constraint failed",
     "unsupported file format",
     "malformed JSON",
     "Could not decode to UTF-8",
 )
-"""SQLite has no checksums. A wrong byte in the header, the schema or a text causes these errors."""
-_ERRORS = (sqlite3.Error, UnicodeDecodeError, msgspec.DecodeError)
+"""SQLite has no checksums. A wrong byte in the header, the schema or a row causes these errors."""
+_ERRORS = (sqlite3.Error, UnicodeDecodeError)
 """Python cannot decode an error message of SQLite that quotes a damaged schema."""
 _PRIMARY_CODE = 0xFF
 """Bits of an extended result code that hold the primary one (sqlite.org/rescode.html)."""
+_WRITE_VERSION_AT = 18
+"""Offset in the header. Above 2, SQLite refuses all writes (sqlite.org/fileformat.html, 1.3.3)."""
 _VERSIONS = 1 << 16
 """``PRAGMA user_version`` is the schema's version, plus this for each of the latest migrations that
 have only added tables or indexes. A release that lacks only those can use the file."""
@@ -57,11 +61,11 @@ class Damaged(StartError):
     """The database file is corrupt."""
 
 
-class _BadContent(sqlite3.DatabaseError):
-    """The file holds what no node has written."""
+class BadContent(sqlite3.DatabaseError):
+    """A database holds what no node has written. Work raises it to have its file set aside."""
 
 
-class _TooNew(_BadContent):
+class _TooNew(BadContent):
     """A newer release has changed tables that this one uses."""
 
 
@@ -108,6 +112,8 @@ class Database:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="sqlite")
         self._prepare = prepare
         self._file = _File()
+        self._is_first = True
+        """False for a `second_connection`."""
         self._connection: sqlite3.Connection
         self._opened = 0
         """The generation of the file that the connection has."""
@@ -123,6 +129,7 @@ class Database:
         """Another `Database` of this file. If one of them replaces the file, the other follows."""
         other = Database(self._path, self._migrations, prepare=prepare)
         other._file = self._file
+        other._is_first = False
         return other
 
     async def __aenter__(self) -> Self:
@@ -201,6 +208,8 @@ class Database:
     def _open(self) -> None:
         try:
             try:
+                if self._path is not None and self._is_first:
+                    _check_header(self._path)
                 self._connect()
             except _ERRORS as error:
                 if self._path is None or not _is_damage(error):
@@ -238,15 +247,17 @@ class Database:
         (user_version,) = execute("PRAGMA user_version").fetchone()
         oldest, version = schema_versions(user_version)
         if not 0 <= oldest <= version:
-            raise _BadContent(f"its schema has the version {user_version}")
+            raise BadContent(f"its schema has the version {user_version}")
         known = len(self._migrations)
         if oldest > known:
             raise _TooNew(f"a newer eagle-node wrote schema {version}, and this one knows {known}")
         additions = version - oldest
         execute("PRAGMA journal_mode = WAL")
         execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
-        if self._durable and (found := execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
-            raise Damaged(f"the database {self._name} is damaged: {found}")
+        if self._durable:
+            (found,) = execute("PRAGMA integrity_check(1)").fetchone()
+            if found != "ok":
+                raise Damaged(f"the database {self._name} is damaged: {found}")
         for number, statements in enumerate(self._migrations[version:], version + 1):
             is_addition = number > 1 and all(each.startswith(_ADDITIONS) for each in statements)
             additions = additions + 1 if is_addition else 0
@@ -262,13 +273,46 @@ def schema_versions(user_version: int) -> tuple[int, int]:
     return version - additions, version
 
 
+def _check_header(path: Path) -> None:
+    """No connection may have the file open: closing it here would release that one's locks."""
+    with suppress(OSError), path.open("rb") as file:
+        file.seek(_WRITE_VERSION_AT)
+        if file.read(1) > b"\x02":
+            raise BadContent("its header is wrong")
+
+
 def _is_damage(error: Exception) -> bool:
     """Whether ``error`` shows that the content of a file is wrong."""
-    if isinstance(error, _BadContent | UnicodeDecodeError | msgspec.DecodeError):
+    if isinstance(error, BadContent | UnicodeDecodeError):
         return True
     if getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE in _DAMAGED:
         return True
     return any(sign in str(error) for sign in _SIGNS_OF_DAMAGE)
+
+
+@contextmanager
+def parsing_rows() -> Iterator[None]:
+    """Raise `BadContent` if the block cannot parse the rows that it was given."""
+    try:
+        yield
+    except (ValueError, TypeError, LookupError, Malformed, msgspec.DecodeError) as error:
+        raise BadContent(f"a row cannot be read: {error}") from error
+
+
+def select(connection: sqlite3.Connection, kind: type[T], query: str, *values: object) -> list[T]:
+    """The rows of a query, each a tuple of the type ``kind``. Raises `BadContent` for others."""
+    rows = connection.execute(query, values).fetchall()
+    with parsing_rows():
+        return [msgspec.convert(row, kind, builtin_types=(bytes,)) for row in rows]
+
+
+def row_checksum(*values: object) -> int:
+    """The CRC-32 of columns that no digest proves. SQLite does not notice a changed value.
+
+    Stores keep it in a table of its own, so that older releases can use the file. Their rows have
+    none, and are accepted.
+    """
+    return zlib.crc32(msgspec.msgpack.encode(values))
 
 
 def tables(connection: sqlite3.Connection) -> Tables:
@@ -293,22 +337,23 @@ class TableStore(Database):
     def __init__(self, path: Path | None) -> None:
         super().__init__(path, self.MIGRATIONS)
 
-    async def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
-        return await self.read(lambda connection: list(connection.execute(query, values)))
+    async def _rows(self, kind: type[T], query: str, *values: object) -> list[T]:
+        return await self.read(lambda connection: select(connection, kind, query, *values))
 
-    async def _parsed_rows(self, query: str, parse: Callable[..., T]) -> list[T]:
+    async def _parsed_rows(
+        self, kind: type[tuple[Any, ...]], query: str, parse: Callable[..., T]
+    ) -> list[T]:
         """``parse(*row)`` for each row. A row that it cannot parse counts as damage."""
 
         def work(connection: sqlite3.Connection) -> list[T]:
-            try:
-                return [parse(*row) for row in connection.execute(query)]
-            except (ValueError, TypeError, AttributeError) as error:
-                raise _BadContent(f"a row cannot be read: {error}") from error
+            rows = select(connection, kind, query)
+            with parsing_rows():
+                return [parse(*row) for row in rows]
 
         return await self.read(work)
 
-    async def _row(self, query: str, *values: object) -> tuple[Any, ...] | None:
-        return next(iter(await self._rows(query, *values)), None)
+    async def _row(self, kind: type[T], query: str, *values: object) -> T | None:
+        return next(iter(await self._rows(kind, query, *values)), None)
 
     async def _execute(self, *statements: Statement) -> None:
         def work(connection: sqlite3.Connection) -> None:

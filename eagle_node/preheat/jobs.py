@@ -135,8 +135,8 @@ class JobStore(TableStore):
 
     async def load(self) -> list[PreheatJob]:
         """All stored jobs, the oldest first."""
-        query = "SELECT document FROM job ORDER BY id"
-        return await self._parsed_rows(query, lambda document: decode(document, PreheatJob))
+        query = "SELECT CAST(document AS BLOB) FROM job ORDER BY id"
+        return await self._parsed_rows(tuple[bytes], query, lambda text: decode(text, PreheatJob))
 
     async def next_number(self) -> int:
         """A number that no job has had."""
@@ -145,7 +145,7 @@ class JobStore(TableStore):
             jobs = tables(connection).table("job")
             number = jobs.insert({"document": ""}).last_pk
             assert isinstance(number, int)
-            jobs.delete(number)
+            jobs.delete_where("id = ?", [number])
             return number
 
         return await self.write(work)

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, NewType, Protocol, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, NewType, Protocol, Self, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from eagle_node.common.errors import Denied, StartError, Unavailable, Unverifiable
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.sqlite import AnswerStore, OptionalStore
+from eagle_node.common.sqlite import AnswerStore, OptionalStore, select
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict, Digest
@@ -406,6 +406,13 @@ _SCHEMA = (
 )
 
 
+class _Row(NamedTuple):
+    """A stored permission."""
+
+    decided_at: float
+    size: int | None
+
+
 class AuthorizationStore(AnswerStore):
     """Stores permissions in ``directory``.
 
@@ -481,10 +488,10 @@ class AuthorizationStore(AnswerStore):
             " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)"
         )
 
-        def work(connection: sqlite3.Connection) -> list[tuple[float, int | None]]:
+        def work(connection: sqlite3.Connection) -> list[_Row]:
             scope = _Scope.of(blob, self._repository_of)
             keys = ((self._row_key(blob, i), self._row_key(scope, i)) for i in identities)
-            return [row for each in keys for row in connection.execute(query, each)]
+            return [row for each in keys for row in select(connection, _Row, query, *each)]
 
         await self._flush()
         rows = await self._optional.attempt(self.read(work))

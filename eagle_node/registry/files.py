@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
-from msgspec import Meta, Struct, convert
+from msgspec import Meta, Struct
 from msgspec.structs import asdict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.metrics import Source
-from eagle_node.common.sqlite import AnswerStore, OptionalStore, WriteBehind, tables
+from eagle_node.common.sqlite import AnswerStore, OptionalStore, WriteBehind, row_checksum, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
+log = logging.getLogger(__name__)
 _MAX_SEEN = 250_000
 """Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
 _CREATE = (
@@ -28,6 +30,7 @@ _CREATE = (
     " at TEXT NOT NULL) WITHOUT ROWID",
 )
 _CREATE_WRONG = ("CREATE TABLE IF NOT EXISTS wrong (digest TEXT PRIMARY KEY)",)
+_CREATE_CHECKSUMS = ("CREATE TABLE checksum (seen_row INTEGER PRIMARY KEY, crc INTEGER)",)
 
 
 class GitBlob(Struct, frozen=True):
@@ -134,7 +137,7 @@ class TrustedDigest(FileDigest, frozen=True, kw_only=True):
 class FileStore(AnswerStore):
     """The last fetched and the trusted digest of each file. Database errors raise `Unavailable`."""
 
-    MIGRATIONS = (_CREATE, _CREATE_WRONG)
+    MIGRATIONS = (_CREATE, _CREATE_WRONG, _CREATE_CHECKSUMS)
     FORGET = (
         "DELETE FROM seen WHERE name NOT LIKE '%/%'",
         "DELETE FROM trusted WHERE (name, digest) NOT IN (SELECT name, digest FROM seen)",
@@ -158,10 +161,18 @@ class FileStore(AnswerStore):
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
-        row = await self._row("SELECT digest, size, validator FROM seen WHERE name = ?", name)
+        row = await self._row(
+            tuple[Digest, int, str, object],
+            "SELECT digest, size, validator, crc FROM seen"
+            " LEFT JOIN checksum ON seen_row = seen.rowid WHERE name = ?",
+            name,
+        )
         if row is None:
             return None
-        digest, size, validator = row
+        digest, size, validator, crc = row
+        if crc not in (None, row_checksum(name, digest, size, validator)):
+            log.warning("file %s: its digest is damaged on disk, and computed again", name)
+            return None
         is_same = state is None or (
             bool(state.validator) and state.validator == validator and state.size in (None, size)
         )
@@ -175,9 +186,14 @@ class FileStore(AnswerStore):
         await self._record([(name, found.digest, found.size, validator)])
 
     async def _record(self, rows: Sequence[tuple[str, Digest, int, str]]) -> None:
-        insert = "INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)"
-        trim = "DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?"
-        await self._execute((insert, rows), (trim, [(_MAX_SEEN,)]))
+        checksums = [(row_checksum(*row), row[0]) for row in rows]
+        trim = "DELETE FROM {} WHERE rowid <= (SELECT max(rowid) FROM seen) - ?"
+        await self._execute(
+            ("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)", rows),
+            ("INSERT OR REPLACE INTO checksum SELECT rowid, ? FROM seen WHERE name = ?", checksums),
+            (trim.format("seen"), [(_MAX_SEEN,)]),
+            (trim.format("checksum"), [(_MAX_SEEN,)]),
+        )
 
     async def git_blob(self, file: FileRef) -> FileDigest | None:
         """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
@@ -194,7 +210,8 @@ class FileStore(AnswerStore):
 
     async def was_wrong(self, digest: Digest) -> bool:
         """Whether `record_wrong` has recorded the blob. An error counts as no."""
-        row = await self._attempt(self._row("SELECT 1 FROM wrong WHERE digest = ?", digest))
+        query = "SELECT 1 FROM wrong WHERE digest = ?"
+        row = await self._attempt(self._row(tuple[int], query, digest))
         return row is not None
 
     async def record_wrong(self, digest: Digest) -> None:
@@ -205,8 +222,12 @@ class FileStore(AnswerStore):
 
     async def trusted(self, name: str) -> TrustedDigest | None:
         """The trusted digest, or None if the file was never resolved."""
-        rows = await self.read(lambda db: [*tables(db)["trusted"].rows_where("name = ?", [name])])
-        return convert(rows[0], TrustedDigest) if rows else None
+        query = "SELECT digest, size, at FROM trusted WHERE name = ?"
+        row = await self._row(tuple[Digest, int, str], query, name)
+        if row is None:
+            return None
+        digest, size, at = row
+        return TrustedDigest(digest=digest, size=size, at=at)
 
     async def trust(self, name: str, trusted: TrustedDigest) -> None:
         """Record the digest that ``name`` must have from now on, in place of an earlier one."""

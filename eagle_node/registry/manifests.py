@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from eagle_node.common.budget import DocumentCache, current_budget
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.expiring import ExpiringDict
-from eagle_node.common.sqlite import AnswerStore, OptionalStore
+from eagle_node.common.sqlite import AnswerStore, OptionalStore, parsing_rows, row_checksum
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
@@ -67,6 +67,8 @@ _SCHEMA = (
     " PRIMARY KEY (registry, repository, tag, accepts)) WITHOUT ROWID",
     "CREATE INDEX tag_answer_used ON tag_answer (used)",
 )
+_CREATE_CHECKSUMS = ("CREATE TABLE checksum (digest TEXT PRIMARY KEY, crc INTEGER) WITHOUT ROWID",)
+"""Of each manifest's media type."""
 
 
 class ManifestStore(AnswerStore):
@@ -75,9 +77,9 @@ class ManifestStore(AnswerStore):
     It holds at most ``max_bytes`` of manifests, and evicts the least recently used entries.
     """
 
-    MIGRATIONS = ((), (), (), _SCHEMA)
+    MIGRATIONS = ((), (), (), _SCHEMA, _CREATE_CHECKSUMS)
     """Version 4 drops the tables of all earlier ones: manifests are fetched again."""
-    FORGET = ("DELETE FROM tag_answer", "DELETE FROM manifest")
+    FORGET = ("DELETE FROM tag_answer", "DELETE FROM manifest", "DELETE FROM checksum")
     """A digest proves the body of a manifest, but neither its media type nor its registry."""
 
     def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
@@ -101,7 +103,9 @@ class ManifestStore(AnswerStore):
             if row is None:
                 return None
             media_type, body = row
-            if not isinstance(body, bytes) or digest_of(body) != digest:
+            query = "SELECT 1 FROM checksum WHERE digest = ? AND crc <> ?"
+            is_mistyped = connection.execute(query, (digest, row_checksum(media_type))).fetchone()
+            if is_mistyped or not isinstance(body, bytes) or digest_of(body) != digest:
                 log.warning("manifest %s: it is damaged on disk, and fetched again", digest)
                 connection.execute("DELETE FROM manifest WHERE digest = ?", (digest,))
                 return None
@@ -125,14 +129,20 @@ class ManifestStore(AnswerStore):
             connection.execute(
                 "INSERT OR IGNORE INTO came_from VALUES (?, ?)", (manifest.digest, registry)
             )
+            connection.execute(
+                "INSERT OR REPLACE INTO checksum VALUES (?, ?)",
+                (manifest.digest, row_checksum(manifest.media_type)),
+            )
             (total,) = connection.execute("SELECT sum(size) FROM manifest").fetchone()
-            while total > self._max_bytes:
-                (size,) = connection.execute(
-                    "DELETE FROM manifest WHERE used = (SELECT min(used) FROM manifest)"
-                    " RETURNING size"
-                ).fetchone()
-                total -= size
-            return int(total)
+            with parsing_rows():
+                while total > self._max_bytes:
+                    digest, size = connection.execute(
+                        "DELETE FROM manifest WHERE used = (SELECT min(used) FROM manifest)"
+                        " RETURNING digest, size"
+                    ).fetchone()
+                    connection.execute("DELETE FROM checksum WHERE digest = ?", (digest,))
+                    total -= size
+                return int(total)
 
         if (total := await self._in_turn(registry, partial(self.write, work))) is not None:
             for callback in self.on_size:
@@ -160,6 +170,7 @@ class ManifestStore(AnswerStore):
         """The last response for a tag per set of accepted media types, newest first."""
         read = partial(
             self._rows,
+            tuple[Digest, str, str],
             "SELECT digest, media_type, accepts FROM tag_answer"
             " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY used DESC LIMIT ?",
             repository.registry,

@@ -194,14 +194,15 @@ class VerifiedFiles(TableStore):
         """Every file that was verified."""
         await self._execute(("DELETE FROM verified WHERE format <> ?", [(FORMAT,)]))
         rows = await self._rows(
-            "SELECT digest, device, inode, size, modified, changed FROM verified"
+            tuple[Digest, int, int, int, int, int],
+            "SELECT digest, device, inode, size, modified, changed FROM verified",
         )
-        return {Digest(digest): FileIdentity(*identity) for digest, *identity in rows}
+        return {digest: FileIdentity(*identity) for digest, *identity in rows}
 
     async def hashes(self, digest: Digest) -> bytes:
         """The piece hashes of a blob that was verified; empty when it is not known."""
-        row = await self._row("SELECT hashes FROM verified WHERE digest = ?", digest)
-        return bytes(row[0]) if row else b""
+        row = await self._row(tuple[bytes], "SELECT hashes FROM verified WHERE digest = ?", digest)
+        return row[0] if row else b""
 
     async def add(self, file: ExternalBlob, hashes: bytes) -> None:
         """Record a verified file."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
+from eagle_node.common.sqlite import BadContent
 from eagle_node.common.threads import started_executor
 from eagle_node.tracker.messages import TrackerAddress, encode
 from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, LookUp, SqlConnection, find_holders
@@ -130,6 +131,8 @@ class PostgresEngine:
                 connection = existing or self._connect(thread)
                 with connection.raw.transaction() if is_transaction else nullcontext():
                     return work(connection)
+            except BadContent as error:
+                raise Unavailable(f"PostgreSQL, schema {_TABLES}: {error}") from error
             except (psycopg.Error, UnicodeError) as error:  # the latter: a malformed host
                 if thread in self._connections:
                     self._connections.pop(thread).raw.close()

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
@@ -19,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import BadDigest, EagleError, Malformed, Unavailable
+from eagle_node.common.errors import BadDigest, EagleError, Finding, Malformed, Unavailable, warning
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
@@ -150,6 +151,8 @@ class TrackerServer:
         """Nodes that were logged for calling from another address than they advertise."""
         self._left_addresses = ExpiringDict[tuple[NodeId, str, int], None](_MAX_MOVES, clock=clock)
         """Hosts and ports that ids have just left. A return shows a second node."""
+        self._look_up_failure = (-math.inf, "")
+        """When a look-up has last failed, and why."""
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -234,6 +237,20 @@ class TrackerServer:
             self._forget(expired)
             self._end_long_polls()
             await asyncio.sleep(0)
+
+    def problems(self) -> Iterator[Finding]:
+        """A database that takes no writes, or has failed a look-up in the last interval."""
+        failure = self._storage.write_failure
+        failed_at, reason = self._look_up_failure
+        if not failure and self._clock() - failed_at < self._interval_s:
+            failure = reason
+        if failure:
+            place = "PostgreSQL and --tracker-store" if self._shared else "the disk of --data-dir"
+            yield warning(
+                "tracker",
+                f"the tracker cannot use its table: {failure}",
+                f"check {place}; meanwhile hosts may ask a seeder for layers that peers have",
+            )
 
     def zone_of(self, node_id: str) -> str | None:
         """The zone of a live node; None if there is no such node."""
@@ -403,6 +420,7 @@ class TrackerServer:
             return await self._storage.holders(digest, near)
         except Unavailable as error:
             log.debug("%s: the stored holders are unknown: %s", digest, error)
+            self._look_up_failure = self._clock(), str(error)
             return []
 
     def _end_long_polls(self, but: tuple[SwarmKey, NodeId] | None = None) -> None:

@@ -8,7 +8,6 @@ keepalives, and those nodes announce everything again.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import random
 from collections.abc import Callable, Collection, Iterable
@@ -21,6 +20,7 @@ from msgspec import Raw, Struct
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.sqlite import parsing_rows
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.threads import settle
 from eagle_node.common.values import Digest, NodeId
@@ -93,7 +93,7 @@ class _LookUps:
             self._waiting = {}
             try:
                 answers = await self._engine.look_up(list(batch.values()))
-            except (Unavailable, ValueError, IndexError) as error:  # the last two: a damaged row
+            except Unavailable as error:
                 for found in batch:
                     settle(found, Unavailable(str(error)))
             else:
@@ -120,6 +120,8 @@ class HolderStorage:
         self._has_writes = asyncio.Event()
         self._written = asyncio.Event()
         """Set when everything that is queued now has been written."""
+        self.write_failure = ""
+        """Why the current write fails; empty if none does."""
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -310,22 +312,25 @@ class HolderStorage:
 
     async def _write(self, work: Callable[[SqlConnection], T]) -> T:
         """Try until the database takes it."""
-        for attempt in itertools.count():
+        while True:
             try:
                 result = await self._engine.write(work)
                 break
             except Unavailable as error:
-                if not attempt:
+                if not self.write_failure:
                     log.warning("the tracker cannot write its table, and keeps trying: %s", error)
+                self.write_failure = str(error)
                 await asyncio.sleep(_RETRY_S * random.uniform(0.5, 1.0))
-        if attempt:
+        if self.write_failure:
             log.info("the tracker writes its table again")
+        self.write_failure = ""
         return result
 
 
 def _read_nodes(connection: SqlConnection) -> list[_StoredNode]:
     ((text,),) = connection.execute(tables.NODES)
-    return msgspec.json.decode(f"[{text or ''}]", type=list[_StoredNode])
+    with parsing_rows():
+        return msgspec.json.decode(f"[{text or ''}]", type=list[_StoredNode])
 
 
 def _size(updates: Iterable[QueuedUpdate]) -> int:

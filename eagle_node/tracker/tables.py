@@ -1,11 +1,13 @@
 """The tracker's tables and their statements, the same in SQLite and PostgreSQL.
 
 The functions here run in a database thread. Queries return one row with a long text: for each row
-a thread releases the GIL, and a busy event loop returns it up to milliseconds later.
+a thread releases the GIL, and a busy event loop returns it up to milliseconds later. A text
+that cannot be parsed raises `BadContent`.
 """
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from array import array
 from collections import defaultdict
@@ -14,11 +16,12 @@ from contextlib import AsyncExitStack, suppress
 from itertools import chain, groupby, islice
 from pathlib import Path
 from struct import unpack
-from typing import Any, Protocol, Self, TypeVar
+from typing import Annotated, Any, Protocol, Self, TypeVar
 
-from msgspec import Struct
+import msgspec
+from msgspec import Meta, Struct
 
-from eagle_node.common.sqlite import Database
+from eagle_node.common.sqlite import BadContent, Database, parsing_rows
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker.messages import Announcement, NodeInfo, decode, encode
 from eagle_node.tracker.nodes import location_of
@@ -89,11 +92,15 @@ HOLDERS = (
     f" SELECT group_concat(number || ' ' || {_AROUND}, ',') FROM given"
 )
 """Takes the same time for a blob with 64 holders and for one with 100,000."""
+_HOLDINGS = re.compile(r"[0-9]+(?: +[0-9]+:[0-9a-f]*)* *")
+"""What `HOLDERS` returns for one look-up: its number, and its holdings."""
+_BITMAP = re.compile(r":([^ ]+)")
 COUNT_HOLDERS = (
     "SELECT count(*) FROM (SELECT 1 FROM holding WHERE blob IN ({}) AND segments = ''"
     " GROUP BY node HAVING count(*) = ?) AS complete"
 )
 
+_BlobKey = Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Offer = str
 """What a node has of a blob: the column ``segments``."""
 LookUp = tuple[int, int]
@@ -174,7 +181,7 @@ class NodeRow(Struct, array_like=True, gc=False):
     checksum: int
     version: int
     location: int | None = None
-    blobs: tuple[int, ...] = ()
+    blobs: tuple[_BlobKey, ...] = ()
 
 
 def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
@@ -188,8 +195,13 @@ def find_holders(connection: SqlConnection, look_ups: Sequence[LookUp]) -> list[
     rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
     found: list[list[str]] = [[] for _ in look_ups]
     for (text,) in rows:
-        for number, *holdings in map(str.split, text.split(",")):
-            found[int(number)] = holdings
+        for answer in text.split(","):
+            has_half_byte = any(len(each) % 2 for each in _BITMAP.findall(answer))
+            if has_half_byte or not _HOLDINGS.fullmatch(answer):
+                raise BadContent("a row of the table holding cannot be read")
+            number, *holdings = answer.split()
+            with parsing_rows():
+                found[int(number)] = holdings
     return found
 
 
@@ -203,10 +215,11 @@ def save_nodes(
     for some in _chunks(sorted(nodes, key=lambda each: each[0].node_id), _NODES_PER_STEP):
         connection.execute_with(SAVE_NODES, [(info.node_id, _json(info)) for info, _ in some])
         ((text,),) = connection.execute_with(READ_NODES, [(info.node_id,) for info, _ in some])
-        rows = decode(f"{{{text}}}".encode(), dict[NodeId, NodeRow])
+        with parsing_rows():
+            by_id = decode(f"{{{text}}}".encode(), dict[NodeId, NodeRow])
+            rows = [by_id[info.node_id] for info, _ in some]
         changed = []
-        for info, updates in some:
-            before = rows[info.node_id]
+        for (info, updates), before in zip(some, rows, strict=True):
             row, added = _merge(before, updates, location_of(info))
             saved[info.node_id] = NodeRow(row.number, row.checksum, row.version)
             if row is not before and row.location is not None:
@@ -227,7 +240,9 @@ def drop_nodes(connection: SqlConnection, versions: Iterable[tuple[NodeId, int]]
     for version in sorted(versions):
         for (number,) in list(connection.execute(DROP_NODE, version)):
             for location, blobs in list(connection.execute(DROP_BLOBS, (number,))):
-                _drop(connection, number, location, decode(blobs.encode(), list[int]))
+                with parsing_rows():
+                    keys = msgspec.json.decode(blobs, type=list[_BlobKey])
+                _drop(connection, number, location, keys)
 
 
 def _merge(

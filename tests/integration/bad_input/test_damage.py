@@ -16,16 +16,16 @@ import pytest_asyncio
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.layout import piece_size_of
-from eagle_node.common.values import Digest, digest_hex
+from eagle_node.common.values import Digest, digest_hex, digest_of
 from tests.integration.lazy.reader import LazyReader
 from tests.support import KIB, MIB, http
 from tests.support.clients.containerd import Containerd, containerd
 from tests.support.clients.route import Route
-from tests.support.images import MANIFEST_TYPE
+from tests.support.images import MANIFEST_TYPE, files_image
 from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key
 from tests.support.origin import NAME, Origin
-from tests.support.pulls import REPOSITORY, pull_blob, traffic
-from tests.support.site import scripted_site
+from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, traffic
+from tests.support.site import scripted_site, site
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -213,3 +213,20 @@ async def test_the_scrub_finds_damage_in_a_blob_that_nobody_reads(tmp_path: Path
         await pull_blob(node, digest)
         await node.until_holders(digest, 1)
         assert here.registry.sent(digest) == LARGE + PIECE
+
+
+async def test_a_manifest_with_a_damaged_media_type_is_fetched_again(tmp_path: Path) -> None:
+    image = files_image(tmp_path / "image", [KIB])
+    async with site(tmp_path, *cluster_key(tmp_path / "key"), image=image) as here:
+        node = await here.node("a")
+        accept = {"Accept": MANIFEST_TYPE}
+        digest = digest_of((await http.get(manifest_url(node, "latest"), headers=accept)).body)
+        await node.terminate()
+        path = node.directory / "data" / "manifests.sqlite"
+        path.write_bytes(path.read_bytes().replace(b"+json{", b"+jsoo{"))
+        await node.start()
+        route = Route(name=NAME, mirror=node.proxy_address)
+        client = await here.enter(containerd(tmp_path / "ctr", route))
+        for reference in (":latest", f"@{digest}"):
+            await client.pull(f"{NAME}/{REPOSITORY}{reference}")
+        await node.until_logged("it is damaged on disk, and fetched again")

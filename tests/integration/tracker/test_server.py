@@ -148,6 +148,16 @@ async def test_a_tracker_without_its_database_stays_in_use() -> None:
         assert peers_of(await server.client.plan(request(2))) == [[1]]
 
 
+async def test_a_failed_look_up_is_a_problem_for_one_interval() -> None:
+    async with tracker(store="postgresql://eagle@127.0.0.1:9/eagle", interval_s=30) as server:
+        await holders(server, node(2))
+        server.now = 29
+        (problem,) = server.service.problems()
+        assert "--tracker-store" in problem.remedy
+        server.now = 31
+        assert not list(server.service.problems())
+
+
 async def test_a_host_announces_a_limited_number_of_nodes(server: RunningTracker) -> None:
     """The limit applies to announcements and plan requests. Known nodes are still served."""
     *known, new = nodes(range(MAX_NODES_OF_HOST + 1), host="10.1.1.1")

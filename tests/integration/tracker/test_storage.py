@@ -24,6 +24,7 @@ from eagle_node.tracker.state import Holding
 from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
 from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
+from tests.support.node import eagle_node, problems
 from tests.support.postgres import Postgres, postgres
 from tests.support.registry import free_port
 from tests.unit.tracker.builders import BLOB, NOTHING, blob, holds, node, node_id, number_of
@@ -325,11 +326,26 @@ async def test_nodes_announce_again_after_damage_while_the_tracker_runs(tmp_path
         assert [each.node_id for each in await look_up(table)] == [node_id(1)]
 
 
-async def test_look_ups_go_on_after_a_damaged_row(table: HolderStorage, engine: Engine) -> None:
+@pytest.mark.parametrize("segments", ["f,f", ",9", "f", "fg", "ff ff"])
+@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+async def test_a_damaged_row_in_postgresql_fails_only_its_look_ups(
+    table: HolderStorage, engine: Engine, segments: str
+) -> None:
     await store(table, holds(node(1), full=True))
-    await engine.write(lambda each: list(each.execute("UPDATE holding SET segments = 'f,f'")))
+    damage = "UPDATE holding SET segments = ?"
+    await engine.write(lambda connection: connection.execute(damage, [segments]))
     await store(table, holds(node(2), blob("intact"), full=True))
     async with asyncio.timeout(10):
-        with pytest.raises(Unavailable):
+        with pytest.raises(Unavailable, match="cannot be read"):
             await look_up(table)
         assert await holders(table, blob("intact")) == {2: None}
+
+
+async def test_status_names_a_database_until_it_works(server: Postgres, tmp_path: Path) -> None:
+    async with eagle_node(tmp_path, f"--tracker-store={server.url('later')}") as tracker:
+        await tracker.until_status(problems)
+        (problem,) = problems(await tracker.status())
+        assert (problem["level"], problem["subject"]) == ("warning", "tracker")
+        assert 'database "later" does not exist' in problem["text"]
+        await server.make_database("later")
+        await tracker.until_status(lambda status: not problems(status))

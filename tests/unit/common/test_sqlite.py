@@ -90,6 +90,7 @@ def overwritten(offset: int, new: bytes) -> Callable[[bytes], bytes]:
         pytest.param(lambda old: old[:6000], id="cut"),
         pytest.param(overwritten(0, bytes(4096)), id="first page"),
         pytest.param(overwritten(4096, b"\xff" * 40_000), id="later pages"),
+        pytest.param(overwritten(18, b"\x03"), id="write version"),
         pytest.param(overwritten(47, b"\x40"), id="file format"),
         pytest.param(overwritten(60, b"\x40"), id="high version"),
         pytest.param(overwritten(63, b"\x00"), id="low version"),

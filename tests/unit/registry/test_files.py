@@ -92,3 +92,18 @@ async def test_the_digest_of_a_git_blob_counts_at_once_and_until_it_is_withdrawn
     async with FileStore(tmp_path / "files.sqlite") as store:
         assert await store.git_blob(kept) == FOUND
         assert await store.git_blob(withdrawn) is None
+
+
+async def test_a_damaged_fetch_is_a_miss_and_trusted_digests_stay(tmp_path: Path) -> None:
+    path = tmp_path / "files.sqlite"
+    found = FileDigest(digest=digest_of(b"a"), size=1)
+    trusted = TrustedDigest(digest=digest_of(b"b"), size=1, at="today")
+    async with FileStore(path) as store:
+        await store.record_fetch("r.test/a", found, "etag")
+        await store.trust("r.test/b", trusted)
+    path.write_bytes(path.read_bytes().replace(found.digest.encode(), digest_of(b"c").encode()))
+    async with FileStore(path) as store:
+        assert await store.last_fetch("r.test/a") is None
+        assert await store.trusted("r.test/b") == trusted
+        await store.record_fetch("r.test/a", found, "etag")
+        assert await store.last_fetch("r.test/a") == found
