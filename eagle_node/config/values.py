@@ -644,8 +644,8 @@ def _parse_tracker_store(text: str) -> str:
         raise ValueError("this is not a database; write postgresql://USER:PASSWORD@HOST:5432/NAME")
     if not re.fullmatch(_DATABASE_URL, text) or re.search(_NOT_ENCODED, text):
         raise ValueError(
-            "this URL is malformed; check its host and port, and percent-encode the password: "
-            "%25 for %, %40 for @, %2F for /, %26 for &, %3D for ="
+            "this URL is malformed; check its host and port, and percent-encode the password and "
+            "the parameters: %25 for %, %40 for @, %2F for /, %26 for &, %3D for ="
         )
     return text
 
