@@ -34,8 +34,10 @@ from eagle_node.security.cluster_key import ClusterKeyFile, KeyRing
 log = logging.getLogger(__name__)
 _TICK_S = 1.0
 _KEY_LABEL = "cluster settings"
-_REPAIR_AFTER_S = (5.0, 30.0)
-"""A node waits between these times before it repairs the store: another one may be writing."""
+_REPAIR_AFTER_S = 5.0
+"""A node waits so long before it repairs the store: another one may be writing."""
+_MAX_JITTER_S = 25.0
+"""A random wait follows, of up to a tick for each member, so that few nodes repair at once."""
 
 
 class SettingsSync:
@@ -141,7 +143,8 @@ class SettingsSync:
     async def _publish_when_due(self) -> None:
         is_due = monotonic() >= self._publish_at
         if is_due or self._publish_at == math.inf:
-            self._publish_at = monotonic() + random.uniform(*_REPAIR_AFTER_S)
+            jitter_s = min(_TICK_S * len(self._cluster.members()), _MAX_JITTER_S)
+            self._publish_at = monotonic() + _REPAIR_AFTER_S + random.uniform(0, jitter_s)
         if not is_due:
             return
         try:
