@@ -80,11 +80,16 @@ def stored_node_id(data_dir: Path) -> NodeId | None:
 
 
 def forget_membership(data_dir: Path) -> None:
-    """Delete the node's id, votes and the cluster's settings: it starts as a new member.
+    """Delete the node's id, votes, saved members and the cluster's settings: it is a new member.
 
     The id goes first: without it, a running node leaves the settings alone. Raises `OSError`.
     """
-    for path in (data_dir / "node-id", *settings_files(data_dir), *data_dir.glob("raft.sqlite*")):
+    for path in (
+        data_dir / "node-id",
+        data_dir / "members.json",
+        *settings_files(data_dir),
+        *data_dir.glob("raft.sqlite*"),
+    ):
         path.unlink(missing_ok=True)
 
 

@@ -8,7 +8,7 @@
                     cluster      seeders, trackers and roles, at this moment
 
 ``cluster``     starts these parts in order, and answers the rest of the program
-``discovery``   addresses at which nodes may be found
+``discovery``   addresses at which nodes may be found; ``saved_members`` adds some from the disk
 ``swim``        the live members
 ``raft``        the leases of roles
 ``etcd``        the same, kept in etcd instead (``--lease-store``)

@@ -28,6 +28,7 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.raft.service import RaftLeases
+from eagle_node.cluster.saved_members import SavedMembers
 from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, MemberState, NodeMetadata
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
@@ -259,6 +260,9 @@ class Cluster:
     async def _open(self) -> None:
         config = self._config
         self._has_member = asyncio.Event()
+        self._saved = SavedMembers(config.data_dir / "members.json", config.join)
+        if self._trust.knows_callers:
+            await self._saved.load(self._host)
         async with AsyncExitStack() as stack:
             if config.vip is not None:
                 self._vip = await stack.enter_async_context(VirtualIp(config.vip))
@@ -283,21 +287,30 @@ class Cluster:
             await stack.enter_async_context(self._discovery)
             tasks = await stack.enter_async_context(TaskSet())
             tasks.spawn(self._join(), name="cluster join", essential=True)
+            tasks.spawn(self._saved.run(), name="saved members", essential=True)
             self._update_candidates()
             self._update_roles()
             self._stack = stack.pop_all()
 
     async def _join(self) -> None:
-        """Dial every address that discovery finds."""
-        async for addresses in self._discovery.changes():
-            self._membership.join(addresses)
+        """Dial the saved members, and every address that discovery finds."""
+        self._membership.join(self._join_addresses())
+        async for _ in self._discovery.changes():
+            self._membership.join(self._join_addresses())
+
+    def _join_addresses(self) -> frozenset[Address]:
+        return self._discovery.addresses() | self._saved.addresses
 
     async def __aexit__(self, *_: object) -> None:
         """Release the virtual IP and the leases, and leave the cluster."""
+        await self._close()
+
+    async def _close(self) -> None:
         await self._stack.aclose()
         for due in (self._batch_timer, self._roles_update):
             if due is not None:
                 due.cancel()
+        self._batch_timer = None
 
     # Queries and commands
 
@@ -452,13 +465,13 @@ class Cluster:
                     return await leases
                 self._moved.clear()
                 self._is_moving = True
-            await self._stack.aclose()
+            await self._close()
             await self._open()
 
     async def _run_leases(self) -> None:
         # Look for other nodes first. Otherwise this node creates a cluster that must be merged.
         await wait_for_event(self._discovery.looked_up, _DISCOVERY_TIMEOUT_S)
-        if self._discovery.addresses():
+        if self._join_addresses():
             await wait_for_event(self._has_member, _JOIN_TIMEOUT_S)
         async with self._build_lease_store() as leases, AsyncExitStack() as stack:
             self._leases = leases
@@ -516,8 +529,16 @@ class Cluster:
     def _members_changed(self) -> None:
         self._batch_timer = None
         self._update_candidates()
+        if self._trust.knows_callers:
+            self._save_members()
         # This is a separate callback because both steps iterate over all members.
         self._roles_update = asyncio.get_running_loop().call_soon(self._update_roles)
+
+    def _save_members(self) -> None:
+        before = self._saved.addresses
+        self._saved.update(self._membership.own, self._membership.known())
+        if self._saved.addresses != before:
+            self._membership.join(self._join_addresses())
 
     def _update_roles(self) -> None:
         """Compute the role holders from the members and the leases."""

@@ -243,6 +243,10 @@ class Membership:
         """The nodes that died or left within the last day."""
         return {each.node_id: each for each in self._swim.members().values() if not each.state.live}
 
+    def known(self) -> Collection[Member]:
+        """The `members` and the `departed` ones: a snapshot."""
+        return self._swim.members().values()
+
     def member(self, node_id: NodeId) -> Member | None:
         """A node that is a member or was one within the last day."""
         try:
@@ -458,7 +462,8 @@ class Membership:
         if address not in self._swim.join_addresses:
             return
         self.join_failures[address] = failure
-        if self.is_alone and not self._is_logged_alone:
+        pending = (self._dialling & self._swim.join_addresses) - self.join_failures.keys()
+        if self.is_alone and not pending and not self._is_logged_alone:
             self._is_logged_alone = True
             failures = islice(self.join_failures.items(), _MAX_LOGGED_ADDRESSES)
             listed = ", ".join(f"{at} ({why.reason})" for at, why in failures)

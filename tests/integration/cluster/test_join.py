@@ -150,6 +150,20 @@ async def test_one_command_on_each_host_makes_a_cluster_with_a_key(hosts: Hosts)
     assert (await third.status())["node"]["zone"] == "eu-1"
 
 
+async def test_a_cluster_outlives_the_host_at_which_all_have_joined(hosts: Hosts) -> None:
+    """One node starts again, as in an upgrade. Then all do, as after a power cut."""
+    first, *others = await hosts.cluster("a", "b", "c")
+    await others[0].until_status(lambda status: len(status["cluster"]["voters"]) == 3)
+    await first.terminate()
+    await others[0].restart()
+    await until_converged(*others)
+    assert "alone" not in others[0].log()
+    for node in others:
+        await node.kill()
+    await asyncio.gather(*(node.start() for node in others))
+    await until_converged(*others)
+
+
 async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> None:
     await hosts.cluster("a")
     address, token = await hosts.invitation("a")

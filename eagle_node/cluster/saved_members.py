@@ -1,0 +1,124 @@
+"""The addresses of a few members, on disk: a node finds them when its join targets are gone.
+
+A node saves its successors on the ring of node ids (as in Chord). So the files of all nodes connect
+the cluster, and one member's change rewrites only a few of them. Dead members count, because they
+may only be cut off. A member that has left does not: it dials the others when it returns.
+
+This needs a cluster key. Without one, an address that has passed to a node of another cluster
+would merge both clusters.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import msgspec
+
+from eagle_node.cluster.swim.messages import Member, MemberState
+from eagle_node.common import json
+from eagle_node.common.dial import is_peer
+from eagle_node.common.errors import Overloaded
+from eagle_node.common.files import set_aside, write_atomically
+from eagle_node.common.net import Address, parse_address
+from eagle_node.common.threads import Signal, start_thread
+from eagle_node.config.values import JoinTarget
+
+log = logging.getLogger(__name__)
+_SUCCESSORS = 4
+"""So many live members are saved, and so many dead ones. Each costs a push-pull at the start."""
+
+
+class _Content(msgspec.Struct, frozen=True):
+    join: frozenset[str]
+    members: frozenset[str]
+
+
+def successors(own: Member, members: Collection[Member]) -> frozenset[Address]:
+    """The addresses of the next live members after ``own``, and of the next dead ones."""
+
+    def position(member: Member) -> tuple[bool, bytes]:
+        return member.id < own.id, member.id
+
+    others = [each for each in members if each.address != own.address]
+    live = (each for each in others if each.state.live)
+    dead = (each for each in others if each.state is MemberState.DEAD)
+    return frozenset(
+        member.address
+        for group in (live, dead)
+        for member in heapq.nsmallest(_SUCCESSORS, group, key=position)
+    )
+
+
+class SavedMembers:
+    """The file at ``path``. Call `load`, and then run `run` as a task. Disk errors are logged.
+
+    A file counts only if it was written with one of the targets in ``join``. An operator who
+    replaces all of them moves the node to another cluster.
+    """
+
+    def __init__(self, path: Path, join: Iterable[JoinTarget]) -> None:
+        self._path = path
+        self._join = frozenset(map(str, join))
+        self._unheard: frozenset[Address] = frozenset()
+        """Addresses from the file, of which gossip has said nothing yet."""
+        self._successors: frozenset[Address] | None = None
+        """None until the first `update`."""
+        self._changed = Signal()
+
+    @property
+    def addresses(self) -> frozenset[Address]:
+        """Where to look for the cluster, beside the join targets."""
+        return self._unheard.union(self._successors or ())
+
+    async def load(self, own_host: str) -> None:
+        """Read the file, and keep the addresses that a node at ``own_host`` may dial."""
+        try:
+            found = await start_thread(self._read)
+        except (OSError, Overloaded) as error:
+            log.warning("cannot read the saved members: %s; only --join finds the cluster", error)
+        else:
+            self._unheard = frozenset(each for each in found if is_peer(each.host, own_host))
+
+    def update(self, own: Member, members: Collection[Member]) -> None:
+        """Follow a change of ``members``, which include the departed ones."""
+        if self._unheard:
+            self._unheard -= {each.address for each in members}
+        self._successors = successors(own, members)
+        self._changed.notify()
+
+    async def run(self) -> None:
+        """Write each change until cancelled. The next `update` repeats a write that has failed."""
+        written = None
+        has_failed = False
+        async for _ in self._changed.changes():
+            wanted = self._successors
+            if wanted is None or wanted == written:
+                continue
+            try:
+                await start_thread(self._write, wanted)
+            except (OSError, Overloaded) as error:
+                if not has_failed:
+                    log.warning("cannot save the members: %s; a restart may need --join", error)
+                has_failed = True
+            else:
+                written = wanted
+                has_failed = False
+
+    def _read(self) -> set[Address]:
+        try:
+            content = json.decode(self._path.read_bytes(), _Content)
+            addresses = set(map(parse_address, content.members))
+        except FileNotFoundError:
+            return set()
+        except ValueError:
+            set_aside(self._path, "it holds no list of addresses")
+            return set()
+        return addresses if content.join & self._join else set()
+
+    def _write(self, addresses: Iterable[Address]) -> None:
+        content = _Content(join=self._join, members=frozenset(map(str, addresses)))
+        encoded = msgspec.json.encode(content, order="deterministic")
+        write_atomically(self._path, encoded, mode=0o600, is_durable=True)
