@@ -7,11 +7,9 @@ import json
 import signal
 import stat
 import time
-import tomllib
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -29,90 +27,23 @@ from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.cluster_key import KeyRing, load_key_file, new_key, replace_key_file
+from eagle_node.security.cluster_key import new_key, replace_key_file
 from eagle_node.security.join import JoinToken
 from tests.integration.catalog.commands import command, holders, imported
+from tests.integration.cluster.hosts import Hosts, settings_of
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.fleet import until_converged
 from tests.support.images import push, random_image
 from tests.support.listener import open_stream
-from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
-from tests.support.origin import NAME, Origin
-from tests.support.process import CommandFailed, run, running
+from tests.support.node import EAGLE_NODE, Node
+from tests.support.origin import NAME
+from tests.support.process import running
 from tests.support.pulls import REPOSITORY, pull_blob
-from tests.support.registry import docker_registry, free_port
-from tests.support.site import Site, scripted_site
+from tests.support.registry import docker_registry
+from tests.support.site import scripted_site
 from tests.support.waiting import until_value
-
-
-@dataclass
-class Hosts:
-    """Hosts on loopback, each with a configuration file in a directory of its name."""
-
-    site: Site[Origin]
-
-    def config(self, name: str) -> Path:
-        path = self.site.directory / name / "config.toml"
-        if not path.exists():
-            write(
-                path,
-                f'# Mine.\nname = "{name}"\ndata-dir = "data"\nadvertise = "127.0.0.1"\n'
-                f"peer-port = {free_port()}\n",
-            )
-        return path
-
-    def key_file(self, name: str) -> Path:
-        return self.site.directory / name / "keys" / "cluster.key"
-
-    def keys(self, name: str) -> KeyRing:
-        return load_key_file(self.key_file(name))
-
-    def files(self, name: str) -> dict[Path, bytes]:
-        """Configuration and key."""
-        paths = [
-            self.config(name),
-            self.key_file(name),
-            *self.config(name).parent.glob("conf.d/*.toml"),
-        ]
-        return {path: path.read_bytes() for path in paths if path.exists()}
-
-    async def run(self, name: str, *words: str) -> str:
-        return (await run([*EAGLE_NODE, *words, "--config", str(self.config(name))])).stdout
-
-    async def refused(self, name: str, *words: str) -> str:
-        """The output of a command that fails, and changes no file."""
-        before = self.files(name)
-        with pytest.raises(CommandFailed) as failure:
-            await self.run(name, *words)
-        assert self.files(name) == before
-        assert "Traceback" not in str(failure.value)
-        return str(failure.value)
-
-    async def start(self, name: str, *flags: str) -> Node:
-        config = f"--config={self.config(name)}"
-        port = f"--peer-port={tomllib.loads(self.config(name).read_text())['peer-port']}"
-        return await self.site.node(name, config, port, UNMEASURED, PATIENT, *flags)
-
-    async def invitation(self, name: str) -> tuple[str, str]:
-        """Address and token of a running host."""
-        printed = json.loads(await self.run(name, "token", "--ttl=1h", "--json"))
-        return printed["address"], printed["token"]
-
-    async def cluster(self, *names: str, flags: tuple[str, ...] = ()) -> list[Node]:
-        first, *others = names
-        await self.run(first, "init")
-        nodes = [await self.start(first, *flags)]
-        invitation = await self.invitation(first)
-        for name in others:
-            await self.run(name, "join", *invitation)
-        nodes += await asyncio.gather(*(self.start(name, *flags) for name in others))
-        await until_converged(*nodes)
-        return nodes
-
-    async def rotate(self, name: str, *flags: str) -> Any:
-        return json.loads(await self.run(name, "keys", "rotate", "--json", *flags))
 
 
 async def import_model(node: Node, name: str) -> None:
@@ -193,10 +124,6 @@ async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> N
     await hosts.run("b", "join", address, token, "--force")
     assert hosts.keys("b") == hosts.keys("a")
     assert "192.0.2.1" not in await hosts.run("b", "config", "show")
-
-
-async def settings_of(node: Node) -> dict[str, str]:
-    return {each["key"]: each["value"] for each in (await node.api("/v1/settings"))["settings"]}
 
 
 async def test_a_setting_of_the_cluster_reaches_all_hosts_and_those_that_join_later(
