@@ -140,3 +140,10 @@ def test_sizes_are_shown_in_binary_units(text: str) -> None:
 @pytest.mark.parametrize("text", ["0", "50MB", "50MiB", "20GiB", "1536", "64kB", "1234567", "3TiB"])
 def test_exact_sizes_round_trip(text: str) -> None:
     assert format_exact_size(parse_size(text)) == text
+
+
+@pytest.mark.parametrize("unit", ["MB", "GB", "TB", "MiB", "GiB", "TiB"])
+def test_a_size_is_shown_in_the_unit_in_which_it_was_written(unit: str) -> None:
+    """100GB are also a whole number of KiB."""
+    texts = [f"{number}{unit}" for number in range(1, 1000)]
+    assert [format_exact_size(parse_size(text)) for text in texts] == texts
