@@ -29,7 +29,7 @@ from eagle_node.cli.output import Exit, print_json
 from eagle_node.cli.settings import INIT_FILE, ConfigFiles, change_shared, write_error
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import write_atomically
-from eagle_node.common.net import Address, parse_address
+from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE, parse_value
 from eagle_node.config.shared import SharedSettings, parse_settings, read_settings, write_settings
@@ -215,9 +215,21 @@ class _Host:
             is_set = {name for layer in self.files.layers() for name in layer.values}
             options |= {name: () for name in named if name in is_set}
         names_others = any(str(each) != "mdns" for each in (*config.join, *config.seeder))
-        if has_other_key or self.keys() is None or not names_others:
+        if has_other_key or self.keys() is None or not names_others or self._is_outdated(welcome):
             options |= {name: texts for name, texts in named.items() if texts}
         return options
+
+    def _is_outdated(self, welcome: Welcome) -> bool:
+        """Whether ``join`` has only IP addresses, and nothing shows that they lead to a member."""
+        targets = self.config.join
+        are_fixed = all(isinstance(each, Address) and parse_ip(each.host) for each in targets)
+        is_any_member = any(str(each) in welcome.join for each in targets)
+        if not (targets and welcome.join and are_fixed) or is_any_member:
+            return False
+        if running_node(self.config.data_dir) is not None:
+            with suppress(EagleError):
+                return _count_alive(asyncio.run(_status(self.config))) <= 1
+        return True
 
     def plan(self, options: Mapping[str, object]) -> None:
         """`install` is to write these options, and the name of the key file."""
@@ -325,12 +337,16 @@ async def _status(config: Config) -> Status:
         return await api.status()
 
 
+def _count_alive(status: Status) -> int:
+    return sum(each.state == "alive" for each in status.cluster.members)
+
+
 async def _until_joined(config: Config) -> int:
     """The number of live nodes, once there is another. Raises `Unavailable` with the cause."""
     deadline = time.monotonic() + _JOINED_S
     while True:
         status = await _status(config)
-        if (alive := sum(each.state == "alive" for each in status.cluster.members)) > 1:
+        if (alive := _count_alive(status)) > 1:
             return alive
         if time.monotonic() > deadline:
             causes = "; ".join(f"{each.text}; {each.remedy}" for each in status.problems)

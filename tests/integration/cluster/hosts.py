@@ -83,6 +83,8 @@ class Hosts:
             await self.run(name, "join", *invitation)
         nodes += await asyncio.gather(*(self.start(name, *flags) for name in others))
         await until_converged(*nodes)
+        if len(nodes) >= 3:  # only then may any of them stop
+            await nodes[-1].until_status(lambda status: len(status["cluster"]["voters"]) >= 3)
         return nodes
 
     async def rotate(self, name: str, *flags: str) -> Any:

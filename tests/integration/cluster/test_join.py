@@ -84,7 +84,6 @@ async def test_one_command_on_each_host_makes_a_cluster_with_a_key(hosts: Hosts)
 async def test_a_cluster_outlives_the_host_at_which_all_have_joined(hosts: Hosts) -> None:
     """One node starts again, as in an upgrade. Then all do, as after a power cut."""
     first, *others = await hosts.cluster("a", "b", "c")
-    await others[0].until_status(lambda status: len(status["cluster"]["voters"]) == 3)
     await first.terminate()
     await others[0].restart()
     await until_converged(*others)
@@ -93,6 +92,20 @@ async def test_a_cluster_outlives_the_host_at_which_all_have_joined(hosts: Hosts
         await node.kill()
     await asyncio.gather(*(node.start() for node in others))
     await until_converged(*others)
+
+
+async def test_a_second_join_gives_new_addresses_only_to_a_host_that_is_alone(hosts: Hosts) -> None:
+    first, second, third = await hosts.cluster("a", "b", "c")
+    await first.terminate()
+    invitation = await hosts.invitation("b")
+    assert "set up already" in await hosts.run("c", "join", *invitation)
+    await third.terminate()
+    (third.directory / "data" / "members.json").unlink()
+    await third.start()
+    assert "this node is alone" in str((await third.status())["problems"])
+    await hosts.run("c", "join", *invitation)
+    await third.restart()
+    await until_converged(second, third)
 
 
 async def test_a_join_that_fails_says_why_and_changes_nothing(hosts: Hosts) -> None:
