@@ -91,6 +91,9 @@ class KeyService:
             if own.cluster is None:
                 raise web.HTTPConflict(text=f"the nodes are unknown: {error}") from error
         members = {**own.cluster.departed(), **own.cluster.members()} if own.cluster else {}
+        # A tracker may still list the former id of a reinstalled host.
+        taken = {member.address for member in members.values() if member.state.live}
+        found = {node_id: each for node_id, each in found.items() if each.address not in taken}
         for node_id, member in members.items():
             name = member.meta.name or member.address.host
             found[node_id] = KeyHolder(id=node_id, name=name, address=member.address)

@@ -333,13 +333,8 @@ class Cluster:
         return self._membership.member(node_id)
 
     def departed(self) -> Mapping[NodeId, Member]:
-        """Nodes that died or left within the last day, unless a live one has their address now.
-
-        So a host that was installed again counts once.
-        """
-        departed = self._membership.departed().items()
-        taken = {each.address for each in self.members().values()} if departed else set()
-        return {node_id: each for node_id, each in departed if each.address not in taken}
+        """Nodes that died or left within the last day, and were the last at their address."""
+        return self._membership.departed()
 
     def dead_members(self) -> list[Member]:
         """Those of `departed` that have not left. They may only be cut off."""
@@ -536,7 +531,8 @@ class Cluster:
 
     def _save_members(self) -> None:
         before = self._saved.addresses
-        self._saved.update(self._membership.own, self._membership.known())
+        known = [*self.members().values(), *self.departed().values()]
+        self._saved.update(self._membership.own, known)
         if self._saved.addresses != before:
             self._membership.join(self._join_addresses())
 

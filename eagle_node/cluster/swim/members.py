@@ -164,6 +164,19 @@ class MemberList:
             if self.by_id[node_id].state is MemberState.DEAD:
                 yield self.by_id[node_id]
 
+    def departed(self) -> list[Member]:
+        """The last member of each address that has no live one. So a reinstalled host counts once.
+
+        A member that this node never saw alive counts as earlier than those that it saw.
+        """
+        if not self._departed:
+            return []
+        in_order = sorted(self._departed, key=lambda node_id: node_id not in self._never_alive)
+        last = {self.by_id[node_id].address: self.by_id[node_id] for node_id in in_order}
+        for node_id in self.live:
+            last.pop(self.by_id[node_id].address, None)
+        return list(last.values())
+
     def checksums(self, own: Member) -> tuple[int, ...]:
         """The checksum of each bucket: ids and incarnations of ``own`` and the live members."""
         checksums = self._checksums.copy()

@@ -240,12 +240,9 @@ class Membership:
         return self._members
 
     def departed(self) -> Mapping[NodeId, Member]:
-        """The nodes that died or left within the last day."""
-        return {each.node_id: each for each in self._swim.members().values() if not each.state.live}
-
-    def known(self) -> Collection[Member]:
-        """The `members` and the `departed` ones: a snapshot."""
-        return self._swim.members().values()
+        """The nodes that died or left within the last day, and were the last at their address."""
+        departed = self._swim.others.departed()
+        return {each.node_id: each for each in departed if each.address != self.address}
 
     def member(self, node_id: NodeId) -> Member | None:
         """A node that is a member or was one within the last day."""

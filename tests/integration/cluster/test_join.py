@@ -313,6 +313,16 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     assert not (removed.directory / "data" / "cache").exists()
 
 
+async def test_the_former_id_of_a_reinstalled_host_holds_up_no_removal(hosts: Hosts) -> None:
+    nodes = await hosts.cluster("a", "b", "c")
+    await nodes[2].terminate()
+    (nodes[2].directory / "data" / "node-id").unlink()
+    await nodes[2].start()
+    await until_converged(*nodes)
+    await nodes[2].terminate()
+    assert "is removed" in await hosts.run("a", "remove", "c")
+
+
 @pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
 async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
     nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))

@@ -562,6 +562,17 @@ def test_one_unknown_sender_is_dialled_each_second() -> None:
     assert [each.address for each in driver.of_kind(StartPushPull)] == [address(8)]
 
 
+def test_the_former_ids_of_a_reinstalled_host_do_not_count_as_departed() -> None:
+    node = Driver(others=2)
+    node.refuse(2)
+    assert node.swim.others.departed() == [member(2, state=MemberState.DEAD)]
+    node.receive(Alive(replace(member(3), address=address(2))))
+    assert node.swim.others.departed() == []
+    node.receive(left(3))
+    node.merge(replace(member(4, state=MemberState.DEAD), address=address(2)))
+    assert [each.id for each in node.swim.others.departed()] == [node_id(3)]
+
+
 def test_a_full_member_list_drops_departed_members_and_then_takes_no_more() -> None:
     driver = Driver(MAX_MEMBERS)
     driver.refuse(5)
