@@ -105,6 +105,24 @@ def test_a_voter_that_has_lost_its_log_votes_again_as_a_new_member() -> None:
     assert host.raft.is_voter(host.raft.me)
 
 
+@pytest.mark.parametrize("writes", [1, 2 * RaftTiming().compact_after])
+def test_a_voter_that_is_restored_from_a_backup_gets_its_entries_again(writes: int) -> None:
+    sim = Simulation(1, size=3, formed=3, timing=RaftTiming())
+    sim.run(5.0)
+    restored, other = (host for host in sim.hosts if host not in sim.leaders())
+    backup = restored.disk
+    for _ in range(writes):
+        sim.write(other)
+        sim.run(0.2)
+    sim.kill(restored, restart_in_s=0.1)
+    restored.disk = backup
+    sim.run(2.0)
+    sim.kill(other)
+    key = sim.write(restored)
+    sim.run(1.0)
+    assert key in sim.settings()
+
+
 @pytest.mark.parametrize(
     ("seed", "size", "deaths"), [*((seed, 9, 3) for seed in range(5)), (3, 5, 1)]
 )

@@ -169,6 +169,7 @@ class Leadership:
         progress = self.progress[sender]
         progress.heard_at = now
         progress.accepts_idle = reply.accepts_idle
+        is_latest = reply.round > progress.round
         progress.round = max(progress.round, min(reply.round, self.round))
         if reply.success:
             progress.match = max(progress.match, min(reply.index, self.log.last_index))
@@ -180,6 +181,10 @@ class Leadership:
         # Continue after this log's last entry of the conflicting term, else before that term (5.3).
         own = self.log.indices_of_term(reply.conflict_term) if reply.conflict_term else []
         hint = own[-1] + 1 if own else reply.index
+        if is_latest and hint <= progress.match:
+            # The follower has lost entries that it had confirmed, as when a backup is restored.
+            # Raft assumes that this never happens. A lower match takes back no commit.
+            progress.match = 0
         progress.next = max(progress.match + 1, min(hint, progress.next))
         return True
 
