@@ -37,7 +37,7 @@ class MemberJoined(Struct, frozen=True):
 
 
 class MemberUpdated(Struct, frozen=True):
-    """A member has new metadata, is suspected, or has refuted a suspicion."""
+    """A member has new metadata, has restarted, is suspected, or has refuted a suspicion."""
 
     member: Member
     before: Member
@@ -58,8 +58,7 @@ def change_of(before: Member | None, member: Member) -> Change | None:
         return MemberJoined(member) if member.state.live else None
     if not member.state.live:
         return MemberGone(member)
-    is_same = (before.state, before.meta) == (member.state, member.meta)
-    return None if is_same else MemberUpdated(member, before)
+    return None if member == before else MemberUpdated(member, before)
 
 
 class MemberList:

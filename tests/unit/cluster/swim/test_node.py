@@ -524,7 +524,7 @@ def test_a_member_that_is_suspected_again_and_again_is_unreachable() -> None:
 def test_new_metadata_has_a_new_incarnation_and_is_a_change() -> None:
     driver = Driver(1)
     driver.swim.set_metadata(NodeMetadata(zone="b"), driver.now)
-    driver.receive(alive(1, 2, "c"), alive(1, 3, "c"))
+    driver.receive(alive(1, 2, "c"), alive(1, 2, "c"))
     driver.run(0.5)
     assert alive(0, 2, "b") in driver.updates()
     assert driver.changes() == [MemberUpdated]
@@ -560,6 +560,12 @@ def test_one_unknown_sender_is_dialled_each_second() -> None:
     driver.receive(sender=8)
     driver.receive(sender=9)
     assert [each.address for each in driver.of_kind(StartPushPull)] == [address(8)]
+
+
+def test_a_restart_that_no_probe_has_noticed_is_a_change() -> None:
+    node = Driver(others=2)
+    node.receive(alive(2, incarnation=2 << 32))
+    assert node.of_kind(MemberUpdated) == [MemberUpdated(member(2, 2 << 32), member(2))]
 
 
 def test_the_former_ids_of_a_reinstalled_host_do_not_count_as_departed() -> None:
