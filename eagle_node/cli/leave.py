@@ -39,6 +39,7 @@ def leave(arguments: argparse.Namespace) -> Exit:
     files = ConfigFiles(arguments.config)
     config = files.load()
     _require_root(files)
+    _require_other_replicas(config)
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
     _end_membership(files, config)
@@ -61,6 +62,8 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
             raise
         config = Config(cluster_key_file=SERVICE_FILE.parent / KEY_FILE)
     _require_root(files)
+    if not arguments.keep_data:
+        _require_other_replicas(config)
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
     if files.path == SERVICE_FILE or (config.data_dir / RECORD).exists():
@@ -85,6 +88,29 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
 def _require_root(files: ConfigFiles) -> None:
     if files.path == SERVICE_FILE and os.geteuid() != 0:
         raise UsageError("this changes the service and the runtimes; run it as root (sudo)")
+
+
+def _require_other_replicas(config: Config) -> None:
+    """Raise `EagleError` if the hosts that stay would lose an import."""
+    if not (config.in_cluster and running_node(config.data_dir)):
+        return
+    if names := asyncio.run(_held_only_here(config)):
+        more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
+        raise EagleError(
+            f"this host has the only replica of {names[0]}{more}, so nothing was changed; make "
+            "another (eagle-node import NAME --replicas 2), or stop the node first to give it up"
+        )
+
+
+async def _held_only_here(config: Config) -> list[str]:
+    """The names of such imports; none if the node is the last one, or does not answer."""
+    with suppress(EagleError):
+        async with own_client(config) as api:
+            status = await api.status()
+            if sum(each.state == "alive" for each in status.cluster.members) > 1:
+                imports = (await api.imports()).imports
+                return [each.image for each in imports if each.holders == (status.node.name,)]
+    return []
 
 
 def _release_runtimes(files: ConfigFiles, config: Config, *, assume_yes: bool) -> bool:

@@ -46,8 +46,9 @@ from tests.support.site import scripted_site
 from tests.support.waiting import until_value
 
 
-async def import_model(node: Node, name: str) -> None:
-    await imported(node, write(node.directory.parent / "model" / "weights", "w").parent, name)
+async def import_model(node: Node, name: str, *flags: str) -> None:
+    weights = write(node.directory.parent / "model" / "weights", "w")
+    await imported(node, weights.parent, name, *flags)
 
 
 @pytest.fixture
@@ -311,6 +312,21 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     left = {each.name for each in hosts.config("c").parent.glob("*")} - {"node.log"}
     assert left == {"config.toml", "data"}
     assert not (removed.directory / "data" / "cache").exists()
+
+
+async def test_only_the_last_host_leaves_with_the_only_replica(hosts: Hosts) -> None:
+    nodes = dict(zip("ab", await hosts.cluster("a", "b"), strict=True))
+    name = "hf://acme/rare"
+    await import_model(nodes["a"], name, "--replicas=1")
+    found = await until_value(lambda: holders(nodes["a"]), lambda found: len(found[name]) == 1)
+    (holder,) = found[name]
+    for action in ("leave", "uninstall"):
+        assert f"the only replica of {name}" in await hosts.refused(holder, action)
+    await imported(nodes.pop(holder), name, "--replicas=2")
+    await hosts.run(holder, "uninstall")
+    (last,) = nodes
+    assert await holders(nodes[last]) == {name: [last]}
+    await hosts.run(last, "leave")
 
 
 async def test_the_former_id_of_a_reinstalled_host_holds_up_no_removal(hosts: Hosts) -> None:
