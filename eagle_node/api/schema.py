@@ -158,6 +158,10 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     settings: Annotated[tuple[Setting, ...], about("Cluster-wide settings.")] = ()
     vip: Annotated[VipStatus | None, about("None: not configured.")] = None
 
+    def count_alive(self) -> int:
+        """The members that are alive and not suspected, this node among them."""
+        return sum(each.state == "alive" for each in self.members)
+
 
 class ServedFrom(Struct, frozen=True, kw_only=True):
     """Bytes sent to clients, by where they came from."""

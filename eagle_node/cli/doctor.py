@@ -357,7 +357,7 @@ def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
         if store.corrupt:
             text = f"{store.corrupt} files in {store.path} do not match their digests"
             yield warning("content store", text, "the node's log names them, and the remedy")
-    if (alive := sum(member.state == "alive" for member in status.cluster.members)) > 1:
+    if (alive := status.cluster.count_alive()) > 1:
         yield ok("cluster", f"{alive} nodes are alive")
     for member in status.cluster.members:
         if member.state in ("suspect", "dead"):

@@ -228,7 +228,7 @@ class _Host:
             return False
         if running_node(self.config.data_dir) is not None:
             with suppress(EagleError):
-                return _count_alive(asyncio.run(_status(self.config))) <= 1
+                return asyncio.run(_status(self.config)).cluster.count_alive() <= 1
         return True
 
     def plan(self, options: Mapping[str, object]) -> None:
@@ -337,16 +337,12 @@ async def _status(config: Config) -> Status:
         return await api.status()
 
 
-def _count_alive(status: Status) -> int:
-    return sum(each.state == "alive" for each in status.cluster.members)
-
-
 async def _until_joined(config: Config) -> int:
     """The number of live nodes, once there is another. Raises `Unavailable` with the cause."""
     deadline = time.monotonic() + _JOINED_S
     while True:
         status = await _status(config)
-        if (alive := _count_alive(status)) > 1:
+        if (alive := status.cluster.count_alive()) > 1:
             return alive
         if time.monotonic() > deadline:
             causes = "; ".join(f"{each.text}; {each.remedy}" for each in status.problems)

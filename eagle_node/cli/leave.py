@@ -107,7 +107,7 @@ async def _held_only_here(config: Config) -> list[str]:
     with suppress(EagleError):
         async with own_client(config) as api:
             status = await api.status()
-            if sum(each.state == "alive" for each in status.cluster.members) > 1:
+            if status.cluster.count_alive() > 1:
                 imports = (await api.imports()).imports
                 return [each.image for each in imports if each.holders == (status.node.name,)]
     return []

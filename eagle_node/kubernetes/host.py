@@ -167,7 +167,7 @@ async def report(agent: Agent, node: ApiClient) -> bool:
 
 def node_conditions(status: Status) -> list[Condition]:
     """What the node's status says about its cluster and its kept images."""
-    alive = sum(each.state == "alive" for each in status.cluster.members)
+    alive = status.cluster.count_alive()
     problems = [each.text for each in status.problems if each.subject == "cluster"]
     has_joined = alive > 1 or not problems
     joined = Condition(JOINED, has_joined, f"{alive} nodes" if has_joined else problems[0])
