@@ -411,10 +411,13 @@ class Cluster:
             remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
             found.append(warning("cpu", text, remedy))
         found += self._membership.incompatible.problems()
+        found += self._saved.problems()
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""
-            found += why_alone(addresses, discovery.errors, self._membership.join_failures, vip)
+            failures = self._membership.join_failures
+            at_targets = why_alone(addresses, discovery.errors, failures, vip)
+            found += at_targets or self._saved.why_alone(failures)
         return found
 
     async def set_setting(self, key: str, value: str) -> None:

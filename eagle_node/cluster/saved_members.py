@@ -12,15 +12,16 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import msgspec
 
 from eagle_node.cluster.swim.messages import Member, MemberState
+from eagle_node.cluster.swim.service import JoinFailure
 from eagle_node.common import json
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import Overloaded
+from eagle_node.common.errors import Finding, Overloaded, warning
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.net import Address, parse_address
 from eagle_node.common.threads import Signal, start_thread
@@ -67,11 +68,29 @@ class SavedMembers:
         self._successors: frozenset[Address] | None = None
         """None until the first `update`."""
         self._changed = Signal()
+        self._write_error = ""
 
     @property
     def addresses(self) -> frozenset[Address]:
         """Where to look for the cluster, beside the join targets."""
         return self._unheard.union(self._successors or ())
+
+    def problems(self) -> Iterator[Finding]:
+        """A warning while the latest write has failed."""
+        if self._write_error:
+            text = f"the members are not saved for the next start: {self._write_error}"
+            remedy = "make room on that disk, or repair it; the next change of a member saves them"
+            yield warning("cluster", text, remedy)
+
+    def why_alone(self, failures: Mapping[Address, JoinFailure]) -> list[Finding]:
+        """For a node that is alone: a warning if a dial of a member from the file has failed."""
+        address = min(self._unheard & failures.keys(), key=str, default=None)
+        if address is None:
+            return []
+        why = failures[address]
+        text = f"this node is alone: no saved member answers, such as {address} ({why.reason})"
+        remedy = f"{why.remedy}; if it is the only host now, delete {self._path} and restart it"
+        return [warning("cluster", text, remedy)]
 
     async def load(self, own_host: str) -> None:
         """Read the file, and keep the addresses that a node at ``own_host`` may dial."""
@@ -92,20 +111,19 @@ class SavedMembers:
     async def run(self) -> None:
         """Write each change until cancelled. The next `update` repeats a write that has failed."""
         written = None
-        has_failed = False
         async for _ in self._changed.changes():
             wanted = self._successors
-            if wanted is None or wanted == written:
+            if wanted is None or (wanted == written and not self._write_error):
                 continue
             try:
                 await start_thread(self._write, wanted)
             except (OSError, Overloaded) as error:
-                if not has_failed:
+                if not self._write_error:
                     log.warning("cannot save the members: %s; a restart may need --join", error)
-                has_failed = True
+                self._write_error = str(error)
             else:
                 written = wanted
-                has_failed = False
+                self._write_error = ""
 
     def _read(self) -> set[Address]:
         try:

@@ -43,7 +43,7 @@ from tests.support.process import running
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
-from tests.support.waiting import until_value
+from tests.support.waiting import until, until_value
 
 
 async def import_model(node: Node, name: str, *flags: str) -> None:
@@ -93,6 +93,19 @@ async def test_a_cluster_outlives_the_host_at_which_all_have_joined(hosts: Hosts
         await node.kill()
     await asyncio.gather(*(node.start() for node in others))
     await until_converged(*others)
+
+
+async def test_a_first_host_that_reaches_no_saved_member_says_so(hosts: Hosts) -> None:
+    """It has no join address that could fail."""
+    first, second = await hosts.cluster("a", "b")
+    saved = first.directory / "data" / "members.json"
+    await until(saved.exists, what="the saved members")
+    await second.kill()
+    await first.restart()
+    await first.until_status(lambda status: f"delete {saved}" in str(status["problems"]))
+    saved.unlink()
+    await first.restart()
+    await first.until_status(lambda status: not status["problems"])
 
 
 async def test_a_second_join_gives_new_addresses_only_to_a_host_that_is_alone(hosts: Hosts) -> None:

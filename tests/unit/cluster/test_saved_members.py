@@ -91,7 +91,8 @@ async def test_a_write_that_fails_is_repeated(
     async with background(saved.run(), name="saved members"):
         saved.update(member(1), [member(2)])
         await until(lambda: "cannot save the members" in caplog.text, what="a warning")
+        assert [str(path) in each.text for each in saved.problems()] == [True]
         path.rmdir()
         saved.update(member(1), [member(2)])
-        await until(path.exists, what="the file")
+        await until(lambda: not list(saved.problems()), what="the end of the warning")
     assert (await loaded(path)).addresses == addresses(2)
