@@ -254,6 +254,7 @@ class Parts:
             own_id=self.own.node_id,
             own_port=self.ports["peer"],
             live=self._catalog_nodes,
+            is_alive=self.health.is_alive,
             session=await self.open(self._member_session()),
         )
         self.replica_finder = ReplicaFinder(self._catalog_index, members)

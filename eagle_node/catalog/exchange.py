@@ -32,6 +32,7 @@ from eagle_node.common.net import Address, error_text, peer_address, read_body
 from eagle_node.common.tasks import monotonic, wait_for_event
 from eagle_node.common.text import printable
 from eagle_node.common.values import Digest, NodeId, digest_of
+from eagle_node.peer.health import SILENCE_S
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -39,7 +40,7 @@ S = TypeVar("S", bound=Struct)
 M = TypeVar("M", bound=FromMember)
 _PREFIX = "/v1/catalog"
 _CALL_S = 30.0
-"""The called node may fetch the caller's catalog before it answers."""
+"""The limit of a call to a live node. It may fetch the caller's catalog before it answers."""
 _MAX_PARALLEL = 32
 _SUCCESSORS = 3
 _ANTI_ENTROPY_S = 30.0
@@ -65,6 +66,8 @@ class Members(Struct, frozen=True, kw_only=True):
     own_port: int
     live: Callable[[], Sequence[Node]]
     """This node is among them."""
+    is_alive: Callable[[Address], bool]
+    """A call ends early once this is false for its node."""
     session: aiohttp.ClientSession
 
     def others(self) -> list[Node]:
@@ -89,8 +92,9 @@ class Members(Struct, frozen=True, kw_only=True):
             json=msgspec.to_builtins(body),
             allow_redirects=False,
         )
+        timeout = clock.timeout(SILENCE_S, unless=partial(self.is_alive, node), max_s=_CALL_S)
         try:
-            async with clock.timeout(_CALL_S), request() as response:
+            async with timeout, request() as response:
                 answer = await read_body(response, max_bytes)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise Unavailable(f"node {node} does not answer: {error_text(error)}") from error
