@@ -206,7 +206,13 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
-    preheater = await start_preheating(parts)
+    shared = None
+    if own.cluster is not None and parts.key_file is not None:
+        shared = SettingsSync(
+            config, own.node_id, own.cluster, parts.key_file, reloader.follow_cluster
+        )
+        parts.work["cluster settings"] = shared.run
+    preheater = await start_preheating(parts, shared)
     parts.idle_checks.append(preheater.is_idle)
     if imports is not None:
         parts.idle_checks.append(imports.is_idle)
@@ -215,12 +221,6 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
     keeper = start_keeper(parts)
-    shared = None
-    if own.cluster is not None and parts.key_file is not None:
-        shared = SettingsSync(
-            config, own.node_id, own.cluster, parts.key_file, reloader.follow_cluster
-        )
-        parts.work["cluster settings"] = shared.run
     control = NodeControl(
         parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared, imports
     )
@@ -339,7 +339,7 @@ async def start_seeder(parts: Parts) -> Prefetcher:
     return prefetcher
 
 
-async def start_preheating(parts: Parts) -> PreheatService:
+async def start_preheating(parts: Parts, shared: SettingsSync | None) -> PreheatService:
     """Start this node's preheat jobs, and the worker for preheat tasks."""
     worker = PreheatWorker(
         node_id=parts.own.node_id,
@@ -361,6 +361,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
             tracker=parts.tracker,
             node=parts.own.info,
             members=parts.own.live_members,
+            removed=lambda: frozenset(shared.own.removed if shared else ()),
             config=parts.config,
             trust=parts.trust,
             is_public=parts.is_public,

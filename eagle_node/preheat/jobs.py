@@ -188,6 +188,10 @@ class JobProgress:
                     node=each.node_id, address=each.host, state="pending", blobs=0, have_bytes=0
                 )
 
+    def discard(self, nodes: Collection[str]) -> None:
+        """These nodes are no targets any more, and their outcomes do not count."""
+        self.targets = {node: each for node, each in self.targets.items() if node not in nodes}
+
     def update(
         self, reports: Mapping[NodeId, TaskReport], live: Collection[NodeId] | None, now: float
     ) -> None:
@@ -209,6 +213,8 @@ class JobProgress:
     def has_succeeded(self, now: float) -> bool:
         """Whether every target has every blob. Raises `Unavailable` if the job has failed."""
         targets = self.targets.values()
+        if not targets:
+            raise Unavailable("all of its nodes have left the cluster")
         if not all(target.state in ENDED for target in targets):
             if now - self._progressed_at > STALL_TIMEOUT_S:
                 raise Unavailable(f"no node has reported progress for {STALL_TIMEOUT_S:.0f} s")
@@ -244,6 +250,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     node: Callable[[], NodeInfo]
     members: Callable[[], Sequence[NodeInfo] | None]
     """The live nodes of the gossip; None while this node looks for its cluster."""
+    removed: Callable[[], Collection[str]]
+    """The ids of hosts that have left for good. Trackers list them for two more intervals."""
     config: Config
     trust: Trust
     is_public: Callable[[BlobRef, Credentials], Awaitable[bool]]
@@ -476,6 +484,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         return {node.node_id: node.host for node in found}
 
     def _selected(self, job: PreheatJob, nodes: Sequence[NodeInfo]) -> list[NodeInfo]:
+        removed = self.removed()
+        nodes = [each for each in nodes if each.node_id not in removed]
         return parse_selection(job.nodes).of(nodes, group=self.node().group, key=job.image)
 
     async def _until_ended(self, number: int, task: PreheatTask, credentials: Credentials) -> None:
@@ -494,7 +504,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             live = None if nodes is None else {node.node_id for node in nodes}
             if nodes is not None and not is_share:
                 progress.add(self._selected(self._jobs[number], nodes), monotonic())
-                task = replace(task, targets=tuple(progress.targets))
+            progress.discard(self.removed())
+            task = replace(task, targets=tuple(progress.targets))
             reports.pop(own, None)
             if (report := self.worker.report(task.id)) is not None:
                 reports[own] = report
