@@ -9,6 +9,7 @@ import asyncio
 import logging
 import re
 import sqlite3
+import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Self
 
@@ -348,7 +349,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             raise ApiError(f"preheat job {number} has ended: {job.state}", status=409)
         task.cancel()
         await asyncio.wait([task])
-        await self.tracker.cancel_task(self._task_id(number))
+        await self.tracker.cancel_task(self._task_id(job, self.job(number).digest))
         if self.job(number).state not in ENDED:
             await self._update(number, state="cancelled")
         return self.job(number)
@@ -419,7 +420,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             imports=self.imports,
         )
         return PreheatTask(
-            id=self._task_id(job.id),
+            id=self._task_id(job, resolved.digest),
             registry=image.repository.registry,
             repository=image.repository.name,
             blobs=tuple(
@@ -446,7 +447,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         ]
         commit = files[0].commit.revision
         return PreheatTask(
-            id=self._task_id(job.id),
+            id=self._task_id(job, model_digest(commit)),
             registry=files[0].url.registry,
             repository=job.image,
             blobs=tuple(blobs),
@@ -560,8 +561,13 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         await self.store.save(job)
         self.on_change(job)
 
-    def _task_id(self, number: int) -> str:
-        return f"{self.node().node_id}-{number}"
+    def _task_id(self, job: PreheatJob, manifest: str) -> str:
+        """Targets remember the outcome of an id, so other content must never have the same one.
+
+        Job numbers repeat after a backup was restored, and a tag may move before a job resumes.
+        """
+        checksum = zlib.crc32(f"{job.created_at} {manifest}".encode())
+        return f"{self.node().node_id}-{job.id}.{checksum:08x}"
 
 
 def _first_blob(task: PreheatTask) -> BlobRef:

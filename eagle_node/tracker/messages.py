@@ -303,7 +303,7 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Blobs of one repository, and the nodes that are to fetch them."""
 
     id: Text
-    """The id of the job's node, a dash and a number."""
+    """The id of the job's node, a dash, and a text without dashes."""
     registry: Text
     repository: Text
     """Or a model, as ``hf://ORG/NAME[@REVISION]``; `reference` is then its commit."""

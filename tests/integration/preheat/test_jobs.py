@@ -16,9 +16,9 @@ from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
 from tests.integration.tracker.support import tracker
-from tests.support import http, write
+from tests.support import MIB, http, write
 from tests.support.fleet import fleet, until_converged
-from tests.support.images import Image, many_layers_image
+from tests.support.images import Image, many_layers_image, push, random_image
 from tests.support.node import DEFAULT_PORT, EAGLE_NODE, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
@@ -151,8 +151,10 @@ async def test_a_node_ignores_forged_reports_about_itself(here: Site[Registry]) 
         await until(partial(has_bytes, node))
         (target,) = (job := await api.preheat_job(1)).targets
         report = {"blobs": job.blobs, "have_bytes": job.size_bytes, "ended": True}
-        claim = {"node_id": target.node, "reports": [report | {"preheat_task": f"{target.node}-1"}]}
         url = f"{node.tracker_url}/v1/preheat-tasks/claim"
+        claim: dict[str, object] = {"node_id": target.node, "reports": []}
+        (task,) = (await http.request("POST", url, json=claim)).json()
+        claim["reports"] = [report | {"preheat_task": task["id"]}]
         assert (await http.request("POST", url, json=claim)).status == 200
         job = await until_value(partial(api.preheat_job, 1), lambda now: now.targets != (target,))
         assert job.state == "running"
@@ -220,3 +222,19 @@ async def test_a_running_node_forgets_its_oldest_jobs(tmp_path: Path) -> None:
         for number in range(MAX_HISTORY + 5):
             await api.preheat(f"{NAME}/app:{number}")
         assert len((await api.preheat_jobs()).jobs) == MAX_HISTORY
+
+
+async def test_a_job_with_the_number_of_a_lost_one_is_run_anew(
+    here: Site[Registry], image: Image
+) -> None:
+    other = random_image(here.directory / "other", [MIB])
+    await push(other, here.registry, REPOSITORY, "other")
+    target, owner = await here.nodes("a", "b")
+    only_target = f"--nodes=node={(await target.status())['node']['id']}"
+    await run(command(owner, IMAGE, only_target))
+    await owner.terminate()
+    (owner.directory / "data" / "preheat.sqlite").unlink()
+    await owner.start()
+    done = await run(command(owner, f"{NAME}/{REPOSITORY}:other", only_target))
+    assert done.stdout.startswith("job 1:")
+    assert (await target.status())["cache"]["blobs"] == len(image.blobs) + len(other.blobs)
