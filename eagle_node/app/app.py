@@ -345,7 +345,7 @@ async def start_preheating(parts: Parts, shared: SettingsSync | None) -> Preheat
         node_id=parts.own.node_id,
         tracker=parts.tracker,
         trust=parts.trust,
-        fetch=parts.manager.fetch,
+        manager=parts.manager,
         cached_bytes=parts.cached_bytes,
         on_image=parts.images.record_manifest,
         on_model=parts.images.record_model,

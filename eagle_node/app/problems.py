@@ -154,7 +154,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _image_remedy(self, image: str, why: str, login: str) -> str:
         if remedy := remedy_for(why):
             return remedy
-        if why == self.cache.problem or why.startswith("the cache "):
+        if why == self.cache.problem or "the cache " in why:
             return "make room on the disk, or raise --cache-size"
         failing = {each.registry for each in self.upstream.health.failures()}
         if image.partition("/")[0] in failing:

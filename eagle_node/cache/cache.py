@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Set
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -791,7 +791,8 @@ class BlobCache:
     def protect(self, digests: Iterable[Digest]) -> None:
         """Replace the set of protected blobs, cached or not. No other blob displaces them.
 
-        Unlike pinned blobs they are evicted for ``--cache-reserve``. A restart forgets the set.
+        Unlike pinned blobs they are evicted for ``--cache-reserve``, and for a limit that is
+        lowered. A restart forgets the set.
         """
         self._inventory.protected = frozenset(digests)
         self._trim()
@@ -882,11 +883,6 @@ class BlobCache:
         return self._inventory.limit
 
     @property
-    def room(self) -> int:
-        """Bytes that new blobs can get if all are evicted that may be. It may be negative."""
-        return self._inventory.room(0)
-
-    @property
     def disk_waited_s(self) -> float:
         """How long the oldest running operation on its disk has taken so far."""
         return self._disk.waited_s
@@ -898,6 +894,19 @@ class BlobCache:
             return problem
         why_full = self._inventory.why_full()
         return f"the disk of {self._root} {why_full}" if why_full else ""
+
+    def check_room(self, sizes: Mapping[Digest, int]) -> None:
+        """Raise `NoSpace` unless the cache can keep all of these blobs at the same time."""
+        needed = sum(size for digest, size in sizes.items() if self._needs_room(digest))
+        room = max(0, self._inventory.room(0))
+        if needed > room:
+            has = f"the cache has room for {format_size(room)} (--cache-size)"
+            raise NoSpace(self.problem or f"it needs {format_size(needed)}, but {has}")
+
+    def _needs_room(self, digest: Digest) -> bool:
+        """An external blob needs none, but for a replica: other programs delete their files."""
+        is_elsewhere = digest in self._external and digest not in self._inventory.replicas
+        return not (is_elsewhere or self._inventory.is_staying(digest))
 
     def resize(self, size: int) -> None:
         """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
@@ -979,6 +988,8 @@ class BlobCache:
         self._evict_bytes(inventory.disk_shortfall(), with_uploads=not has_enough_unused)
         self._evict_bytes(inventory.disk_shortfall(), with_uploads=True, with_protected=True)
         self._evict_bytes(inventory.excess())
+        if inventory.excess() > 0:
+            self._evict_bytes(inventory.staying_bytes - inventory.limit, with_protected=True)
 
     def _evict_bytes(
         self, needed: int, *, with_uploads: bool = False, with_protected: bool = False

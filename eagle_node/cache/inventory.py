@@ -28,7 +28,7 @@ class Inventory:
     Suspended blobs go first, then the least recently used verified ones. A blob that has users or
     is pinned stays. One that is being uploaded is spared while others have enough space, because
     its own is free only once its uploads are ended. A protected blob goes last, and only when other
-    programs need the disk.
+    programs need the disk, or the limit is lowered.
     """
 
     def __init__(self, open_files: OpenFiles, *, limit: int, reserve: int) -> None:
@@ -111,6 +111,10 @@ class Inventory:
         """Whether a blob is never evicted."""
         return digest in self._pins or digest in self.replicas
 
+    def is_staying(self, digest: Digest) -> bool:
+        """Whether a blob is verified, and no other one can displace it."""
+        return digest in self._verified and (self.is_pinned(digest) or digest in self.protected)
+
     def downloads(self) -> list[BlobFile]:
         """The open files on the cache's disk that are not verified blobs."""
         named = self._open_files.at(Location.CACHE)
@@ -127,7 +131,12 @@ class Inventory:
 
     @property
     def pinned_bytes(self) -> int:
-        """Bytes of the pinned and the protected blobs, and of the replicas."""
+        """Bytes of the pinned blobs and the replicas."""
+        return sum(self._verified.get(digest, 0) for digest in self._pins | self.replicas)
+
+    @property
+    def staying_bytes(self) -> int:
+        """The same with the protected blobs."""
         staying = self._pins | self.protected | self.replicas
         return sum(self._verified.get(digest, 0) for digest in staying)
 
@@ -172,10 +181,10 @@ class Inventory:
 
     def room(self, taken: int) -> int:
         """The most that a blob can get, with the bytes it has ``taken``, by evicting all others."""
-        pinned = self.pinned_bytes
-        evictable = self.used + self._suspended_bytes - pinned
+        staying = self.staying_bytes
+        evictable = self.used + self._suspended_bytes - staying
         on_disk = self._free_bytes + taken - self.reserve + evictable
-        return min(on_disk, self.limit - self.manifest_bytes - pinned) if self.limit else on_disk
+        return min(on_disk, self.limit - self.manifest_bytes - staying) if self.limit else on_disk
 
     def excess(self, more: int = 0) -> int:
         """Bytes above the limit after adding ``more``. May be negative."""

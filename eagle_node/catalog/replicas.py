@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -23,11 +23,11 @@ from eagle_node.catalog.answers import CatalogIndex
 from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.exchange import Exchange, Members, Node, add_document, ask_each
 from eagle_node.catalog.messages import Holdings, HoldRequest, ReplicaState
-from eagle_node.common.errors import EagleError, Finding, NoSpace, Unavailable, warning
+from eagle_node.common.errors import EagleError, Finding, Unavailable, warning
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet, monotonic, wait_for_event
-from eagle_node.common.text import format_size, printable
+from eagle_node.common.text import printable
 from eagle_node.common.values import IMPORTED, Digest, rendezvous
 from eagle_node.download.manager import DownloadManager
 from eagle_node.registry.credentials import ANONYMOUS
@@ -286,7 +286,7 @@ class Replicas:
         try:
             async with self._one_copy:
                 with self.staging(blobs):
-                    check_room(self._cache, blobs)
+                    self._cache.check_room(blobs)
                     for blob in self.finder.index.blobs_of(imported):
                         await self._manager.fetch(blob, ANONYMOUS)
                         await copy_external(self._cache, blob.digest, IMPORTED)
@@ -327,11 +327,3 @@ def tell_cache(cache: BlobCache, catalog: Catalog, staged: Iterable[Digest] = ()
 def missing_blobs(cache: BlobCache, blobs: Iterable[Digest]) -> list[Digest]:
     """Those that are not whole in the cache's own files. Other programs delete theirs."""
     return [each for each in blobs if not (cache.has_own_copy(each) and cache.is_whole(each))]
-
-
-def check_room(cache: BlobCache, blobs: Mapping[Digest, int]) -> None:
-    """Raise `NoSpace` unless the cache can keep all ``blobs``. Those that it has are staged."""
-    needed = sum(size for digest, size in blobs.items() if not cache.has_own_copy(digest))
-    if needed > max(0, cache.room):
-        has = f"its cache has room for {format_size(max(0, cache.room))}"
-        raise NoSpace(cache.problem or f"it needs {format_size(needed)}, but {has}")

@@ -28,7 +28,7 @@ from eagle_node.catalog.contents import (
 )
 from eagle_node.catalog.exchange import Exchange, Node
 from eagle_node.catalog.messages import MAX_CONTENT, Content, StoredManifest, Upload
-from eagle_node.catalog.replicas import Replicas, check_room, missing_blobs
+from eagle_node.catalog.replicas import Replicas, missing_blobs
 from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.values import IMPORTED, Digest, Origin, looks_like_digest
 from eagle_node.download.own_node import OwnNode
@@ -132,7 +132,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
 
     def _check_room(self, blobs: Mapping[Digest, int]) -> None:
         try:
-            check_room(self.cache, blobs)
+            self.cache.check_room(blobs)
         except NoSpace as error:
             remedy = "raise --cache-size, make room on the disk, or import on another host"
             text = f"this node cannot take the import: {error}; {remedy}"

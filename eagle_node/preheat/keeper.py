@@ -18,7 +18,7 @@ from msgspec import Struct
 from eagle_node.api.schema import KeptImage
 from eagle_node.common import ticks
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.errors import EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import Digest, digest_of
@@ -65,6 +65,8 @@ class _Item(Struct):
     """It is true until the labels are known, so that no blob is evicted meanwhile."""
     former: Sequence[BlobDescriptor] = ()
     """The blobs that the name had before. They are kept until `blobs` are here."""
+    has_room: bool = True
+    """Without room for all blobs none is protected, or they would leave none for pulls."""
     error: str = ""
     retry_s: float = _TICK_S
     due: float = 0.0
@@ -108,7 +110,7 @@ class Keeper:
         self._has_joined = has_joined
         self._labels_error = ""
         self._download_lock = asyncio.Lock()
-        """One blob at a time, so that the pulls of clients get most of the link."""
+        """One entry at a time, so that two do not take each other's room."""
         names = [checked_name(entry, config) for entry in config.keep]
         self._items = [
             _Item(entry, name, known_blobs(name))
@@ -167,7 +169,7 @@ class Keeper:
                 item.work.cancel()
 
     def _protect(self) -> None:
-        selected = (item for item in self._items if item.is_selected)
+        selected = (item for item in self._items if item.is_selected and item.has_room)
         self._cache.protect(
             blob.digest for each in selected for blob in (*each.blobs, *each.former)
         )
@@ -181,6 +183,8 @@ class Keeper:
             if text != item.error:
                 log.warning("keep %s: %s; trying again", item.name, text)
             item.error = text
+            if isinstance(error, NoSpace):
+                item.has_room = False
             item.due = monotonic() + item.retry_s
             item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
         else:
@@ -190,18 +194,20 @@ class Keeper:
         finally:
             if item.former and (item.error or self._is_here(item)):
                 item.former = ()  # they may be what leaves no room
-                self._protect()
+            self._protect()
 
     async def _download(self, item: _Item) -> None:
         resolve = self._resolve_model if is_model(item.name) else self._resolve_image
         resolved = await resolve(item)
         item.former = item.former or item.blobs
         item.blobs = list(resolved.blobs.values())
+        item.has_room = True
         self._protect()
         if self._is_here(item):
             return
-        for blob in resolved.blobs:
-            async with self._download_lock:
+        async with self._download_lock:
+            self._cache.check_room({blob.digest: blob.size for blob in item.blobs})
+            for blob in resolved.blobs:  # one at a time: pulls get most of the link
                 await self._manager.fetch(blob, resolved.credentials)
         log.info("keep %s: it is in the cache", item.name)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct, field
 
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.errors import EagleError, NoSpace, Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
+from eagle_node.download.manager import DownloadManager
 from eagle_node.hub.names import (
     HubReference,
     hub_blob,
@@ -64,8 +65,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     tracker: TrackerClient
     trust: Trust
-    fetch: Callable[[BlobRef, Credentials], Awaitable[None]]
-    """Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
+    manager: DownloadManager
     cached_bytes: Callable[[Digest], int]
     on_image: Callable[[Repository, str, Digest, ManifestContent], None]
     """Called for each image with repository, reference, digest and descriptors."""
@@ -163,25 +163,41 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     async def _work(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials
     ) -> None:
-        async def fetch_blobs(left: Iterator[tuple[BlobRef, TaskBlob]]) -> None:
-            for name, blob in left:
-                running.current.add(blob.digest)
-                await self.fetch(name, credentials)
-                running.current.discard(blob.digest)
-                running.verified += 1
-                running.verified_bytes += blob.size
-
         try:
-            names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
-            left = zip(names, task.blobs, strict=True)
-            async with self._download_lock, asyncio.TaskGroup() as group:
-                for _ in range(MAX_PARALLEL):
-                    group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
+            async with self._download_lock:
+                await self._download(task, running, credentials)
         except* EagleError as errors:
             running.error = str(errors.exceptions[0])[:_MAX_ERROR]
             log.warning("preheat task for %s failed: %s", task.repository, errors.exceptions[0])
         running.ended = True
         self._woken.set()
+
+    async def _download(
+        self, task: PreheatTask, running: _RunningTask, credentials: Credentials
+    ) -> None:
+        """Return with all blobs in the cache. Raises `EagleError`, also in a group."""
+
+        async def fetch_blobs(left: Iterator[tuple[BlobRef, TaskBlob]]) -> None:
+            for name, blob in left:
+                running.current.add(blob.digest)
+                await self.manager.fetch(name, credentials)
+                running.current.discard(blob.digest)
+                running.verified += 1
+                running.verified_bytes += blob.size
+
+        names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
+        cache = self.manager.cache
+        sizes = {blob.digest: blob.size for blob in task.blobs}
+        if not all(map(cache.is_whole, sizes)):
+            cache.check_room(sizes)
+        for digest in sizes:
+            cache.note_use(digest)  # or a new layer evicts the image's own base layer
+        left = zip(names, task.blobs, strict=True)
+        async with asyncio.TaskGroup() as group:
+            for _ in range(MAX_PARALLEL):
+                group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
+        if not all(digest in cache for digest in sizes):
+            raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
 
     def _layers_of(self, task: PreheatTask) -> list[BlobRef]:
         repository = Repository(

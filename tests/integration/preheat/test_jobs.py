@@ -22,7 +22,7 @@ from tests.support.images import Image, many_layers_image, push, random_image
 from tests.support.node import DEFAULT_PORT, EAGLE_NODE, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
-from tests.support.pulls import REPOSITORY, pull_image
+from tests.support.pulls import REPOSITORY, pull_blob, pull_image
 from tests.support.registry import USER, Registry, free_port
 from tests.support.site import Site, site
 from tests.support.waiting import until, until_value
@@ -238,3 +238,41 @@ async def test_a_job_with_the_number_of_a_lost_one_is_run_anew(
     done = await run(command(owner, f"{NAME}/{REPOSITORY}:other", only_target))
     assert done.stdout.startswith("job 1:")
     assert (await target.status())["cache"]["blobs"] == len(image.blobs) + len(other.blobs)
+
+
+async def test_an_image_that_exceeds_the_cache_fails_before_any_download(tmp_path: Path) -> None:
+    """Each of its layers would fit."""
+    image = random_image(tmp_path / "image", [MIB] * 12)
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--cache-size=8MiB")
+        with pytest.raises(CommandFailed, match=r"it needs 12\.0 MiB, but the cache has room for"):
+            await run(command(node, IMAGE))
+        assert (await here.registry.blob_requests()).keys() <= {image.config.digest}
+
+
+async def test_a_new_layer_does_not_evict_the_base_of_its_image(tmp_path: Path) -> None:
+    """The base layer is the oldest one in a full cache."""
+    image = random_image(tmp_path / "image", [2 * MIB] * 2)
+    other = random_image(tmp_path / "other", [2 * MIB], seed="other")
+    async with site(tmp_path, image=image) as here:
+        await push(other, here.registry, REPOSITORY, "other")
+        node = await here.node("a", "--cache-size=5MiB")
+        for each in (image, other):
+            await pull_blob(node, each.layers[0].digest)
+        await run(command(node, IMAGE))
+        cached = {each["digest"] for each in (await node.api("/v1/blobs"))["blobs"]}
+        assert cached == {blob.digest for blob in image.blobs}
+
+
+async def test_a_job_fails_if_a_blob_is_evicted_before_its_end(
+    here: Site[Registry], image: Image
+) -> None:
+    node = await here.node("a", *SLOW)
+    async with ApiClient(node.api_url) as api:
+        await pull_blob(node, image.config.digest)
+        await api.preheat(IMAGE)
+        await until(partial(has_bytes, node))
+        await api.act(image.config.digest, "evict")
+        await api.change("download-limit", "0")
+        job = await until_value(partial(api.preheat_job, 1), lambda now: now.state != "running")
+    assert "a part of it was evicted meanwhile" in job.error

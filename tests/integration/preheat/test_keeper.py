@@ -10,6 +10,7 @@ import pytest
 
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
+from tests.support.fleet import change_setting
 from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
 from tests.support.node import eagle_node
@@ -91,3 +92,31 @@ async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_pat
         assert (await http.get(url)).status == 401
         assert (await http.get(f"{port}/v2/")).status == 403
         assert (await http.get(f"{hub.url}/hf/", proxy=port)).status == 403
+
+
+async def test_of_two_entries_that_do_not_fit_together_one_is_kept(tmp_path: Path) -> None:
+    async with site(tmp_path) as here:
+        for tag in "ab":
+            image = random_image(tmp_path / tag, [MIB] * 6, seed=tag)
+            await push(image, here.registry, REPOSITORY, tag)
+        entries = (f"--keep={NAME}/{REPOSITORY}:{tag}" for tag in "ab")
+        node = await here.node("a", "--cache-size=8MiB", *entries)
+        status = await node.until_status(lambda status: "downloading" not in states(status))
+    assert sorted(states(status)) == ["failed", "kept"]
+    (problem,) = (each for each in status["problems"] if each["subject"] == "keep")
+    assert "raise --cache-size" in problem["remedy"]
+
+
+async def test_an_entry_gives_way_while_the_cache_is_too_small_for_it(tmp_path: Path) -> None:
+    other = random_image(tmp_path / "other", [2 * MIB], seed="other")
+    async with site(tmp_path, image=random_image(tmp_path / "kept", [MIB] * 8)) as here:
+        await push(other, here.registry, REPOSITORY, "other")
+        node = await here.node("a", "--keep", IMAGE)
+        await node.until_status(lambda status: states(status) == ["kept"])
+        await change_setting(node, "cache-size", "5MiB")
+        await node.until_status(lambda status: states(status) == ["failed"])
+        await pull_image(node, other, tag="other")
+        (row,) = (await node.api("/v1/images?q=other"))["images"]
+        assert row["have_bytes"] == other.size
+        await change_setting(node, "cache-size", "20MiB")
+        await node.until_status(lambda status: states(status) == ["kept"])
