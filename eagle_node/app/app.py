@@ -192,6 +192,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     await parts.open_all()
     config = parts.config
     own = parts.own
+    parts.traffic.on_change.append(lambda: own.note_upload_limit(parts.traffic.limits.upload))
     if config.measure_bandwidth:
         measure_bandwidth(parts)
     rollouts = follow_rollouts(parts)

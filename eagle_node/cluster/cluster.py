@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
@@ -431,6 +432,11 @@ class Cluster:
         if abs(rate - self._link_rate) > _MIN_RATE_CHANGE * self._link_rate:
             self._link_rate = rate
             self._update_roles()
+
+    def note_upload_limit(self, limit: int) -> None:
+        """Gossip a new upload limit in bytes/s, which caps the link rate; 0: unlimited."""
+        self._config = dataclasses.replace(self._config, upload_limit=limit)
+        self._update_roles()
 
     def note_fitness(self, fitness: Fitness) -> None:
         """Gossip this node's impairments. Its roles move if other nodes are fitter."""

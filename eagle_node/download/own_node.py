@@ -38,6 +38,7 @@ class OwnNode:
         """``ports``: as in ``ports.json``; ``cluster``: where roles are elected."""
         self._config = config
         self._is_encrypted = config.cluster_key_file is not None
+        self._upload_limit = config.upload_limit
         self.node_id = node_id
         self.host = host
         """IP address at which others reach this node."""
@@ -70,6 +71,12 @@ class OwnNode:
             str(url.with_host(host) if url.host == before else url).rstrip("/") for url in urls
         }
 
+    def note_upload_limit(self, limit: int) -> None:
+        """Let plans and elections follow a new limit in bytes/s; 0: unlimited."""
+        self._upload_limit = limit
+        if self.cluster is not None:
+            self.cluster.note_upload_limit(limit)
+
     def info(self) -> NodeInfo:
         """The node as its trackers see it."""
         config = self._config
@@ -80,7 +87,7 @@ class OwnNode:
             zone=config.zone,
             rack=config.rack,
             group=config.isolation_group,
-            upload_rate=config.upload_limit,
+            upload_rate=self._upload_limit,
             seeder=Role.SEEDER in self.roles,
             torrent_port=self.ports["torrent"],
         )

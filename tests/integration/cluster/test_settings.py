@@ -111,3 +111,16 @@ async def assert_forwarding(first: Node, second: Node, third: Node) -> None:
         return summary["error"], [any(each["served_from"].values()) for each in summary["nodes"]]
 
     await until_value(served, lambda found: found == ("", [True] * 3), timeout=60)
+
+
+async def test_roles_and_trackers_follow_a_new_upload_limit(tmp_path: Path) -> None:
+    flags = ("--announce-interval=2", "--upload-limit=100MB", *cluster_key(tmp_path / "key"))
+    async with fleet(tmp_path, 3, *flags, blobs=1) as nodes:
+        statuses = zip(nodes.nodes.values(), await nodes.agreed(), strict=True)
+        seeder, other = (node for node, status in statuses if "seeder" in status["node"]["roles"])
+        await change_setting(seeder, "upload-limit", "100KB")
+        await until_value(
+            lambda: other.tracker("/v1/nodes"),
+            lambda listed: 100_000 in (each["upload_rate"] for each in listed),
+        )
+        await seeder.until_status(lambda status: "seeder" not in status["node"]["roles"])
