@@ -139,12 +139,18 @@ class Reloader:
                 await asyncio.sleep(_POLL_S)
 
     def applied(self) -> Config:
-        """The configuration of the start, with the changes that reloads have applied."""
-        return self._with(RELOADABLE)
+        """The configuration of the start, with the changes of reloads and of the API."""
+        parts = self._parts
+        return replace(
+            _with(parts.config, self.loaded, RELOADABLE),
+            upload_limit=parts.traffic.limits.upload,
+            download_limit=parts.traffic.limits.download,
+            cache_size=parts.cache.limit,
+        )
 
     def next_config(self) -> Config:
         """The same with the changes that wait for the node to be built again."""
-        config = self._with((*RELOADABLE, *REBUILT, "other-registries"))
+        config = _with(self.applied(), self.loaded, (*REBUILT, "other-registries"))
         return alone(config) if self._is_removed else config
 
     def problems(self) -> Iterator[Finding]:
@@ -176,10 +182,6 @@ class Reloader:
         if "log-level" in changed:
             logging.root.setLevel(config.log_level.upper())
 
-    def _with(self, names: Iterable[str]) -> Config:
-        fields = (name.replace("-", "_") for name in names)
-        return replace(self._parts.config, **{name: getattr(self.loaded, name) for name in fields})
-
     def _is_rebuild_due(self) -> bool:
         return bool(self._waiting()) or (self._is_removed and self._parts.config.in_cluster)
 
@@ -190,6 +192,12 @@ class Reloader:
     def _pending(self) -> str:
         names = differences(self._parts.config, self.loaded)
         return ", ".join(name for name in names if name not in (*RELOADABLE, *REBUILT))
+
+
+def _with(old: Config, new: Config, names: Iterable[str]) -> Config:
+    """``old`` with these options of ``new``."""
+    fields = (name.replace("-", "_") for name in names)
+    return replace(old, **{name: getattr(new, name) for name in fields})
 
 
 def differences(old: Config, new: Config) -> list[str]:

@@ -9,8 +9,9 @@ import pytest
 from yarl import URL
 
 from eagle_node.api.routes import PUBLIC_PATHS, ROUTES
+from tests.integration.cluster.hosts import settings_of
 from tests.support import MIB, http, write
-from tests.support.fleet import until_converged
+from tests.support.fleet import change_setting, until_converged
 from tests.support.node import EAGLE_NODE, ELECTED, cluster_key, eagle_node
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
@@ -110,3 +111,15 @@ async def test_a_change_of_the_registries_waits_for_the_running_pull(tmp_path: P
         await node.until_logged("the node starts again to apply default-registry")
         await pull_blob(node, digest)
         assert here.registry.sent(digest) == 64 * MIB
+
+
+async def test_settings_of_the_api_outlast_a_change_of_other_options(tmp_path: Path) -> None:
+    file = write(tmp_path / "config.toml", "")
+    changed = {"cache-size": "30GB", "upload-limit": "5MB", "download-limit": "7MB"}
+    async with eagle_node(tmp_path, f"--config={file}") as node:
+        for key, value in changed.items():
+            await change_setting(node, key, value)
+        write(file, 'default-registry = "ghcr.io"')
+        node.process.signal(signal.SIGHUP)
+        await node.until_logged("the node starts again to apply default-registry")
+        assert (await settings_of(node)).items() >= changed.items()
