@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import takewhile
 from pathlib import Path
 from time import time
 from typing import Self
@@ -24,7 +26,14 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
-from eagle_node.hub.names import HubReference, full_name, model_digest, repository_of_file
+from eagle_node.hub.names import (
+    HubReference,
+    full_name,
+    is_model,
+    model_digest,
+    repository_of_file,
+    split_image,
+)
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BadName, BlobRef, Repository
 
@@ -57,15 +66,23 @@ class KnownImage(Struct, frozen=True, kw_only=True):
     pulled_at: float = 0.0
     """Unix time of the last pull through this node; 0 if there was none."""
 
+    @property
+    def name_by_digest(self) -> str:
+        """``registry/repository@digest``, or a model at its commit."""
+        repository, _ = split_image(self.name)
+        digest = self.manifests[0]
+        return f"{repository}@{digest.partition(':')[2] if is_model(self.name) else digest}"
+
 
 class KnownImages:
     """The known images, and the image names of each blob, latest first.
 
     A manifest inherits the names of the tag or index that refers to it. A blob inherits those of
-    its manifests.
+    its manifests. A blob that ``has_pin`` stays part of some image, so that it can be unpinned.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, has_pin: Callable[[Digest], bool] = lambda _: False) -> None:
+        self._has_pin = has_pin
         self.blob_names: BoundedDict[Digest, tuple[str, ...]] = BoundedDict(MAX_BLOBS)
         self.by_name: BoundedDict[str, KnownImage] = BoundedDict(MAX_IMAGES)
         """The latest last."""
@@ -131,12 +148,17 @@ class KnownImages:
     def _add_manifest(
         self, name: str, digest: Digest, named: ManifestContent, is_pull: bool
     ) -> None:
-        """A tag with a new digest replaces its old image."""
+        """A tag with a new digest replaces its old image. A pinned one is named by its digest."""
         image = self.by_name.get(name)
         if image is None or digest not in image.manifests:
+            if image is not None and self._has_sole_pin(image):
+                content = ManifestContent(blobs=image.blobs, manifests=image.manifests)
+                self._add_manifest(image.name_by_digest, image.manifests[0], content, False)
             image = KnownImage(name=name, manifests=(digest,))
         manifests = dict.fromkeys([*image.manifests, *named.manifests])
         blobs = {blob.digest: blob for blob in (*image.blobs, *named.blobs)}
+        if name not in self.by_name and len(self.by_name) >= MAX_IMAGES:
+            self._renew_pinned()
         self.by_name[name] = KnownImage(
             name=name,
             manifests=tuple(manifests)[:_MAX_DIGESTS_PER_IMAGE],
@@ -144,6 +166,18 @@ class KnownImages:
             pulled_at=time() if is_pull else image.pulled_at,
         )
         self.unsaved.add(name)
+
+    def _renew_pinned(self) -> None:
+        """Make the oldest images the latest while they are pinned: the oldest is forgotten next."""
+        for image in list(takewhile(self._has_sole_pin, self.by_name.values())):
+            self.by_name.move_to_end(image.name)
+            self.unsaved.add(image.name)
+
+    def _has_sole_pin(self, image: KnownImage) -> bool:
+        """Whether it has a pinned blob that no other image has."""
+        pinned = {blob.digest for blob in image.blobs if self._has_pin(blob.digest)}
+        others = (each for each in self.by_name.values() if each is not image)
+        return bool(pinned and pinned.difference(b.digest for each in others for b in each.blobs))
 
     def _names_in(self, digest: Digest, repository: Repository) -> list[str]:
         """Names of a blob within a repository: at least the repository's own."""
@@ -307,7 +341,7 @@ class CachedImages(Struct, frozen=True):
         Raises `UsageError` for a malformed name, and `ApiError` if the cache has no blob of it.
         """
         try:
-            name = full_name(name, default_registry=self.default_registry)
+            name = self._full_name(name)
         except BadName as error:
             raise UsageError(str(error)) from error
         if (image := next((each for each in self._present() if each.name == name), None)) is None:
@@ -317,6 +351,15 @@ class CachedImages(Struct, frozen=True):
             raise ApiError(f"{name} {why}", status=409)
         act = {"pin": self._pin, "unpin": self._unpin, "evict": self._evict}[action]
         return schema.ImageAction(image=name, action=action, text=await act(image, own))
+
+    def _full_name(self, text: str) -> str:
+        """Also for a short digest, as lists show it. Raises `BadName`."""
+        if found := re.fullmatch("(.+)(@[0-9a-f]{12})", text):
+            repository, _ = split_image(full_name(found[1], default_registry=self.default_registry))
+            for name in self.images.by_name:
+                if split_image(name) == (repository, found[2]):
+                    return name
+        return full_name(text, default_registry=self.default_registry)
 
     def _present(self) -> list[KnownImage]:
         latest_first = reversed(self.images.by_name.values())

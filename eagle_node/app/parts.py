@@ -104,7 +104,6 @@ class Parts:
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
-        self.images = KnownImages()
         self.idle_checks: list[Callable[[], bool]] = []
         """Each says whether a service could stop now without harm."""
         self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
@@ -158,10 +157,11 @@ class Parts:
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
         self.health = PeerHealth(self.own.is_member)
         self.tracer = await self._open_tracer() if config.otlp_endpoint else None
+        self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
+        self.images = KnownImages(self.cache.has_pin)
         saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics)
         self.saved = await self.open(saved)
         self.work["saved state"] = self.saved.run
-        self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
         await self._load_catalog()
         await self.open(self.cache)
         has_store = config.containerd_store is not None or config.model_cache

@@ -775,6 +775,10 @@ class BlobCache:
         """Whether a verified blob is never evicted."""
         return self._inventory.is_pinned(digest) and digest in self._blobs
 
+    def has_pin(self, digest: Digest) -> bool:
+        """Whether `pin` has pinned a blob. `is_pinned` also counts replicas."""
+        return digest in self._inventory.pins
+
     async def pin(self, digest: Digest, *, pinned: bool) -> bool:
         """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,10 +11,11 @@ from msgspec.structs import replace
 
 from eagle_node.api.schema import ImageStatus, ServedFrom
 from eagle_node.api.server import ApiError
-from eagle_node.app.images import MAX_NAMES, CachedImages, KnownImages, SavedState
+from eagle_node.app.images import MAX_IMAGES, MAX_NAMES, CachedImages, KnownImages, SavedState
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.values import Digest, digest_of
+from eagle_node.common.values import Digest, digest_of, short_digest
+from eagle_node.hub.names import parse_model
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BlobRef, Repository
 from tests.unit.cache.builders import ingest, make_cache
@@ -84,7 +86,7 @@ async def node(tmp_path: Path) -> AsyncIterator[CachedImages]:
         return 3
 
     async with make_cache(tmp_path) as cache:
-        yield CachedImages(KnownImages(), cache, count_holders, "docker.io")
+        yield CachedImages(KnownImages(cache.has_pin), cache, count_holders, "docker.io")
 
 
 async def store(node: CachedImages, *blobs: bytes) -> None:
@@ -191,3 +193,42 @@ async def test_an_unknown_image_is_refused_by_its_full_name(node: CachedImages) 
         await node.act("redis:7", "pin")
     with pytest.raises(UsageError):
         await node.act("No Image", "pin")
+
+
+async def test_a_pinned_image_can_be_unpinned_after_its_tag_has_moved(node: CachedImages) -> None:
+    """The images that only share its base layer are replaced."""
+    node.images.record_manifest(NGINX, "latest", MANIFEST, manifest(BASE, TOP))
+    await store(node, CONFIG, BASE, TOP, OTHER)
+    await node.act("nginx", "pin")
+    for digest in (SECOND, INDEX):
+        node.images.record_manifest(NGINX, "latest", digest, manifest(BASE, config=OTHER))
+    assert await pins(node) == {f"{NGINX}:latest": False, f"{NGINX}@{MANIFEST}": True}
+    await node.act(f"nginx@{short_digest(MANIFEST)}", "unpin")
+    assert not any(map(node.cache.is_pinned, node.cache.blobs()))
+
+
+async def test_a_pinned_model_can_be_unpinned_after_a_new_commit(node: CachedImages) -> None:
+    model = parse_model("hf://org/model")
+    await store(node, CONFIG, TOP, OTHER)
+    node.images.record_model(model, "a" * 40, *manifest(TOP).blobs)
+    await node.act(str(model), "pin")
+    node.images.record_model(model, "b" * 40, *manifest(OTHER).blobs)
+    assert await pins(node) == {str(model): False, f"{model}@{'a' * 40}": True}
+    await node.act(f"{model}@{'a' * 12}", "unpin")
+    assert not any(map(node.cache.is_pinned, node.cache.blobs()))
+
+
+async def test_many_later_pulls_do_not_displace_the_name_of_a_pinned_image(
+    node: CachedImages, tmp_path: Path
+) -> None:
+    await store(node, CONFIG, TOP)
+    saved = partial(SavedState, tmp_path / "saved.sqlite", metrics=Metrics())
+    async with saved(node.images):
+        node.images.record_manifest(NGINX, "1", MANIFEST, manifest(TOP))
+        await node.act("nginx:1", "pin")
+    async with saved(node.images):
+        for number in range(MAX_IMAGES + 1):
+            node.images.record_manifest(APP, str(number), SECOND, manifest(config=OTHER))
+    restarted = replace(node, images=KnownImages())
+    async with saved(restarted.images):
+        assert await pins(restarted) == {f"{NGINX}:1": True}
