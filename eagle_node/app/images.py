@@ -26,6 +26,7 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
+from eagle_node.hub.models import MAX_FILES
 from eagle_node.hub.names import (
     HubReference,
     full_name,
@@ -36,6 +37,7 @@ from eagle_node.hub.names import (
 )
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.tracker.messages import MAX_COUNTED
 
 MAX_BLOBS = 16384
 """Blobs and manifests whose names are kept; they take a few MiB."""
@@ -105,7 +107,12 @@ class KnownImages:
             self._add_names(blob.digest, [str(model)])
 
     def record_model(
-        self, model: HubReference, commit: str, *files: BlobDescriptor, is_pull: bool = False
+        self,
+        model: HubReference,
+        commit: str,
+        files: Sequence[BlobDescriptor],
+        *,
+        is_pull: bool = False,
     ) -> None:
         """Record files of a model. It consists of those that were asked for at its last commit."""
         self._add_manifest(str(model), model_digest(commit), ManifestContent(files), is_pull)
@@ -157,12 +164,13 @@ class KnownImages:
             image = KnownImage(name=name, manifests=(digest,))
         manifests = dict.fromkeys([*image.manifests, *named.manifests])
         blobs = {blob.digest: blob for blob in (*image.blobs, *named.blobs)}
+        max_blobs = MAX_FILES if is_model(name) else _MAX_DIGESTS_PER_IMAGE
         if name not in self.by_name and len(self.by_name) >= MAX_IMAGES:
             self._renew_pinned()
         self.by_name[name] = KnownImage(
             name=name,
             manifests=tuple(manifests)[:_MAX_DIGESTS_PER_IMAGE],
-            blobs=tuple(blobs.values())[:_MAX_DIGESTS_PER_IMAGE],
+            blobs=tuple(blobs.values())[:max_blobs],
             pulled_at=time() if is_pull else image.pulled_at,
         )
         self.unsaved.add(name)
@@ -430,8 +438,9 @@ class CachedImages(Struct, frozen=True):
         return f"evicted, {freed}{stay}"
 
     async def _count(self, image: KnownImage) -> None:
-        """Refresh an expired node count."""
-        offered = [blob.digest for blob in image.blobs]
+        """Refresh an expired node count. Of many blobs, an even sample stands for all."""
+        step = len(image.blobs) // MAX_COUNTED + 1
+        offered = [blob.digest for blob in image.blobs[::step]]
         now = self.clock()
         if offered and self._holders.get(image.name, (0, now))[1] <= now:
             count = await self.count_holders(offered)

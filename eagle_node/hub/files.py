@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Self
@@ -106,7 +106,7 @@ class FileSender(Struct, frozen=True):
     manager: DownloadManager
     mismatches: Mismatches
     pulls: Pulls
-    on_file: Callable[[HubReference, str, BlobDescriptor], None]
+    on_file: Callable[[HubReference, str, Sequence[BlobDescriptor]], None]
     """Called with model, commit and blob of each file that a client asks for."""
     _ranges: SentRanges = field(default_factory=SentRanges)
 
@@ -120,7 +120,7 @@ class FileSender(Struct, frozen=True):
             origin = self.manager.upstreams.origins(blob)[0]
             await put_blob(self.manager.cache, blob.digest, small.body, origin)
         described = BlobDescriptor(digest=blob.digest, size=found.file.size)
-        self.on_file(self.models.name_of(found.commit), found.commit.revision, described)
+        self.on_file(self.models.name_of(found.commit), found.commit.revision, [described])
         return blob, small
 
     async def get(

@@ -97,7 +97,7 @@ class Keeper:
         *,
         known_blobs: Callable[[str], Sequence[BlobDescriptor]],
         on_image: Callable[[Repository, str, Digest, ManifestContent], None],
-        on_model: Callable[[HubReference, str, BlobDescriptor], None],
+        on_model: Callable[[HubReference, str, Sequence[BlobDescriptor]], None],
         has_joined: Callable[[], bool],
     ) -> None:
         self._config = config
@@ -216,10 +216,11 @@ class Keeper:
         credentials = await asyncio.to_thread(_read_token, item.entry.token_file)
         client = HubClient(credentials, NamedBy.THIS_HOST)
         blobs = {}
-        for found in await self._models.select(model, item.entry.include, client):
+        files = await self._models.select(model, item.entry.include, client)
+        for found in files:
             blob = await self._models.blob(found)
             blobs[blob] = BlobDescriptor(digest=blob.digest, size=found.file.size)
-            self._on_model(model, found.commit.revision, blobs[blob])
+        self._on_model(model, files[0].commit.revision, list(blobs.values()))
         return _Resolved(blobs, credentials)
 
     async def _resolve_image(self, item: _Item) -> _Resolved:

@@ -69,8 +69,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     cached_bytes: Callable[[Digest], int]
     on_image: Callable[[Repository, str, Digest, ManifestContent], None]
     """Called for each image with repository, reference, digest and descriptors."""
-    on_model: Callable[[HubReference, str, BlobDescriptor], None]
-    """Called for each file of a model, with the commit."""
+    on_model: Callable[[HubReference, str, Sequence[BlobDescriptor]], None]
+    """Called for each model, with the commit and the files."""
     _started: BoundedDict[str, _RunningTask] = field(
         default_factory=lambda: BoundedDict(_MAX_REMEMBERED)
     )
@@ -218,7 +218,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             git_blob = GitBlob(blob.git_oid, blob.size) if blob.git_oid else None
             file = FileRef(parse_registry(task.registry), blob.url_path, git_blob=git_blob)
             names.append(hub_blob(file, blob.digest))
-            self.on_model(parse_model(task.repository), task.reference, _descriptor(blob))
+        files = list(map(_descriptor, task.blobs))
+        self.on_model(parse_model(task.repository), task.reference, files)
         return names
 
 

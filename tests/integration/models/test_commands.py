@@ -65,3 +65,17 @@ async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> Non
         )
         with pytest.raises(CommandFailed, match="404 Not Found: Invalid rev id: v9"):
             await command(node, "get", f"{NAME}@v9", "-o", str(out))
+
+
+async def test_all_files_of_a_large_repository_are_listed_and_pinned(tmp_path: Path) -> None:
+    files = {f"data/{number}.bin": b"shard %d" % number for number in range(1100)}
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.commit("org/shards", files)
+        node = here.nodes[0]
+        await command(node, "preheat", "hf://org/shards")
+        await command(node, "images", "hf://org/shards", "--pin")
+        listed = await until_value(
+            lambda: node.api("/v1/images"), lambda x: x["images"][0]["nodes"]
+        )
+        (row,) = listed["images"]
+        assert (row["have_layers"], row["pinned"]) == (len(files), True)

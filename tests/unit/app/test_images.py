@@ -210,9 +210,9 @@ async def test_a_pinned_image_can_be_unpinned_after_its_tag_has_moved(node: Cach
 async def test_a_pinned_model_can_be_unpinned_after_a_new_commit(node: CachedImages) -> None:
     model = parse_model("hf://org/model")
     await store(node, CONFIG, TOP, OTHER)
-    node.images.record_model(model, "a" * 40, *manifest(TOP).blobs)
+    node.images.record_model(model, "a" * 40, manifest(TOP).blobs)
     await node.act(str(model), "pin")
-    node.images.record_model(model, "b" * 40, *manifest(OTHER).blobs)
+    node.images.record_model(model, "b" * 40, manifest(OTHER).blobs)
     assert await pins(node) == {str(model): False, f"{model}@{'a' * 40}": True}
     await node.act(f"{model}@{'a' * 12}", "unpin")
     assert not any(map(node.cache.is_pinned, node.cache.blobs()))
