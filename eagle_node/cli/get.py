@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
+from eagle_node.api.schema import Status
 from eagle_node.cli.download_image import (
     Destination,
     Fetcher,
@@ -23,10 +24,10 @@ from eagle_node.cli.download_image import (
     resolve_with_referrers,
 )
 from eagle_node.cli.download_model import hub_token, resolve_model
-from eagle_node.cli.node_api import api_client, proxy_url
+from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
-from eagle_node.common.errors import BadDigest, EagleError, Unavailable, UsageError
+from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
@@ -215,7 +216,12 @@ class _GetCommand:
 
     @asynccontextmanager
     async def _progress(self, total: int | None) -> AsyncIterator[ProgressBars]:
-        """Show bars while the block lasts, and how to resume if it is interrupted."""
+        """Show bars while the block lasts, and how to resume if it is interrupted.
+
+        Raises `NoSpace` if the bytes are only for the cache, and exceed it.
+        """
+        if self._out is None and total:
+            await self._check_cache_size(total)
         try:
             with ProgressBars(total, quiet=self._arguments.json) as bars:
                 async with background(self._show_sources(bars), name="sources"):
@@ -227,6 +233,13 @@ class _GetCommand:
                 print(f"eagle-node: interrupted; {hint}", file=sys.stderr)
             raise
 
+    async def _check_cache_size(self, size: int) -> None:
+        if not is_api_of_proxy(self._arguments) or (status := await self._status()) is None:
+            return
+        if 0 < (limit := status.cache.limit_bytes) < size:
+            sizes = f"it needs {format_size(size)}, but the node's cache has {format_size(limit)}"
+            raise NoSpace(f"{sizes}; raise its --cache-size")
+
     async def _show_sources(self, bars: ProgressBars) -> None:
         while not bars.disable:
             await asyncio.sleep(1.0)
@@ -236,14 +249,18 @@ class _GetCommand:
 
     async def _served(self) -> dict[str, int] | None:
         """Bytes by source that the node has served to all clients since the baseline, if known."""
-        if self._baseline is None:
+        if self._baseline is None or (status := await self._status()) is None:
             return None
+        now = status.traffic.served_from
+        return {name: max(0, getattr(now, name) - count) for name, count in self._baseline.items()}
+
+    async def _status(self) -> Status | None:
+        """None if the control API does not answer. A download needs only the proxy."""
         try:
             async with api_client(self._arguments) as api:
-                now = (await api.status()).traffic.served_from
+                return await api.status()
         except Unavailable:
             return None
-        return {name: max(0, getattr(now, name) - count) for name, count in self._baseline.items()}
 
     async def _print_result(
         self, digest: Digest, size: int, seconds: float, trust: str | None

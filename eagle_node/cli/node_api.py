@@ -120,6 +120,12 @@ def own_config(arguments: argparse.Namespace) -> Config:
     return load({}, file=service_file(arguments.config, os.environ), environment=os.environ)
 
 
+def is_api_of_proxy(arguments: argparse.Namespace) -> bool:
+    """Whether `api_client` and `proxy_url` mean the same node: both are given, or neither is."""
+    has_api = bool(arguments.api or os.environ.get(API_VARIABLE))
+    return has_api == bool(arguments.proxy or os.environ.get(PROXY_VARIABLE))
+
+
 def proxy_url(arguments: argparse.Namespace) -> str:
     """The URL of the proxy, which gets the caller's credentials and resolves tags.
 

@@ -246,3 +246,13 @@ async def test_two_repositories_with_one_tag_share_a_layout(tmp_path: Path, imag
             await get(node, name, tmp_path / "all")
     listed = json.loads((tmp_path / "all" / "index.json").read_text())["manifests"]
     assert [each["annotations"][FULL_NAME] for each in listed] == [IMAGE, other]
+
+
+async def test_an_image_that_exceeds_the_cache_can_only_go_to_a_file(
+    tmp_path: Path, image: Image
+) -> None:
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--cache-size=2MiB")
+        with pytest.raises(CommandFailed, match=r"but the node's cache has 2\.0 MiB; raise"):
+            await run(command(node, IMAGE, "--format=cache"))
+        assert (await get(node, IMAGE, tmp_path / "app"))["size"] == image.size
