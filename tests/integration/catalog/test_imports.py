@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
+import signal
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -16,9 +18,11 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
 from eagle_node.common.values import digest_of
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.registry.responses import OCI_INDEX
 from eagle_node.security.cluster_key import ClusterKeyFile
 from tests.integration.catalog.commands import command, holders, imported
+from tests.integration.cluster.hosts import Hosts
 from tests.support import MIB, http, write
 from tests.support.clients.containerd import containerd
 from tests.support.clients.dockerd import dockerd
@@ -33,7 +37,7 @@ from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image
 from tests.support.referrers_registry import referrers_registry
-from tests.support.site import site
+from tests.support.site import scripted_site, site
 from tests.support.waiting import until_value
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
@@ -306,3 +310,19 @@ async def test_a_node_that_calls_from_another_address_than_it_listens_on_gets_re
         await until_converged(first, second)
         await imported(first, archive)
         assert sorted((await holders(second))[IMAGE]) == ["a", "b"]
+
+
+async def test_the_list_waits_for_a_frozen_member_only_until_it_is_dead(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path) as here:
+        node, _, frozen = await Hosts(here).cluster("a", "b", "c")
+        await imported(node, write(tmp_path / "model" / "weights", "1").parent, "hf://org/model")
+        frozen.process.signal(signal.SIGSTOP)
+        listing = asyncio.create_task(holders(node))
+        try:
+            await node.until_status(
+                lambda s: "dead" in (m["state"] for m in s["cluster"]["members"])
+            )
+            (names,) = (await asyncio.wait_for(listing, 2 * SILENCE_S)).values()
+        finally:
+            frozen.process.signal(signal.SIGCONT)
+        assert sorted(names) == ["a", "b"]

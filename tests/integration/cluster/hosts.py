@@ -15,7 +15,6 @@ from eagle_node.security.cluster_key import KeyRing, load_key_file
 from tests.support import write
 from tests.support.fleet import until_converged
 from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node
-from tests.support.origin import Origin
 from tests.support.process import CommandFailed, run
 from tests.support.registry import free_port
 from tests.support.site import Site
@@ -25,7 +24,7 @@ from tests.support.site import Site
 class Hosts:
     """Hosts on loopback, each with a configuration file in a directory of its name."""
 
-    site: Site[Origin]
+    site: Site[Any]
 
     def config(self, name: str) -> Path:
         path = self.site.directory / name / "config.toml"

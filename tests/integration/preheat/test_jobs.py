@@ -15,6 +15,7 @@ import pytest
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.preheat.jobs import MAX_HISTORY
+from tests.integration.cluster.hosts import Hosts
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.fleet import fleet, until_converged
@@ -276,3 +277,19 @@ async def test_a_job_fails_if_a_blob_is_evicted_before_its_end(
         await api.change("download-limit", "0")
         job = await until_value(partial(api.preheat_job, 1), lambda now: now.state != "running")
     assert "a part of it was evicted meanwhile" in job.error
+
+
+async def test_no_job_waits_for_a_host_that_has_left(tmp_path: Path, image: Image) -> None:
+    """It leaves during the first job, and trackers still list it at the start of the second."""
+    async with site(tmp_path, image=image) as here:
+        hosts = Hosts(here)
+        (node,) = await hosts.cluster("a")
+        await hosts.run("b", "join", *await hosts.invitation("a"))
+        leaving = await hosts.start("b", *SLOW, "--exclude-role=seeder,tracker")
+        await until_converged(node, leaving, excluded=1)
+        async with ApiClient(node.api_url) as api:
+            read = partial(api.preheat_job, (await api.preheat(IMAGE)).id)
+            await until_value(read, lambda job: len(job.targets) == 2)
+            await hosts.run("b", "leave")
+            await until_value(read, lambda job: job.state == "succeeded")
+        assert "on 1/1 nodes" in (await run(command(node, IMAGE))).stdout

@@ -58,3 +58,11 @@ def test_a_job_fails_if_a_target_is_incomplete_gone_or_stalled(
     progress.update({}, live, now)
     with pytest.raises(Unavailable, match=error):
         progress.has_succeeded(now)
+
+
+def test_a_job_whose_targets_have_all_left_has_not_succeeded() -> None:
+    progress = JobProgress([], blobs=2, now=0.0)
+    progress.add(NODES, 0.0)
+    progress.discard({each.node_id for each in NODES})
+    with pytest.raises(Unavailable, match="all of its nodes have left"):
+        progress.has_succeeded(0.0)
