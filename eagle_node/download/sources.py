@@ -17,6 +17,7 @@ A seeder that lacks the blob refers to holders, which then come first.
     a parent lacks a piece, or waits long   it is skipped until the next call, without a complaint
     the called node fails as a parent       `Choice.parent_failed`: it is called again, so that it
                                               fetches what it has lost; at last the next one is
+    the connection of a working call ends   `Choice.call_failed`: the same node is called once more
     the called node dies or refuses         `Choice.call_failed`: the next one is called
     the called node makes no progress       `Choice.stall`: the same
     other nodes call this one as their      the origin sends the rest, because this node's parents
@@ -29,6 +30,7 @@ All times are those of `clock.now`, so this node's own stalls count against nobo
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from typing import Protocol
@@ -403,6 +405,7 @@ class Choice:
         """That of the node that was called last, unless it has failed since."""
         self._attempts = 0
         self._received_at_attempt = 0
+        self._reconnected_at = -math.inf
         self._starved: _Starved | None = None
         self._stripes: Sequence[Sequence[PeerAddress]] = ()
         self._plan_requested_at: float | None = None
@@ -512,7 +515,7 @@ class Choice:
         self._needs_call = True
 
     def call_failed(self, now: float, error: EagleError, received: int) -> Unavailable:
-        """Give the called node up. Returns the reason, which names it.
+        """Give the called node up, or call it once more. Returns the reason, which names it.
 
         Raises ``error`` if it is a seeder's `DigestMismatch`, and so about the bytes so far too.
         """
@@ -522,10 +525,23 @@ class Choice:
             raise error
         text = str(error) if str(source.address) in str(error) else f"{source}: {error}"
         reason = Unreachable(text) if isinstance(error, Unreachable) else Unavailable(text)
-        self._sources.call_failed(now, source, reason)
-        self._answer = None
-        self.call_again()
+        if self._may_reconnect(now, self.call, error):
+            self._reconnected_at = now
+            self.call = Call(now, source, self._sources.timeouts, received)
+        else:
+            self._sources.call_failed(now, source, reason)
+            self._answer = None
+            self.call_again()
         return reason
+
+    def _may_reconnect(self, now: float, call: Call, error: EagleError) -> bool:
+        """Whether only the connection may have ended, as each does when a cluster key is removed.
+
+        Another seeder would fetch the blob again. A node that has died refuses the call at once.
+        """
+        was_working = call.is_answering(now) and self._sources.has_role(call.source)
+        is_first = now - self._reconnected_at >= COMPLAINT_TTL_S
+        return isinstance(error, Unreachable) and was_working and is_first
 
     # The parents
 

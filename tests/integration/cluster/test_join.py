@@ -38,7 +38,7 @@ from tests.support.fleet import until_converged
 from tests.support.images import push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
-from tests.support.origin import NAME
+from tests.support.origin import NAME, Behaviour
 from tests.support.process import running
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
@@ -380,6 +380,22 @@ async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, trans
         await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
     assert origin.sent(fresh) == MIB
     assert not [node for node in nodes if "Traceback" in node.log()]
+
+
+async def test_a_rotation_during_a_wave_costs_the_registry_nothing(hosts: Hosts) -> None:
+    """It ends the connection of each call to a seeder."""
+    nodes = await hosts.cluster("a", "b", "c")
+    origin = hosts.site.registry
+    is_rotated = asyncio.Event()
+    digests = [origin.add_random(8 * MIB, seed=seed) for seed in range(3)]
+    for digest in digests:
+        origin.always(digest, Behaviour(rate=200_000, until=is_rotated))
+    pulls = asyncio.gather(*(pull_blob(node, each) for node in nodes for each in digests))
+    await until(lambda: all(map(origin.sent, digests)))
+    await hosts.rotate("b")
+    is_rotated.set()
+    await pulls
+    assert list(map(origin.sent, digests)) == [8 * MIB] * 3
 
 
 @pytest.mark.slow
