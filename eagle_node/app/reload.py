@@ -102,6 +102,9 @@ class Reloader:
         self._is_removed = await asyncio.to_thread(is_removed, parts.config)
         try:
             config = await asyncio.to_thread(self._load)
+            if config.data_dir != parts.config.data_dir:
+                # The new directory lacks the cluster's settings, so all waits for the restart.
+                config = replace(self.loaded, data_dir=config.data_dir)
             check_usable(config)
             changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
             token_file = parts.config.api_token_file

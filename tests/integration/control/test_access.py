@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import signal
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 from yarl import URL
 
 from eagle_node.api.routes import PUBLIC_PATHS, ROUTES
+from eagle_node.config.shared import SharedSettings, write_settings
 from tests.integration.cluster.hosts import settings_of
 from tests.support import MIB, http, write
 from tests.support.fleet import change_setting, until_converged
-from tests.support.node import EAGLE_NODE, ELECTED, cluster_key, eagle_node
+from tests.support.node import ANY_PORT, EAGLE_NODE, ELECTED, Node, cluster_key, eagle_node
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import scripted_site
@@ -123,3 +125,17 @@ async def test_settings_of_the_api_outlast_a_change_of_other_options(tmp_path: P
         node.process.signal(signal.SIGHUP)
         await node.until_logged("the node starts again to apply default-registry")
         assert (await settings_of(node)).items() >= changed.items()
+
+
+async def test_the_clusters_settings_stay_until_a_new_data_dir_is_in_use(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    write_settings(tmp_path / "data", SharedSettings().changed(options={"cache-size": "99GB"}))
+    file = write(tmp_path / "config.toml", 'data-dir = "data"')
+    flags = (f"--config={file}", *ELECTED, *cluster_key(tmp_path / "key"))
+    argv = [*EAGLE_NODE, "run", "--advertise=127.0.0.1", *ANY_PORT, *flags]
+    async with aclosing(Node(tmp_path, argv, host="127.0.0.1", namespace=None, env=None)) as node:
+        await node.start()
+        write(file, 'data-dir = "larger-disk"')
+        node.process.signal(signal.SIGHUP)
+        await node.until_logged("a restart is needed for data-dir")
+        assert (await settings_of(node))["cache-size"] == "99GB"
