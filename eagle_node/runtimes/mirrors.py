@@ -25,6 +25,7 @@ from eagle_node.runtimes import (
     toml_blocks,
 )
 from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
     BACKUP_DIRECTORY,
     PROGRAM_PATH,
     RECORD,
@@ -36,6 +37,7 @@ from eagle_node.runtimes.system_files import (
     Mirror,
     MirrorError,
     Runtime,
+    RuntimeRegistry,
     backup_path,
     explain,
     read_backup,
@@ -126,9 +128,10 @@ def install(
     Registries of an earlier install stay, at the address of ``mirror``.
     """
     chosen = _distinct(runtimes)
-    plans = [_EDITORS[runtime].install(files, mirror, runtime, backup) for runtime in chosen]
+    planned = {each: _EDITORS[each].install(files, mirror, each, backup) for each in chosen}
+    plans = list(planned.values())
     upstreams = [each for plan in plans for each in plan.upstreams]
-    plans.append(node_tables.install(files, upstreams))
+    plans.append(_plan_tables(files, planned, mirror.url, backup))
     changes = [change for plan in plans for change in plan.changes]
     paths = {change.path for change in changes}
     outdated = uninstall(files, chosen, backup).needed
@@ -137,6 +140,35 @@ def install(
     notes += snapshotters.bypass_notes(files, chosen, mirror.url)
     restarts = [runtime for plan in plans for runtime in plan.restarts]
     return InstallPlan(changes=changes, notes=notes, upstreams=upstreams, restarts=restarts)
+
+
+def _plan_tables(
+    files: HostFiles, planned: Mapping[Runtime, InstallPlan], url: str, backup: Backup
+) -> InstallPlan:
+    """Plan the node's tables. They also serve the runtimes that use it and are not ``planned``."""
+    upstreams: list[RuntimeRegistry] = []
+    for runtime in _distinct(Runtime):
+        if chosen := runtime.sharing_files & planned.keys():
+            upstreams += planned[chosen.pop()].upstreams
+            continue
+        try:
+            for each in sorted({url, *installed_urls(backup, [runtime])}):
+                upstreams += _current_upstreams(files, runtime, each, backup)
+        except MirrorError:  # the command is not about this runtime
+            known = [each for plan in planned.values() for each in plan.upstreams]
+            return node_tables.install(files, known, is_complete=False)
+    return node_tables.install(files, upstreams, is_complete=True)
+
+
+def _current_upstreams(
+    files: HostFiles, runtime: Runtime, url: str, backup: Backup
+) -> list[RuntimeRegistry]:
+    """A runtime's settings for the registries that it pulls from ``url``. Raises `MirrorError`."""
+    editor = _EDITORS[runtime]
+    if not (names := editor.mirrored(files, url, runtime)):
+        return []
+    mirror = Mirror(url=url, registries=tuple(name for name in names if name != ALL_OTHERS))
+    return editor.install(files, mirror, runtime, backup).upstreams
 
 
 def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> InstallPlan:

@@ -179,9 +179,12 @@ def _lines(table: Document) -> list[str]:
     return lines
 
 
-def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPlan:
-    """Plan the tables that the node's configuration lacks. Existing tables are kept.
+def install(
+    files: HostFiles, upstreams: Sequence[RuntimeRegistry], *, is_complete: bool
+) -> InstallPlan:
+    """Plan the tables that the node's configuration lacks. The operator's tables are kept.
 
+    If the list ``is_complete``, the tables of other registries are removed from `TABLES`.
     Raises `MirrorError` if the node would refuse the result.
     """
     plan = InstallPlan()
@@ -199,9 +202,10 @@ def install(files: HostFiles, upstreams: Sequence[RuntimeRegistry]) -> InstallPl
     new = {each.name: _table_of(each) for each in merged if _table_of(each)}
     if ALL_OTHER_REGISTRIES in new:  # as in containerd, it is not for those that have a file
         new = {each.name: {"name": each.name} for each in merged if each.source} | new
+    kept = _tables(files.read(CONFIG), CONFIG) if is_complete else earlier
     wanted = {
         name: ["[[registry]]", *_lines(table)]
-        for name, table in sorted((earlier | new).items())
+        for name, table in sorted((kept | new).items())
         if name not in theirs
     }
     if base is None:

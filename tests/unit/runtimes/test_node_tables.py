@@ -9,12 +9,14 @@ from pathlib import Path
 import pytest
 
 from eagle_node.config.load import load
-from eagle_node.runtimes.mirrors import uninstall
+from eagle_node.config.values import RegistryConfig
+from eagle_node.runtimes.mirrors import install, uninstall
 from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of, upstream_of
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
     HostFiles,
     InstallPlan,
+    Mirror,
     Runtime,
     RuntimeRegistry,
     read_backup,
@@ -222,3 +224,32 @@ def test_a_table_of_the_operator_is_kept_and_its_missing_mirrors_are_named() -> 
     plan = plan_for(Runtime.CONTAINERD, {CONFIG: own, f"{DIRECTORY}/hosts.toml": _HOSTS})
     assert TABLES not in written(plan)
     assert any("does not ask http://b.example:5000/v2/hub," in each for each in plan.notes)
+
+
+def tables_of(root: Path) -> dict[str, RegistryConfig]:
+    """The registries as the node of the system below ``root`` reads them."""
+    config = load({}, file=f"{root}{CONFIG}", environment={})
+    return {each.name: each for each in config.registry}
+
+
+def test_the_next_install_drops_what_no_runtime_has_any_more(tmp_path: Path) -> None:
+    write(tmp_path, CONFIG, "")
+    hosts = write(tmp_path, f"{DIRECTORY}/hosts.toml", _HOSTS)
+    ca = write(tmp_path, "etc/docker/certs.d/old.example/ca.crt", "pem")
+    installed(tmp_path)
+    assert tables_of(tmp_path).keys() == {"r.example", "old.example"}
+    hosts.write_text(hosts.read_text().replace(_HOSTS, ""))
+    ca.unlink()
+    installed(tmp_path)
+    assert tables_of(tmp_path) == {}
+
+
+def test_an_install_for_one_runtime_keeps_the_settings_of_the_others(tmp_path: Path) -> None:
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, "etc/containerd/certs.d/docker.io/hosts.toml", _HOSTS)
+    write(tmp_path, "etc/docker/daemon.json", '{"registry-mirrors": ["https://c.example"]}')
+    installed(tmp_path)
+    backup, _ = read_backup(files := HostFiles(tmp_path))
+    assert written(install(files, [Runtime.DOCKER], Mirror(), backup)) == {}
+    write(tmp_path, "etc/containerd/certs.d/docker.io/hosts.toml", "half edited")
+    assert written(install(files, [Runtime.PODMAN], Mirror(), backup)) == {}
