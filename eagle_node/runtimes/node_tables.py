@@ -7,7 +7,7 @@ node goes before the runtime's other mirrors, such as the company's cache, so it
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -193,21 +193,22 @@ def install(
             pem = b"\n".join(files.read(path) or b"" for path in each.ca_files)
             plan.changes.append(Change(_bundle(each), None, files.read(_bundle(each)), None, pem))
     base = toml_blocks.original(files, CONFIG)
-    theirs: dict[str, Document] = {}
-    earlier: dict[str, Document] = {}
-    for path in (CONFIG, *files.glob(f"{posixpath.dirname(TABLES)}/[!.]*.toml")):
-        theirs |= _tables(toml_blocks.original(files, path), path)
-        earlier |= _tables(files.read(path), path)
+    paths = (CONFIG, *files.glob(f"{posixpath.dirname(TABLES)}/[!.]*.toml"))
+    theirs = _tables({path: toml_blocks.original(files, path) for path in paths})
+    earlier = _tables({path: files.read(path) for path in paths})
     merged = _merged(upstreams)
     new = {each.name: _table_of(each) for each in merged if _table_of(each)}
     if ALL_OTHER_REGISTRIES in new:  # as in containerd, it is not for those that have a file
         new = {each.name: {"name": each.name} for each in merged if each.source} | new
-    kept = _tables(files.read(CONFIG), CONFIG) if is_complete else earlier
-    wanted = {
-        name: ["[[registry]]", *_lines(table)]
+    kept = _tables({CONFIG: files.read(CONFIG)}) if is_complete else earlier
+    after = toml_blocks.original(files, TABLES)
+    taken = _tables({TABLES: after})  # a file has one table for each registry
+    added = {
+        name: _addition(table, theirs.get(name, {}), earlier.get(name, {}))
         for name, table in sorted((kept | new).items())
-        if name not in theirs
+        if name not in taken
     }
+    wanted = {name: ["[[registry]]", *_lines(table)] for name, table in added.items() if table}
     if base is None:
         plan.notes.extend(
             f"there is no {CONFIG}; give the node this configuration, so that it reaches "
@@ -216,8 +217,8 @@ def install(
         )
         return plan
     for each in merged:
-        plan.notes.extend(_mirror_notes(each, theirs.get(each.name), earlier.get(each.name)))
-    after = toml_blocks.original(files, TABLES)
+        is_adopted = "mirror" in added.get(each.name, {})
+        plan.notes.extend(_mirror_notes(each, earlier.get(each.name), is_adopted=is_adopted))
     if wanted:
         after = toml_blocks.appended(after, [line for lines in wanted.values() for line in lines])
         try:
@@ -229,6 +230,17 @@ def install(
     plan.changes.append(toml_blocks.change(files, TABLES, None, after))
     plan.changes.append(toml_blocks.change(files, CONFIG, None, base))
     return plan
+
+
+def _addition(table: Document, theirs: Document, before: Document) -> Document:
+    """``table`` without the keys that the operator has set in ``theirs``; empty if none is left.
+
+    A table with a URL of their choice gets no key that the node has not had ``before``.
+    """
+    keys = [key for key in table if key not in theirs]
+    if "url" in theirs:
+        keys = [key for key in keys if key in before]
+    return {key: table[key] for key in ("name", *keys)} if keys else {}
 
 
 def _merged(upstreams: Sequence[RuntimeRegistry]) -> list[RuntimeRegistry]:
@@ -243,7 +255,7 @@ def _merged(upstreams: Sequence[RuntimeRegistry]) -> list[RuntimeRegistry]:
 
 
 def _mirror_notes(
-    upstream: RuntimeRegistry, theirs: Document | None, before: Document | None
+    upstream: RuntimeRegistry, before: Document | None, *, is_adopted: bool
 ) -> Iterator[str]:
     """What becomes of a runtime's mirrors, unless the node's table has had them ``before``."""
     known = [each.get("url") for each in (before or {}).get("mirror", ()) if isinstance(each, dict)]
@@ -251,7 +263,7 @@ def _mirror_notes(
     name = _shown(upstream.name)
     if not (missing := [url for url in urls if url not in [*known, (before or {}).get("url")]]):
         return
-    if theirs is None:
+    if is_adopted:
         yield f"for {name} the node asks {', then '.join(urls)} first, as the runtime did"
     else:
         yield (
@@ -268,8 +280,12 @@ def _bundle(upstream: RuntimeRegistry) -> str:
     return f"/etc/eagle-node/ca/{upstream.name}.pem"
 
 
-def _tables(content: bytes | None, path: str) -> dict[str, Document]:
-    """The ``[[registry]]`` tables in one of the node's files, by name."""
-    found = toml_blocks.parse(content, path).get("registry")
-    tables = found if isinstance(found, list) else []
-    return {str(table.get("name")): table for table in tables if isinstance(table, dict)}
+def _tables(contents: Mapping[str, bytes | None]) -> dict[str, Document]:
+    """The ``[[registry]]`` tables in these files of the node, by name. They merge key by key."""
+    tables: dict[str, Document] = {}
+    for path, content in contents.items():
+        found = toml_blocks.parse(content, path).get("registry")
+        for table in found if isinstance(found, list) else []:
+            if isinstance(table, dict):
+                tables.setdefault(str(table.get("name")), {}).update(table)
+    return tables

@@ -253,3 +253,25 @@ def test_an_install_for_one_runtime_keeps_the_settings_of_the_others(tmp_path: P
     assert written(install(files, [Runtime.DOCKER], Mirror(), backup)) == {}
     write(tmp_path, "etc/containerd/certs.d/docker.io/hosts.toml", "half edited")
     assert written(install(files, [Runtime.PODMAN], Mirror(), backup)) == {}
+
+
+@pytest.mark.parametrize(
+    ("path", "setting"),
+    [
+        (CONFIG, 'exclude = ["secret/*"]'),
+        ("etc/eagle-node/conf.d/90-config-set.toml", 'exclude = ["secret/*"]'),
+        ("etc/eagle-node/conf.d/90-config-set.toml", 'url = "https://r.example:8443"'),
+    ],
+)
+def test_a_later_table_of_the_operator_does_not_cost_the_copied_settings(
+    tmp_path: Path, path: str, setting: str
+) -> None:
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, f"{DIRECTORY}/hosts.toml", f'ca = "/tls/ca.pem"\n{_HOSTS}')
+    installed(tmp_path)
+    write(tmp_path, path, f'[[registry]]\nname = "r.example"\n{setting}\n')
+    before = tables_of(tmp_path)
+    for _ in range(2):
+        installed(tmp_path)
+        assert tables_of(tmp_path)["r.example"].ca_file == Path("/tls/ca.pem")
+        assert tables_of(tmp_path) == before
