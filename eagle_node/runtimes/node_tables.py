@@ -238,6 +238,8 @@ def _addition(table: Document, theirs: Document, before: Document) -> Document:
     A table with a URL of their choice gets no key that the node has not had ``before``.
     """
     keys = [key for key in table if key not in theirs]
+    if "url" in keys and table["url"] == default_registry_url(table["name"]):
+        keys.remove("url")  # it would override the cluster's
     if "url" in theirs:
         keys = [key for key in keys if key in before]
     return {key: table[key] for key in ("name", *keys)} if keys else {}

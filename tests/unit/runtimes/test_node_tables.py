@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.config.load import load
+from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import RegistryConfig
 from eagle_node.runtimes.mirrors import install, uninstall
 from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of, upstream_of
@@ -275,3 +276,12 @@ def test_a_later_table_of_the_operator_does_not_cost_the_copied_settings(
         installed(tmp_path)
         assert tables_of(tmp_path)["r.example"].ca_file == Path("/tls/ca.pem")
         assert tables_of(tmp_path) == before
+
+
+def test_a_copied_ca_does_not_hide_the_clusters_url(tmp_path: Path) -> None:
+    config = write(tmp_path, CONFIG, 'cluster-key-file = "key"')
+    write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
+    installed(tmp_path)
+    shared = SharedSettings(options={"registry": [{"name": "r.example", "url": "https://h.test"}]})
+    (table,) = load({}, file=str(config), environment={}, shared=shared).registry
+    assert table.url == "https://h.test"
