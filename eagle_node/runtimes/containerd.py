@@ -82,7 +82,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             registry, toml_blocks.parse(content, source), source, node=mirror.url
         )
         base = original(files, path)
-        is_mirrored = name in selected or files.read(path) != base
+        is_mirrored = name in selected or _has_our_host(files, path, backup)
         if not is_mirrored and mirror.has_defaults:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
             if not is_mirrored:
@@ -396,6 +396,14 @@ def _has_host(document: Document, url: str) -> bool:
         for name in table(document, "host")
         if name.rstrip("/").removesuffix("/v2") == url
     )
+
+
+def _has_our_host(files: HostFiles, path: str, backup: Backup) -> bool:
+    """Whether an install has put the node into a ``hosts.toml``, and has not only copied that."""
+    current = files.read(path)
+    if current == original(files, path):
+        return False
+    return path not in backup or _has_host(toml_blocks.parse(current, path), backup[path].url)
 
 
 def _with_host(content: bytes, url: str, path: str) -> bytes:

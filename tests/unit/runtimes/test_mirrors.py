@@ -288,3 +288,15 @@ def test_uninstall_of_changed_files_restores_their_meaning(
     for path, text in applied(uninstall(MemoryFiles(after), Runtime, backup), after).items():
         assert "eagle-node mirror" not in text
         assert meaning(path, text) == before.get(path, {})
+
+
+@pytest.mark.parametrize("registries", [(), ("ghcr.io",)])
+def test_a_second_install_adds_no_registry_that_the_first_has_only_copied(
+    tmp_path: Path, registries: tuple[str, ...]
+) -> None:
+    write(tmp_path, "etc/docker/certs.d/a.example/ca.crt", "pem")
+    write(tmp_path, "etc/docker/certs.d/b.example/hosts.toml", "skip_verify = true\n")
+    installed(tmp_path, *registries)
+    once = containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD)
+    installed(tmp_path, *registries)
+    assert containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD) == once
