@@ -48,6 +48,7 @@ _DEFAULT_ROOTS = (CERTS, "/etc/docker/certs.d")
 """Where containerd looks from 2.2 on when ``config_path`` is not set (plugins/cri/images)."""
 _DEFAULT = "_default"
 """The directory that stands for all registries without one of their own."""
+_FROM_DEFAULT = b"# With a copy of _default/hosts.toml; `eagle-node mirror install` renews it.\n"
 _CAPABILITIES = ["pull", "resolve"]
 """A mirror serves content and resolves tags."""
 _PLUGINS = {1: "cri", 2: "io.containerd.grpc.v1.cri", 3: "io.containerd.cri.v1.images"}
@@ -360,7 +361,8 @@ def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
 def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[str, str, bytes]:
     """A registry's ``hosts.toml`` in the first root; the source and text of its present settings.
 
-    Those come from the first directory that has any.
+    Those come from the first directory that has any. A new directory hides ``_default``, so it gets
+    a copy of that.
     """
     names = directory_names(registry)
     existing = [name for name in names if name in files.directories(roots[0])]
@@ -370,22 +372,26 @@ def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[
     for directory in (f"{root}/{name}" for root in roots for name in names):
         source = f"{directory}/hosts.toml"
         if (content := original(files, source)) is not None:
-            _check_movable(toml_blocks.parse(content, source), source)
+            _check_movable(toml_blocks.parse(content, source), source, path)
             return path, source, content
         if content := hosts_toml_from_certificates(files, directory):
             return path, directory, content
+    if not existing or _FROM_DEFAULT in (files.read(path) or b""):
+        for source in (f"{root}/{_DEFAULT}/hosts.toml" for root in roots):
+            if (content := original(files, source)) is not None:
+                _check_movable(toml_blocks.parse(content, source), source, path)
+                return path, source, _FROM_DEFAULT + content
     return path, path, b""
 
 
-def _check_movable(document: Document, path: str) -> None:
+def _check_movable(document: Document, path: str, target: str) -> None:
     """Refuse relative paths, which break when the file is copied."""
     for host in (document, *(table(document, "host", url) for url in table(document, "host"))):
         for name in chain(strings(host.get("ca")), *client_files(host)):
             if not posixpath.isabs(name):
                 raise MirrorError(
-                    f"{path} has the relative path {name}, and must be copied because most pulls "
-                    "of containerd 2 ignore its directory; make the path absolute and run this "
-                    "again"
+                    f"{path} has the relative path {name}, and must be copied to {target}; make "
+                    "the path absolute and run this again"
                 )
 
 

@@ -159,10 +159,25 @@ def _with_endpoint(content: bytes | None, names: Sequence[str], url: str, path: 
 def _blocks(lines: Sequence[str], mirrors: _Key, names: Sequence[str], url: str) -> Iterator[Block]:
     entries = _keys(lines, mirrors)
     if new := [name for name in names if name not in entries]:
-        yield _below(mirrors, entries, _entries(new, url))
+        body = [line for name in new for line in _new_entry(lines, entries.get(_ALL), name, url)]
+        yield _below(mirrors, entries, body)
     for entry in (entries[name] for name in names if name in entries):
         if not _has_url("".join(lines[entry.line : entry.stop]), url):
             yield _endpoint(lines, entry, url)
+
+
+def _new_entry(lines: Sequence[str], for_all: _Key | None, name: str, url: str) -> list[str]:
+    """The entry of a registry that has none. It hides the entry ``for_all``, so it copies that."""
+    if for_all is None:
+        return _entries([name], url)
+    configs = _keys(lines).get("configs")
+    if configs is not None and name in _keys(lines, replace(configs, value="")):
+        return _entries([name], url)  # these settings have hidden it before
+    content = "".join(lines).encode(errors="surrogateescape")
+    if not _has_url(_mirrors(content)[_ALL], url):
+        content = toml_blocks.inserted(content, _endpoint(lines, for_all, url))
+    _, *settings = _mirrors(content)[_ALL].splitlines()
+    return [f"{quoted(name)}:", *(line.removeprefix(for_all.indent) for line in settings)]
 
 
 def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block:

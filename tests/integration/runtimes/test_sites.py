@@ -138,3 +138,20 @@ async def test_buildkitd_uses_the_node_and_falls_back(
     assert await registry.blob_requests() == _once(images[0]) | _once(images[1])
     await machine.mirror("uninstall", "--runtime=buildkit")
     assert machine.tree() == before
+
+
+async def test_a_named_registry_keeps_the_cache_that_containerd_has_for_all(
+    machine: Host, registry: Registry
+) -> None:
+    """Only the cache is reachable, and the node is down."""
+    machine.write("containerd/certs.d/_default/hosts.toml", f'[host."{registry.url}"]\n')
+    machine.write("eagle-node/config.toml", "")
+    before = machine.tree()
+    flags = ("--runtime=containerd", f"--registry={NAME}", "--proxy=http://127.0.0.1:9")
+    output = await machine.mirror("install", *flags)
+    assert "already configured" in await machine.mirror("install", *flags)
+    async with machine.containerd():
+        await machine.kubelet_pull(f"{APP}:0")
+    assert f"for {NAME} the node asks {registry.url} first" in output
+    await machine.mirror("uninstall", "--runtime=containerd")
+    assert machine.tree() == before

@@ -132,3 +132,13 @@ def test_an_agent_is_detected_by_its_files(tmp_path: Path) -> None:
     """Its program may be anywhere."""
     (tmp_path / "var/lib/rancher/rke2/agent/etc/containerd").mkdir(parents=True)
     assert installed_runtimes(HostFiles(tmp_path)) == [Runtime.RKE2]
+
+
+def test_a_named_registry_keeps_the_endpoints_that_are_for_all() -> None:
+    theirs = 'mirrors:\n    "*":\n        endpoint:\n        - https://cache.example\n'
+    text = after({CONFIG: theirs}, "ghcr.io")
+    ours = {"endpoint": [DEFAULT_PROXY, "https://cache.example"]}
+    assert mirrors(text) == {**mirrors(theirs), "ghcr.io": ours}
+    assert after({CONFIG: text}, "ghcr.io") == text
+    with_settings = f"{theirs}configs:\n  ghcr.io:\n    auth: {{token: a}}\n"
+    assert mirrors(after({CONFIG: with_settings}, "ghcr.io"))["ghcr.io"] == NODE
