@@ -83,6 +83,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     if spares_apptainer:
         plan.notes.append(_APPTAINER_NOTE)
     for name in registries:
+        if why := _why_no_mirror(name, tables):
+            plan.notes.append(f"pulls from {name} do not use the node: {why}")
+            continue
         table = tables.get(name)
         added = [_node_mirror(mirror.url, table.location if table else name)]
         if spares_apptainer and "/" not in name:  # apptainer looks for the host alone
@@ -115,6 +118,32 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 f"--registry {prefix}"
             )
     return plan
+
+
+def _why_no_mirror(name: str, tables: Mapping[str, _RegistryTable]) -> str:
+    """The setting that a mirror for ``name`` would defeat; empty if there is none.
+
+    Clients use only the table with the longest matching prefix.
+    """
+    if not (prefixes := [each for each in tables if _matches(each, name)]):
+        return ""
+    table = tables.get(name) or tables[max(prefixes, key=len)]
+    if table.document.get("blocked"):
+        return f"{table.path} blocks that registry, and the node would reach it"
+    has_settings = table.mirrors or table.document.get("insecure") or table.location != table.prefix
+    if table.prefix != name and has_settings:
+        return (
+            f"a table for it would hide that for {table.prefix} in {table.path}; to change that, "
+            f"give {name} a table with these settings, and run: eagle-node mirror install "
+            f"--registry {name}"
+        )
+    return ""
+
+
+def _matches(prefix: str, name: str) -> bool:
+    if prefix.startswith("*."):
+        return re.split("[:/]", name)[0].endswith(prefix[1:])
+    return f"{name}/".startswith(f"{prefix}/")
 
 
 def binds_apptainer(files: HostFiles, url: str) -> bool:

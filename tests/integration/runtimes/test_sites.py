@@ -14,7 +14,7 @@ from tests.support.go_program import BUILDKIT
 from tests.support.images import Image, files_image, push
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.process import running
+from tests.support.process import CommandFailed, running
 from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal, traffic
 from tests.support.registry import Registry, docker_registry, free_port
 
@@ -155,3 +155,18 @@ async def test_a_named_registry_keeps_the_cache_that_containerd_has_for_all(
     assert f"for {NAME} the node asks {registry.url} first" in output
     await machine.mirror("uninstall", "--runtime=containerd")
     assert machine.tree() == before
+
+
+@pytest.mark.parametrize("prefix", [NAME, f"*.{NAME.partition('.')[2]}"])
+async def test_a_registry_that_podman_blocks_stays_blocked(
+    tmp_path: Path, machine: Host, registry: Registry, prefix: str
+) -> None:
+    key = "prefix" if "*" in prefix else "location"
+    table = f'[[registry]]\n{key} = "{prefix}"\nblocked = true\n'
+    machine.write("containers/registries.conf", table)
+    async with eagle_node(tmp_path / "node", f"--registry={NAME}={registry.url}") as node:
+        flags = ("--runtime=podman", f"--registry={NAME}", f"--proxy={node.proxy_url}")
+        output = await machine.mirror("install", *flags)
+        with pytest.raises(CommandFailed, match="is blocked"):
+            await machine.skopeo_digest(f"{APP}:0")
+    assert f"pulls from {NAME} do not use the node" in output

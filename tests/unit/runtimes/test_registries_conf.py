@@ -111,3 +111,16 @@ def test_apptainer_keeps_its_source_as_the_first_mirror(
     assert guard == {"location": first[0], "insecure": first[1], "pull-from-mirror": "digest-only"}
     assert node["location"] == f"{NODE}/docker.io"
     assert "apptainer" in plan.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("table", "name"),
+    [
+        ('[[registry]]\nprefix = "*.example"\ninsecure = true\n', "r.example"),
+        (f'{HUB}[[registry.mirror]]\nlocation = "cache.example"\n', "docker.io/team"),
+    ],
+)
+def test_no_table_of_ours_hides_the_settings_of_a_wider_one(table: str, name: str) -> None:
+    plan = planned({MAIN: table}, name)
+    assert written(plan) == {}
+    assert f"pulls from {name} do not use the node" in plan.notes[0]
