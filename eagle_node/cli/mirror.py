@@ -79,7 +79,8 @@ def mirror(arguments: argparse.Namespace) -> Exit:
     if not files.root.is_dir():
         raise UsageError(f"--root: {files.root} is not a directory")
     named = [Runtime(name) for name in dict.fromkeys(arguments.runtime or ())]
-    if not (runtimes := named or mirrors.installed_runtimes(files)):
+    find = _runtimes_to_restore if arguments.action == "uninstall" else mirrors.installed_runtimes
+    if not (runtimes := named or find(files)):
         if arguments.action == "check" and (path := _node_config().mirror_check_file):
             return report(read_findings(path), as_json=arguments.json)
         remedy = f"name one with --runtime {'|'.join(Runtime)}"
@@ -205,9 +206,7 @@ def take_back(*, assume_yes: bool) -> list[str]:
     """
     files = HostFiles()
     backup, _ = system_files.read_backup(files)
-    recorded = [each.runtime for each in backup.values() if each.runtime]
-    runtimes = list(dict.fromkeys([*mirrors.installed_runtimes(files), *recorded]))
-    operation = _plan_uninstall(files, runtimes, backup)
+    operation = _plan_uninstall(files, _runtimes_to_restore(files), backup)
     _apply(operation)
     if operation.plan.needed or operation.ca_changes:
         _print_changes(operation, operation.plan.notes, dry_run=False)
@@ -227,6 +226,13 @@ def take_back(*, assume_yes: bool) -> list[str]:
         else:
             refused.append(f"{each.activation.command} ({services.cost_of(each)})")
     return refused
+
+
+def _runtimes_to_restore(files: HostFiles) -> list[Runtime]:
+    """The installed runtimes, and those that were configured but whose program is not found."""
+    backup, _ = system_files.read_backup(files)
+    recorded = [each.runtime for each in backup.values() if each.runtime]
+    return list(dict.fromkeys([*mirrors.installed_runtimes(files), *recorded]))
 
 
 def _stops_no_container(pending: services.Pending) -> bool:

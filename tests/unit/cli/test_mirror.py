@@ -175,3 +175,13 @@ def test_check_names_a_registry_that_docker_pulls_past_the_node(cli: Cli) -> Non
     cli("mirror install --root . --runtime docker --proxy http://127.0.0.1:9")
     out = cli("mirror check --root . --runtime docker", status=1)
     assert "! docker  images of r.test bypass the node" in out
+
+
+def test_uninstall_also_restores_a_runtime_whose_program_is_gone(cli: Cli) -> None:
+    for name in ("dockerd", "podman"):
+        write(Path("usr/bin", name), "").chmod(0o755)
+    for name in ("dockerd", "podman"):
+        cli("mirror install --root .")
+        Path("usr/bin", name).unlink()
+        cli("mirror uninstall --root .")
+        assert not Path("etc").exists()
