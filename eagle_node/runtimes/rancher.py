@@ -24,6 +24,7 @@ from eagle_node.runtimes.system_files import (
     Mirror,
     MirrorError,
     Runtime,
+    RuntimeRegistry,
 )
 from eagle_node.runtimes.toml_blocks import Block, quoted
 
@@ -60,6 +61,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         for name, hosts in containerd.hosts_files(files, certs(runtime))
         if name == ALL_OTHERS or containerd.is_registry(name)
     ]
+    upstreams = [_without_earlier_node(each, base or b"") for each in upstreams]
     theirs = _mirrors(base)
     current = _mirrors(files.read(path))
     earlier = [name for name in current if theirs.get(name) != current[name]]
@@ -86,6 +88,19 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     names = [name for name, text in _mirrors(files.read(path)).items() if _has_url(text, url)]
     configured = {ALL_OTHERS if name == _ALL else name: path for name in names}
     return containerd.mirrored_below(files, url, certs(runtime)) | configured
+
+
+def _without_earlier_node(upstream: RuntimeRegistry, theirs: bytes) -> RuntimeRegistry:
+    """``upstream`` without the plain mirrors on this host that the operator's file does not name.
+
+    The generated files keep the node's earlier address until the runtime restarts.
+    """
+
+    def is_left_over(mirror: RuntimeRegistry) -> bool:
+        is_local = mirror.url.startswith("http:") and is_host_local(mirror.name)
+        return is_local and mirror.name.encode() not in theirs
+
+    return replace(upstream, mirrors=[each for each in upstream.mirrors if not is_left_over(each)])
 
 
 def _has_url(text: str, url: str) -> bool:

@@ -142,3 +142,14 @@ def test_a_named_registry_keeps_the_endpoints_that_are_for_all() -> None:
     assert after({CONFIG: text}, "ghcr.io") == text
     with_settings = f"{theirs}configs:\n  ghcr.io:\n    auth: {{token: a}}\n"
     assert mirrors(after({CONFIG: with_settings}, "ghcr.io"))["ghcr.io"] == NODE
+
+
+def test_the_nodes_earlier_address_does_not_become_its_mirror() -> None:
+    """The generated files have it until k3s restarts."""
+    cache = "http://127.0.0.1:5000"
+    contents = {
+        CONFIG: f"mirrors:\n  priv.example:5443:\n    endpoint: [{cache}/v2]\n",
+        GENERATED: f'[host."http://127.0.0.1:5001/v2"]\n[host."{cache}/v2"]\n',
+    }
+    (upstream,) = plan_for(Runtime.K3S, contents).upstreams
+    assert [each.url for each in upstream.mirrors] == [cache]
