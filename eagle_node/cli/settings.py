@@ -47,7 +47,7 @@ from eagle_node.config.shared import (
     tables_in,
     write_settings,
 )
-from eagle_node.config.values import did_you_mean
+from eagle_node.config.values import PATH, did_you_mean
 from eagle_node.security.trust import GET_A_KEY
 
 INIT_FILE = "10-init.toml"
@@ -474,12 +474,20 @@ def _read_options(path: Path) -> dict[str, Any]:
     text = read_file(path)
     parsed = parse_toml(text, path.absolute())
     options = tomllib.loads(text)
+
+    def absolute(value: str | list[str]) -> object:
+        if isinstance(value, list):
+            return list(map(absolute, value))
+        return str(path.absolute().parent / value)
+
     for name, value in options.items():
         if isinstance(parsed[name], Path):
             options[name] = str(parsed[name])
+        elif OPTIONS[name].kind is PATH:
+            options[name] = absolute(value)
         for table in tables_in(value):
-            files = [key for key in table if key.endswith("-file")]
-            table.update({key: str(path.absolute().parent / table[key]) for key in files})
+            files = [key for key in table if key.endswith("-file") or key == "docker-config"]
+            table.update({key: absolute(table[key]) for key in files})
     return options
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.config.load import FILE_VARIABLE
+from eagle_node.config.load import FILE_VARIABLE, load
 from eagle_node.config.shared import SharedSettings, write_settings
 from tests.support import write
 from tests.unit.cli.conftest import Cli
@@ -98,3 +98,12 @@ def test_check_names_the_line(cli: Cli, file: Path) -> None:
     assert "is valid" in cli("config check")
     write(file, f"{OWN}models-listen = '172.17.0.1'\n")
     assert f"{file}:6: [[registry]] models-listen: this option is not" in cli.error("config check")
+
+
+def test_relative_paths_of_logins_keep_their_meaning(cli: Cli, file: Path, tmp_path: Path) -> None:
+    text = "preheat-docker-config = ['a.json']\n[[keep]]\nname = 'x'\ndocker-config = 'b.json'\n"
+    write(tmp_path / "git/new.toml", text)
+    cli("config set --from git/new.toml")
+    loaded = load({}, file=str(file), environment={})
+    assert loaded.preheat_docker_config == (tmp_path / "git/a.json",)
+    assert loaded.keep[0].docker_config == (tmp_path / "git/b.json",)
