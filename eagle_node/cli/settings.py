@@ -235,8 +235,7 @@ def _shown(option: Option, layers: Sequence[Layer]) -> _Shown:
 def _merged_entries(name: str, layers: Sequence[Layer]) -> list[Any]:
     merged: list[Any] = []
     for layer in layers:
-        entries = layer.written[name]
-        entries = entries if isinstance(entries, list) else [entries]
+        entries = _as_list(layer.written[name])
         if name == "registry":
             earlier = {_name_of(each): each for each in merged}
             entries = [earlier.get(_name_of(each), {}) | each for each in entries]
@@ -402,8 +401,8 @@ def _changes(arguments: argparse.Namespace, current: Mapping[str, Any]) -> dict[
         typed = [_typed(option, word) for word in words]
         value = typed if option.many else typed[0]
     if name == "keep":
-        value = [*_without(current.get(name, []), words), *words]
-        value = current[name] if set(words) <= set(map(_name_of, current.get(name, []))) else value
+        entries = _as_list(current.get(name, []))
+        value = [*entries, *_without(words, list(map(_name_of, entries)))]
     _validate(name, value)
     return {name: value}
 
@@ -417,8 +416,11 @@ def _unset(option: Option, names: Sequence[str], current: Mapping[str, Any]) -> 
 
 
 def _without(entries: Any, names: Sequence[str]) -> list[Any]:
-    entries = entries if isinstance(entries, list) else [entries]
-    return [each for each in entries if _name_of(each) not in names]
+    return [each for each in _as_list(entries) if _name_of(each) not in names]
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
 
 
 def _name_of(entry: Any) -> str:

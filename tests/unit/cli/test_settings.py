@@ -107,3 +107,11 @@ def test_relative_paths_of_logins_keep_their_meaning(cli: Cli, file: Path, tmp_p
     loaded = load({}, file=str(file), environment={})
     assert loaded.preheat_docker_config == (tmp_path / "git/a.json",)
     assert loaded.keep[0].docker_config == (tmp_path / "git/b.json",)
+
+
+def test_a_kept_name_that_is_given_again_keeps_its_table(cli: Cli, tmp_path: Path) -> None:
+    write(tmp_path / "new.toml", "[[keep]]\nname = 'hf://a/b'\ninclude = ['*.json']\n")
+    cli("config set --from new.toml")
+    cli("config set keep hf://a/b nginx")
+    model = {"name": "hf://a/b", "include": ["*.json"]}
+    assert tomllib.loads(cli("config show keep"))["keep"] == [model, "nginx"]
