@@ -198,6 +198,15 @@ def uses_node(config: Config) -> bool:
     return False
 
 
+def print_moved_proxy(before: Config, after: Config) -> None:
+    """Tell the user if the runtimes reach the node with ``before``, but not with ``after``."""
+    if uses_node(before) and after.proxy_listen.port and not uses_node(after):
+        print(
+            f"note: the runtimes still use {_proxy_url(before)}; after the node's restart, run: "
+            f"eagle-node mirror install --proxy {_proxy_url(after)} --restart"
+        )
+
+
 def take_back(*, assume_yes: bool) -> list[str]:
     """Restore the files of all runtimes, and restart those that cannot pull without the node.
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 from eagle_node.api.schema import SHARED_SETTINGS, Status
 from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences
 from eagle_node.cli import service
+from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -297,6 +298,8 @@ def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     changed = differences(before, after) if before else list(changes)
     if changed and signal_node((before or after).data_dir, signal.SIGHUP):
         _print_activation(changed)
+    if before and "proxy-listen" in changed:
+        print_moved_proxy(before, after)
 
 
 def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:

@@ -12,7 +12,7 @@ from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import write
 from tests.support.go_program import BUILDKIT
 from tests.support.images import Image, files_image, push
-from tests.support.node import Node, eagle_node
+from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, running
 from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal, traffic
@@ -170,3 +170,13 @@ async def test_a_registry_that_podman_blocks_stays_blocked(
         with pytest.raises(CommandFailed, match="is blocked"):
             await machine.skopeo_digest(f"{APP}:0")
     assert f"pulls from {NAME} do not use the node" in output
+
+
+async def test_a_new_port_of_the_proxy_names_the_command_for_the_runtimes(machine: Host) -> None:
+    machine.write("eagle-node/config.toml", f'data-dir = "{machine.directory}/data"\n')
+    config_set = (*EAGLE_NODE, "config", "set", "proxy-listen")
+    assert "mirror install" not in await machine.run(*config_set, "127.0.0.1:9")
+    await machine.mirror("install", "--runtime=podman", "--proxy=http://127.0.0.1:9")
+    assert "mirror install" not in await machine.run(*config_set, "0.0.0.0:9")
+    output = await machine.run(*config_set, "127.0.0.1:900")
+    assert "eagle-node mirror install --proxy http://127.0.0.1:900 --restart" in output
