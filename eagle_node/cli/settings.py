@@ -530,6 +530,24 @@ def _print_result(
         is_merged = value is not None and name in TABLE_OPTIONS
         if deciding and deciding[-1].source != source and not is_merged:
             print(f"note: on this host, {name} is set by {deciding[-1].place_of(name)}")
+        if name == "registry":
+            for table in value or ():
+                _print_overridden_keys(table, deciding)
+
+
+def _print_overridden_keys(table: Mapping[str, Any], layers: Sequence[Layer]) -> None:
+    """Name the keys of a registry's table to which the last of ``layers`` gives another value."""
+    name = _name_of(table)
+    deciding = {
+        key: (value, layer)
+        for layer in layers
+        for each in layer.written["registry"]
+        if _name_of(each) == name
+        for key, value in each.items()
+    }
+    for key, (value, layer) in deciding.items():
+        if key in table and table[key] != value:
+            print(f"note: on this host, {key} of registry {name} is set by {layer.source}")
 
 
 def _print_activation(changed: Sequence[str]) -> None:

@@ -193,6 +193,15 @@ async def test_a_setting_of_the_cluster_reaches_all_hosts_and_those_that_join_la
         assert "Traceback" not in node.log()
 
 
+async def test_a_key_of_a_registry_that_this_host_overrides_is_named(hosts: Hosts) -> None:
+    await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "registry", "r.example", "mirror=https://old.example")
+    for_all = ("config", "set", "--cluster", "registry", "r.example")
+    assert "note" not in await hosts.run("a", *for_all, "include=team/*")
+    printed = await hosts.run("a", *for_all, "mirror=https://new.example")
+    assert "on this host, mirror of registry r.example is set by" in printed
+
+
 async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts: Hosts) -> None:
     (node,) = await hosts.cluster("a")
     await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
