@@ -505,6 +505,10 @@ def _embed_certificates(changes: dict[str, Any], settings: SharedSettings) -> tu
     for table in tables_in(list(changes.values())):
         if not os.path.isabs(path := table.get("ca-file", "")):
             continue
+        name = os.path.basename(path)
+        if not os.path.exists(path) and name in map(certificate_name, certificates):
+            table["ca-file"] = name  # as ``config show`` has printed it
+            continue
         try:  # only certificates travel, even if the file has a key too
             found = x509.load_pem_x509_certificates(read_file(Path(path)).encode())
         except ValueError:

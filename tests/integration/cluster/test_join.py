@@ -202,6 +202,15 @@ async def test_a_key_of_a_registry_that_this_host_overrides_is_named(hosts: Host
     assert "on this host, mirror of registry r.example is set by" in printed
 
 
+async def test_the_shown_settings_can_be_set_again(hosts: Hosts, tmp_path: Path) -> None:
+    await hosts.cluster("a")
+    ca = issue(tmp_path / "tls").authority
+    await hosts.run("a", "config", "set", "--cluster", "registry", "r.example", f"ca-file={ca}")
+    shown = write(tmp_path / "shown.toml", await hosts.run("a", "config", "show", "--cluster"))
+    printed = await hosts.run("a", "config", "set", "--cluster", f"--from={shown}")
+    assert printed == "nothing has changed\n"
+
+
 async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts: Hosts) -> None:
     (node,) = await hosts.cluster("a")
     await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
