@@ -8,8 +8,8 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 
 from eagle_node.api.schema import Status
@@ -22,6 +22,7 @@ from eagle_node.cli.download_image import (
     file_source,
     resolve_image,
     resolve_with_referrers,
+    writing,
 )
 from eagle_node.cli.download_model import hub_token, resolve_model
 from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url
@@ -174,8 +175,8 @@ class _GetCommand:
             else:
                 digest = wanted.digest
                 async with self._progress(wanted.size) as bars:
-                    with bars.bar(digest, wanted.size) as advance:
-                        size = await fetcher.download(wanted, self._destination(), advance)
+                    with bars.bar(digest, wanted.size) as advance, self._destination() as out:
+                        size = await fetcher.download(wanted, out, advance)
         await self._print_result(digest, size, time.monotonic() - started, trust)
 
     async def _resolve_file(self, fetcher: Fetcher, url: str) -> tuple[Source, str]:
@@ -193,8 +194,10 @@ class _GetCommand:
         async with self._progress(size) as bars:
             if self._out and form == "oci":
                 await image.to_layout(Path(self._out), bars)
-            elif out := self._destination():
-                await image.to_archive(out, bars, is_for_docker=form == "docker")
+            elif self._out:
+                with self._destination() as out:
+                    assert out is not None
+                    await image.to_archive(out, bars, is_for_docker=form == "docker")
             else:
                 await image.download_blobs(None, bars)
         return image.top.digest, size
@@ -205,14 +208,20 @@ class _GetCommand:
             await model.download(Path(self._out) if self._out else None, bars)
         return model_digest(model.commit.revision), model.size
 
-    def _destination(self) -> Destination:
+    @contextmanager
+    def _destination(self) -> Iterator[Destination]:
+        """A download replaces a `Path`, so a device or a pipe is opened instead."""
         if self._out is None:
-            return None
-        if self._out == _STDOUT:
-            return sys.stdout.buffer
-        if not (path := Path(self._out)).parent.is_dir():
+            yield None
+        elif self._out == _STDOUT or _is_stdout(self._out):
+            yield sys.stdout.buffer
+        elif not (path := Path(self._out)).parent.is_dir():
             raise EagleError(f"there is no directory {path.parent}")
-        return path
+        elif os.path.exists(path) and not path.is_file():
+            with writing(path), path.open("wb") as file:
+                yield file
+        else:
+            yield path
 
     @asynccontextmanager
     async def _progress(self, total: int | None) -> AsyncIterator[ProgressBars]:
@@ -278,6 +287,14 @@ class _GetCommand:
         print(f"{line} ({format_size(size / seconds)}/s){sources}", file=sys.stderr)
         if trust in _TRUST_NOTICES:
             print(_TRUST_NOTICES[trust], file=sys.stderr)
+
+
+def _is_stdout(path: str) -> bool:
+    """Whether it is another name of standard output, as ``/dev/stdout`` is."""
+    try:
+        return os.path.samestat(os.stat(path), os.fstat(sys.stdout.fileno()))
+    except OSError:
+        return False
 
 
 def _format_sources(served: dict[str, int], gap: str) -> str:

@@ -256,3 +256,30 @@ async def test_an_image_that_exceeds_the_cache_can_only_go_to_a_file(
         with pytest.raises(CommandFailed, match=r"but the node's cache has 2\.0 MiB; raise"):
             await run(command(node, IMAGE, "--format=cache"))
         assert (await get(node, IMAGE, tmp_path / "app"))["size"] == image.size
+
+
+async def test_a_device_or_a_pipe_is_written_and_not_replaced(tmp_path: Path) -> None:
+    """The link stands for ``/dev/null``, which root could replace."""
+    null = tmp_path / "null"
+    null.symlink_to(os.devnull)
+    os.mkfifo(pipe := tmp_path / "pipe")
+    async with scripted_site(tmp_path) as here:
+        node = await here.node("a")
+        blob = f"{NAME}/{REPOSITORY}@{here.registry.add(b'content')}"
+        await get(node, blob, null, "--blob")
+        assert null.is_char_device()
+        read, _ = await asyncio.gather(run(["cat", str(pipe)]), get(node, blob, pipe, "--blob"))
+        assert read.stdout == "content"
+        with pytest.raises(CommandFailed, match=f"cannot write {tmp_path}: Is a directory"):
+            await get(node, blob, tmp_path, "--blob")
+
+
+async def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None:
+    """``/dev/stdout`` is such a link. Here it leads to a regular file."""
+    link = tmp_path / "stdout"
+    link.symlink_to("/proc/self/fd/1")
+    async with scripted_site(tmp_path) as here:
+        blob = f"{NAME}/{REPOSITORY}@{here.registry.add(b'content')}"
+        argv = command(await here.node("a"), blob, "--blob", "-o", link)
+        await run(["sh", "-c", '"$@" > "$0"', str(tmp_path / "out"), *argv])
+    assert (tmp_path / "out").read_text() == "content"
