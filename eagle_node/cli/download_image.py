@@ -455,7 +455,8 @@ class RemoteImage(Struct, frozen=True):
 async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = "") -> RemoteImage:
     """Fetch the manifests for a platform, or for ``all``; empty: for this host.
 
-    A single-platform image is accepted unless ``platform`` names another one.
+    A single-platform image is accepted unless ``platform`` names another one. For one platform,
+    an index is kept only if ``name`` has its digest.
     """
 
     async def read(digest: Digest) -> VerifiedManifest:
@@ -472,7 +473,8 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     manifests = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
     indexes = selector.indexes
     if wanted != images.ALL:
-        indexes = []
+        if ":" not in name.reference:
+            indexes = []
         manifests = manifests[:1]  # Windows images have one for each OS version
     blobs = {
         blob.digest: blob

@@ -19,6 +19,7 @@ from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
 from eagle_node.common.values import digest_of
 from eagle_node.peer.health import SILENCE_S
+from eagle_node.registry.images import parse_platform
 from eagle_node.registry.responses import OCI_INDEX
 from eagle_node.security.cluster_key import ClusterKeyFile
 from tests.integration.catalog.commands import command, holders, imported
@@ -37,6 +38,7 @@ from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image
 from tests.support.referrers_registry import referrers_registry
+from tests.support.registry import Registry
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until_value
 
@@ -326,3 +328,34 @@ async def test_the_list_waits_for_a_frozen_member_only_until_it_is_dead(tmp_path
         finally:
             frozen.process.signal(signal.SIGCONT)
         assert sorted(names) == ["a", "b"]
+
+
+async def push_index(registry: Registry, own: Image, other: Image) -> str:
+    """Make `IMAGE` an index for this host's platform and another one. Returns its digest."""
+    listed = []
+    for architecture, each in {parse_platform("").split("/")[1]: own, "mips": other}.items():
+        await push(each, registry, REPOSITORY, architecture)
+        platform = {"os": "linux", "architecture": architecture}
+        listed.append(each.manifest.to_json() | {"platform": platform})
+    index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": listed}).encode()
+    url = f"{registry.url}/v2/{REPOSITORY}/manifests/latest"
+    pushed = await http.request("PUT", url, data=index, headers={"Content-Type": OCI_INDEX})
+    assert pushed.status == 201
+    return digest_of(index)
+
+
+@pytest.mark.parametrize(
+    ("form", "transport"), [("oci-archive", "oci-archive"), ("docker", "docker-archive")]
+)
+async def test_the_digest_of_an_index_crosses_the_air_gap(
+    tmp_path: Path, node: Node, image: Image, form: str, transport: str
+) -> None:
+    archive = tmp_path / "app.tar"
+    async with site(tmp_path) as here:
+        digest = await push_index(here.registry, image, random_image(tmp_path / "other", [10240]))
+        name = f"{NAME}/{REPOSITORY}@{digest}"
+        await command(await here.node("a"), "get", name, "--format", form, "-o", archive)
+    (row,) = await imported(node, archive)
+    assert (row["image"], row["digest"]) == (name, digest)
+    await pull_image(node, image, tag=image.digest)
+    await run(["skopeo", "inspect", f"{transport}:{archive}"])
