@@ -32,7 +32,7 @@ from eagle_node.catalog.replicas import Replicas, missing_blobs
 from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.values import IMPORTED, Digest, Origin, looks_like_digest
 from eagle_node.download.own_node import OwnNode
-from eagle_node.hub.names import Hub, full_name, is_model, parse_model
+from eagle_node.hub.names import Hub, full_name, is_model, is_same_model, parse_model
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.images import manifest_content, parse_image
 from eagle_node.registry.manifests import ManifestStore
@@ -213,12 +213,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             raise UsageError(str(error)) from error
         if not is_model(name) or name in self.catalog.imported:
             return name
-        return next((each for each in self.catalog.imported if _is_same_model(each, name)), name)
-
-
-def _is_same_model(one: str, other: str) -> bool:
-    """A hub ignores the case of a repository's name, but not that of a revision."""
-    return one.lower() == other.lower() and one.partition("@")[2] == other.partition("@")[2]
+        return next((each for each in self.catalog.imported if is_same_model(each, name)), name)
 
 
 class _CachedManifests(Struct, frozen=True):

@@ -377,7 +377,7 @@ def _import(parser: Parser) -> None:
     parser.add("names", "NAME", help_text, nargs="*")
     count = _between(int, 1, 99, "a number of replicas; write 1 to 99")
     parser.add("--replicas", "N", "Hosts that hold a copy (default: 3)", type=count, default=0)
-    help_text = "For a name to pull: the platform, or all (default: that of this host)"
+    help_text = "For a name to pull: the platform, or all (default: as imported, or this host's)"
     parser.add("--platform", "OS/ARCH", help_text, default="")
     _add_include(parser)
     _add_proxy(parser)

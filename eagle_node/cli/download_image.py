@@ -19,7 +19,6 @@ from collections.abc import (
     Iterator,
     Mapping,
     Sequence,
-    Set,
 )
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -493,8 +492,20 @@ async def resolve_with_referrers(
     """
     top = await fetcher.manifest(name)
     chosen = await resolve_image(fetcher, ImageReference(name.repository, top.digest), platform)
-    wanted = None if platform == images.ALL else {each.digest for each in chosen.manifests}
-    source = _ProxyManifests(fetcher, name.repository, wanted)
+    wanted = {each.digest for each in chosen.manifests}
+    return await resolve_platforms(
+        fetcher, name, top, lambda entry: platform == images.ALL or entry.digest in wanted
+    )
+
+
+async def resolve_platforms(
+    fetcher: Fetcher,
+    name: ImageReference,
+    top: VerifiedManifest,
+    is_wanted: Callable[[images.IndexEntry], bool],
+) -> tuple[RemoteImage, Content]:
+    """As `resolve_with_referrers`, for the images below ``top`` that ``is_wanted`` chooses."""
+    source = _ProxyManifests(fetcher, name.repository, is_wanted)
     source.note_children(top.body)
     content = await collect_image(source, stored_manifest(top.body, top.media_type), str(name))
     attached = [descriptor_of(each) for each in content.manifests.values() if subject_of(each)]
@@ -513,15 +524,14 @@ class _ProxyManifests(Struct, frozen=True):
 
     fetcher: Fetcher
     repository: Repository
-    wanted: Set[Digest] | None
-    """The manifests of the chosen platform; None for all platforms."""
+    is_wanted: Callable[[images.IndexEntry], bool]
     _skipped: set[str] = set()
 
     def note_children(self, body: bytes) -> None:
         """Skip what an index names for other platforms. Attestations are small, and stay."""
         for each in images.index_entries(body) or ():
             is_image = each.platform not in ("", images.ATTESTATION_PLATFORM) and not each.is_index
-            if is_image and self.wanted is not None and each.digest not in self.wanted:
+            if is_image and not self.is_wanted(each):
                 self._skipped.add(each.digest)
 
     async def manifest(self, reference: Reference) -> StoredManifest | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import operator
 import shutil
 import sys
 import tempfile
@@ -21,7 +22,13 @@ from eagle_node.api import schema
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Content, Upload, UploadedName
 from eagle_node.cli.archives import CHUNK, Archive, ArchivedFile, Folder, ScannedFile, TarFile, scan
-from eagle_node.cli.download_image import Fetcher, ProgressBars, resolve_with_referrers, writing
+from eagle_node.cli.download_image import (
+    Fetcher,
+    ProgressBars,
+    resolve_platforms,
+    resolve_with_referrers,
+    writing,
+)
 from eagle_node.cli.download_model import resolve_model
 from eagle_node.cli.get import authorization_for
 from eagle_node.cli.images import accepted
@@ -32,7 +39,7 @@ from eagle_node.common.errors import BadDigest, EagleError, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest
-from eagle_node.hub.names import full_name, is_model, parse_model
+from eagle_node.hub.names import full_name, is_model, is_same_model, parse_model, split_image
 from eagle_node.registry.images import parse_image
 from eagle_node.registry.names import DOCKER_HUB, BadName
 
@@ -176,15 +183,36 @@ async def _upload(
 async def _import_name(arguments: argparse.Namespace, authorization: str | None) -> schema.Imports:
     """Pull into the node's cache, and import from there."""
     source = full_name(arguments.source, default_registry=DOCKER_HUB)
-    pull = _pull_model if is_model(source) else _pull_image
+    earlier = await _import_behind(arguments, source)
+    if earlier and "@sha256:" not in source:
+        remedy = (
+            f"for what its origin has now, first run eagle-node images {earlier.image} --remove"
+        )
+        _notify(f"{source} is imported already, and is taken from that import; {remedy}")
     try:
         async with aclosing(Fetcher(proxy_url(arguments), authorization)) as fetcher:
-            content = await pull(arguments, fetcher)
+            if is_model(source):
+                content = await _pull_model(arguments, fetcher)
+            else:
+                content = await _pull_image(arguments, fetcher, earlier)
     except EagleError as error:
-        if is_model(source) or arguments.names or arguments.platform:
+        if earlier or is_model(source) or arguments.names or arguments.platform:
             raise
         return await _import_cached(arguments, source, error)
     return await _upload(arguments, dict.fromkeys(arguments.names or [source], content), iter(()))
+
+
+async def _import_behind(arguments: argparse.Namespace, name: str) -> schema.ImportStatus | None:
+    """The import that answers for a full name in place of its origin; of several, the largest."""
+    async with api_client(arguments) as api:
+        listed = await accepted(api.imports(split_image(name)[0]))
+    is_same = is_same_model if is_model(name) else operator.eq
+    found = []
+    for each in listed.imports:
+        by_digest = f"{split_image(each.image)[0]}@{each.digest.removeprefix('sha1:')}"
+        if is_same(each.image, name) or is_same(by_digest, name):
+            found.append(each)
+    return max(found, key=lambda each: each.size, default=None)
 
 
 async def _import_cached(
@@ -195,14 +223,22 @@ async def _import_cached(
         imported = await _upload(arguments, {name: None}, iter(()))
     except EagleError as error:
         raise EagleError(f"{failure}; {error}") from error
-    notice = f"{name} cannot be pulled ({failure}), so it was taken from this node's cache"
-    print(printable(f"eagle-node: {notice}"), file=sys.stderr)
+    _notify(f"{name} cannot be pulled ({failure}), so it was taken from this node's cache")
     return imported
 
 
-async def _pull_image(arguments: argparse.Namespace, fetcher: Fetcher) -> Content:
+async def _pull_image(
+    arguments: argparse.Namespace, fetcher: Fetcher, earlier: schema.ImportStatus | None
+) -> Content:
+    """Without ``--platform`` it has the platforms of its ``earlier`` import."""
     name = parse_image(arguments.source, default_registry=DOCKER_HUB)
-    image, content = await resolve_with_referrers(fetcher, name, arguments.platform)
+    if earlier and not arguments.platform:
+        top = await fetcher.manifest(name)
+        image, content = await resolve_platforms(
+            fetcher, name, top, lambda entry: entry.platform not in earlier.omitted_platforms
+        )
+    else:
+        image, content = await resolve_with_referrers(fetcher, name, arguments.platform)
     with ProgressBars(content.size, quiet=arguments.json) as bars:
         await image.download_blobs(None, bars)
     return content
@@ -217,6 +253,10 @@ async def _pull_model(arguments: argparse.Namespace, fetcher: Fetcher) -> Conten
     names = map(parse_model, arguments.names or [arguments.source])
     keeps_commit = not arguments.include or any(each.is_commit for each in names)
     return model_content(files, model.commit.revision if keeps_commit else "")
+
+
+def _notify(notice: str) -> None:
+    print(printable(f"eagle-node: {notice}"), file=sys.stderr)
 
 
 def _print(imported: schema.Imports, *, as_json: bool) -> None:

@@ -128,6 +128,11 @@ def is_model(text: str) -> bool:
     return text.strip().startswith(SCHEME)
 
 
+def is_same_model(one: str, other: str) -> bool:
+    """A hub ignores the case of a repository's name, but not that of a revision."""
+    return one.lower() == other.lower() and one.partition("@")[2] == other.partition("@")[2]
+
+
 def parse_model(text: str) -> HubReference:
     """The reference ``hf://[~HUB/][datasets/]ORG/NAME[@REVISION]``. Raises `BadName`."""
     if (found := _REFERENCE.fullmatch(text.strip())) is None:

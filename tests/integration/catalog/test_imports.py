@@ -359,3 +359,29 @@ async def test_the_digest_of_an_index_crosses_the_air_gap(
     assert (row["image"], row["digest"]) == (name, digest)
     await pull_image(node, image, tag=image.digest)
     await run(["skopeo", "inspect", f"{transport}:{archive}"])
+
+
+@pytest.mark.parametrize("platform", ["all", "linux/mips"])
+async def test_an_import_of_an_import_keeps_its_platforms(
+    tmp_path: Path, member: tuple[str, ...], image: Image, platform: str
+) -> None:
+    """That is how an operator changes the replicas, or keeps a tag's content under its digest."""
+    async with site(tmp_path, *member) as here:
+        digest = await push_index(here.registry, image, random_image(tmp_path / "other", [10240]))
+        node = await here.node("a")
+        (first,) = await imported(node, IMAGE, "--platform", platform)
+        for name in (f"{NAME}/{REPOSITORY}@{digest}", IMAGE):
+            (again,) = await imported(node, name, "--replicas=1")
+            assert again == first | {"image": name, "replicas": 1}
+
+
+async def test_an_import_of_an_import_says_that_it_does_not_follow_the_origin(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    async with running_hub() as hub, eagle_node(tmp_path / "node", *member, *hub.flags) as node:
+        hub.commit("acme/model", {"config.json": b"{}", "model.bin": b"w"})
+        assert not (await command(node, "import", "hf://acme/model", "--include=*.json")).stderr
+        again = await command(node, "import", "hf://acme/model")
+        assert "eagle-node images hf://acme/model --remove" in again.stderr
+        await command(node, "images", "hf://acme/model", "--remove")
+        assert (await imported(node, "hf://acme/model"))[0]["size"] == 3
