@@ -32,7 +32,7 @@ from eagle_node.catalog.replicas import Replicas, missing_blobs
 from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.values import IMPORTED, Digest, Origin, looks_like_digest
 from eagle_node.download.own_node import OwnNode
-from eagle_node.hub.names import Hub, full_name, is_model, is_same_model, parse_model
+from eagle_node.hub.names import Hub, full_name, is_model, is_same_model, parse_model, split_image
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.images import manifest_content, parse_image
 from eagle_node.registry.manifests import ManifestStore
@@ -101,6 +101,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 contents[name] = each.content or await self._from_cache(name)
                 check_content(name, contents[name])
             async with self._one_upload:
+                self._check_commits(contents)
                 imports = await self._add(contents, count, body)
         except (asyncio.IncompleteReadError, ClientPayloadError, ConnectionError) as error:
             raise UsageError("the upload has ended early; nothing was imported") from error
@@ -129,6 +130,17 @@ class ImportService(Struct, frozen=True, kw_only=True):
             for each in imports:
                 log.info("import %s: it is %s from now on", each.name, each.content.digest)
         return imports
+
+    def _check_commits(self, contents: Mapping[str, Content]) -> None:
+        """Clients ask for a model's files by commit, so all names of one must have the same."""
+        staying = [each for each in self.catalog.imported.values() if each.name not in contents]
+        for name, content in contents.items():
+            for other in staying:
+                if other.content.digest != content.digest or other.content.files == content.files:
+                    continue
+                if is_same_model(split_image(other.name)[0], split_image(name)[0]):
+                    text = f"{name}: the import {other.name} has other files for the same commit"
+                    raise ApiError(f"{text}; give both names, or remove that one", status=409)
 
     def _check_room(self, blobs: Mapping[Digest, int]) -> None:
         try:

@@ -385,3 +385,18 @@ async def test_an_import_of_an_import_says_that_it_does_not_follow_the_origin(
         assert "eagle-node images hf://acme/model --remove" in again.stderr
         await command(node, "images", "hf://acme/model", "--remove")
         assert (await imported(node, "hf://acme/model"))[0]["size"] == 3
+
+
+async def test_one_commit_cannot_have_two_lists_of_files(tmp_path: Path, node: Node) -> None:
+    """Clients resolve a branch, and then ask for its commit."""
+    commit = "c" * 40
+    snapshot = write(tmp_path / "cache" / "snapshots" / commit / "config.json", "{}").parent
+    names = ("hf://acme/model", f"hf://acme/model@{commit}")
+    await imported(node, snapshot, *names)
+    write(snapshot / "model.bin", "weights")
+    client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
+    with pytest.raises(CommandFailed, match=f"{names[1]} has other files"):
+        await imported(node, snapshot, names[0])
+    await imported(node, snapshot, "hf://acme/copy")
+    await imported(node, snapshot, *names)
+    assert files_in(await client.snapshot("acme/model")) == files_in(snapshot)
