@@ -231,7 +231,7 @@ class Fetcher:
 
     async def _to_file(self, source: Source, path: Path, advance: Advance) -> int:
         """The file is ``.NAME.part`` until it is verified. A later call resumes that."""
-        part = path.with_name(f".{path.name}.part")
+        part = partial_path(path)
         with writing(part), part.open("a+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -299,6 +299,11 @@ class Fetcher:
             raise Unavailable(f"{text}; {remedy}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             raise Unavailable(f"{self._proxy}: {error_text(error)}") from error
+
+
+def partial_path(path: Path) -> Path:
+    """Where the bytes of ``path`` are until they are verified."""
+    return path.with_name(f".{path.name}.part")
 
 
 def _verify(source: Source, found: str) -> None:

@@ -79,3 +79,14 @@ async def test_all_files_of_a_large_repository_are_listed_and_pinned(tmp_path: P
         )
         (row,) = listed["images"]
         assert (row["have_layers"], row["pinned"]) == (len(files), True)
+
+
+async def test_get_is_resumed_after_the_branch_has_moved(tmp_path: Path) -> None:
+    out = tmp_path / "model"
+    out.mkdir()
+    (out / f".{WEIGHTS}.part").write_bytes(FILES[WEIGHTS][:1000])
+    changed = {WEIGHTS: FILES[WEIGHTS][::-1]}
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.commit(MODEL, changed)
+        await command(here.nodes[0], "get", NAME, "-o", str(out))
+    assert files_in(out) == FILES | changed
