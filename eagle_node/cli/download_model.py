@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from msgspec import Struct
@@ -26,6 +27,10 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
 from eagle_node.registry.endpoints import next_link
+
+NOT_OF_MODEL = (".git/", ".cache/huggingface/")
+"""What git and huggingface_hub keep in a model's directory."""
+_MAX_LISTED = 5
 
 
 def hub_token(environment: Mapping[str, str] = os.environ) -> str:
@@ -55,6 +60,8 @@ class Model(Struct, frozen=True):
     fetcher: Fetcher
     commit: HubReference
     files: Sequence[HubFile]
+    all_paths: Set[str]
+    """Those of the commit, also of the files that were not chosen."""
 
     @property
     def size(self) -> int:
@@ -84,6 +91,14 @@ class Model(Struct, frozen=True):
 
         await gather_or_cancel(map(download_file, self.files))
 
+    def extra_files(self, directory: Path) -> Iterator[str]:
+        """The paths in ``directory`` that the commit does not have; blocks."""
+        for parent, _, names in os.walk(directory):
+            for name in sorted(names):
+                path = str(Path(parent, name).relative_to(directory))
+                if path not in self.all_paths and not path.startswith(NOT_OF_MODEL):
+                    yield path
+
     async def sha256_digests(self, bars: ProgressBars) -> dict[str, Digest]:
         """Download into the node's cache. Returns the digests by path; git has another hash."""
         slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
@@ -104,6 +119,12 @@ class Model(Struct, frozen=True):
         )
 
 
+def format_paths(paths: Iterable[str]) -> str:
+    """The first few, for a message; empty if there are none."""
+    first = list(islice(paths, _MAX_LISTED + 1))
+    return ", ".join(first[:_MAX_LISTED]) + (" and more" if len(first) > _MAX_LISTED else "")
+
+
 def _prepare(path: Path, source: Source) -> bool:
     """Make the file's directory. Returns whether the right file is there already; blocks."""
     with writing(path):
@@ -122,10 +143,12 @@ async def resolve_model(
     body, _ = await fetcher.document(mirror + reference.revision_path)
     commit = HubReference(reference.repository, parse_revision(body).sha)
     files = []
+    all_paths: set[str] = set()
     page: str | None = mirror + commit.tree_path
     while page is not None:
         body, links = await fetcher.document(URL(page, encoded=True).raw_path_qs)
         tree = parse_tree(body)
+        all_paths.update(tree.files)
         for path in tree.matching(patterns):
             if (file := tree.files[path]) is None:
                 remedy = "ask for access on its page, and set HF_TOKEN"
@@ -134,4 +157,4 @@ async def resolve_model(
         page = next_link(links)
     if not files:
         raise EagleError(f"no file of {reference} matches {' '.join(patterns) or '*'}")
-    return Model(fetcher, commit, files)
+    return Model(fetcher, commit, files, all_paths)

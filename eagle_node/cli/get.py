@@ -24,13 +24,13 @@ from eagle_node.cli.download_image import (
     resolve_with_referrers,
     writing,
 )
-from eagle_node.cli.download_model import hub_token, resolve_model
+from eagle_node.cli.download_model import format_paths, hub_token, resolve_model
 from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.tasks import background
-from eagle_node.common.text import format_size
+from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest, digest_hex, parse_digest
 from eagle_node.hub.names import HubReference, is_model, model_digest, parse_model
 from eagle_node.registry.credentials import login_of_caller
@@ -206,6 +206,11 @@ class _GetCommand:
         model = await resolve_model(fetcher, name, self._arguments.include or ())
         async with self._progress(model.size) as bars:
             await model.download(Path(self._out) if self._out else None, bars)
+        extra = model.extra_files(Path(self._out)) if self._out else ()
+        if listed := await asyncio.to_thread(format_paths, extra):
+            notice = f"{self._out} also has files that are not in this commit: {listed}"
+            remedy = "delete those of another commit, or clients may load them"
+            print(printable(f"eagle-node: {notice}; {remedy}"), file=sys.stderr)
         return model_digest(model.commit.revision), model.size
 
     @contextmanager

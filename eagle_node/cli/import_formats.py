@@ -29,6 +29,7 @@ from eagle_node.catalog.contents import (
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.archives import CHUNK, GZIP, ZSTD, Archive, ArchivedFile, Folder, ScannedFile
 from eagle_node.cli.download_image import FULL_NAME, REF_NAME
+from eagle_node.cli.download_model import NOT_OF_MODEL
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.values import Digest, digest_hex, digest_of, looks_like_digest
 from eagle_node.hub.documents import matches
@@ -44,7 +45,6 @@ _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
-_NOT_OF_MODEL = (".git/", ".cache/huggingface/")
 _UNFINISHED = re.compile(r"(?:.*/)?\.[^/]+\.part")
 _MAX_LISTED = 5
 _AGAIN = "copy or export it again"
@@ -297,7 +297,7 @@ def model_folder(path: Path, patterns: Sequence[str]) -> Folder:
     """The files that match. A snapshot in huggingface_hub's cache has links to that cache."""
 
     def is_wanted(relative: str) -> bool:
-        return not relative.startswith(_NOT_OF_MODEL) and matches(relative, patterns)
+        return not relative.startswith(NOT_OF_MODEL) and matches(relative, patterns)
 
     if not _snapshot_commit(path):
         return Folder(path, is_wanted)

@@ -90,3 +90,16 @@ async def test_get_is_resumed_after_the_branch_has_moved(tmp_path: Path) -> None
         here.hub.commit(MODEL, changed)
         await command(here.nodes[0], "get", NAME, "-o", str(out))
     assert files_in(out) == FILES | changed
+
+
+async def test_get_names_the_files_that_its_commit_does_not_have(tmp_path: Path) -> None:
+    """transformers prefers a former `WEIGHTS` to the shards that have replaced it."""
+    async with mirrors(tmp_path, 1) as here:
+        kept = {path: content for path, content in FILES.items() if path != WEIGHTS}
+        here.hub.commit(MODEL, kept | {"model-1.safetensors": b"new"}, branch="v2")
+        get = [*EAGLE_NODE, "get", "--json", "-o", str(tmp_path / "model")]
+        get += ["--proxy", here.nodes[0].proxy_url, "--api", here.nodes[0].api_url]
+        assert not (await run([*get, NAME])).stderr
+        assert not (await run([*get, NAME, "--include=*.json"])).stderr
+        assert f"not in this commit: {WEIGHTS};" in (await run([*get, f"{NAME}@v2"])).stderr
+    assert (tmp_path / "model" / WEIGHTS).exists(), "it may be the user's own"
