@@ -27,7 +27,16 @@ from eagle_node.catalog.contents import (
     subject_of,
 )
 from eagle_node.catalog.messages import Content, StoredManifest
-from eagle_node.cli.archives import CHUNK, GZIP, ZSTD, Archive, ArchivedFile, Folder, ScannedFile
+from eagle_node.cli.archives import (
+    CHUNK,
+    GZIP,
+    ZSTD,
+    Archive,
+    ArchivedFile,
+    Folder,
+    ScannedFile,
+    scan,
+)
 from eagle_node.cli.download_image import FULL_NAME, REF_NAME
 from eagle_node.cli.download_model import NOT_OF_MODEL
 from eagle_node.common.errors import EagleError, UsageError
@@ -36,7 +45,7 @@ from eagle_node.hub.documents import matches
 from eagle_node.hub.names import is_commit, parse_model
 from eagle_node.registry.images import index_entries, parse_image
 from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, BadName, Reference
-from eagle_node.registry.responses import OCI_MANIFEST
+from eagle_node.registry.responses import MAX_MANIFEST, OCI_MANIFEST
 
 T = TypeVar("T")
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
@@ -45,7 +54,7 @@ _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
-_UNFINISHED = re.compile(r"(?:.*/)?\.[^/]+\.part")
+_UNFINISHED = re.compile(r"(?P<directory>.*/|)\.(?P<name>[^/]+)\.part")
 _MAX_LISTED = 5
 _AGAIN = "copy or export it again"
 
@@ -72,6 +81,10 @@ class _RootFs(Struct):
 
 class _Config(Struct):
     rootfs: _RootFs
+
+
+class _CachedTree(Struct):
+    files: dict[str, msgspec.Raw]
 
 
 class _Image(Struct, frozen=True):
@@ -297,6 +310,8 @@ def model_folder(path: Path, patterns: Sequence[str]) -> Folder:
     """The files that match. A snapshot in huggingface_hub's cache has links to that cache."""
 
     def is_wanted(relative: str) -> bool:
+        if unfinished := _UNFINISHED.fullmatch(relative):
+            relative = unfinished["directory"] + unfinished["name"]
         return not relative.startswith(NOT_OF_MODEL) and matches(relative, patterns)
 
     if not _snapshot_commit(path):
@@ -321,6 +336,25 @@ def model_contents(
     commit = commits[0] if commits else _snapshot_commit(folder.path) if is_whole else ""
     described = {path: (file.digest, file.size) for path, file in files.items()}
     return dict.fromkeys(names, model_content(described, commit))
+
+
+def missing_files(folder: Folder, files: Mapping[str, ScannedFile]) -> list[str]:
+    """The wanted paths that a model lacks, if huggingface_hub has left a list of its files.
+
+    It keeps one for each commit in ``trees/COMMIT.json``. Of several, the closest counts.
+    """
+    if commit := _snapshot_commit(folder.path):
+        trees = Folder(folder.path.resolve().parents[1] / "trees", lambda path: commit in path)
+    else:
+        trees = Folder(folder.path / ".cache" / "huggingface" / "trees")
+    missing = []
+    with suppress(EagleError, ValueError, RecursionError):  # no list, or an unknown format
+        for tree in scan(trees, MAX_MANIFEST).values():
+            listed = msgspec.json.decode(tree.head, type=_CachedTree).files
+            missing.append(
+                [path for path in listed if folder.is_wanted(path) and path not in files]
+            )
+    return min(missing, key=len, default=[])
 
 
 def _snapshot_commit(path: Path) -> str:

@@ -29,10 +29,10 @@ from eagle_node.cli.download_image import (
     resolve_with_referrers,
     writing,
 )
-from eagle_node.cli.download_model import resolve_model
+from eagle_node.cli.download_model import format_paths, resolve_model
 from eagle_node.cli.get import authorization_for
 from eagle_node.cli.images import accepted
-from eagle_node.cli.import_formats import ImageArchive, model_contents, model_folder
+from eagle_node.cli.import_formats import ImageArchive, missing_files, model_contents, model_folder
 from eagle_node.cli.node_api import api_client, proxy_url
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import BadDigest, EagleError, UsageError
@@ -127,6 +127,9 @@ def _import_archive(
     names = arguments.names
     if isinstance(archive, Folder) and any(map(is_model, names)):
         contents = model_contents(archive, files, names, is_whole=not arguments.include)
+        if missing := format_paths(missing_files(archive, files)):
+            remedy = "if clients need them, finish the download and import it again"
+            _notify(f"{archive.name} lacks files of its commit: {missing}; {remedy}")
     else:
         contents = asyncio.run(ImageArchive(archive, files).contents(names))
     blobs = {digest: size for each in contents.values() for digest, size in each.blobs.items()}

@@ -400,3 +400,21 @@ async def test_one_commit_cannot_have_two_lists_of_files(tmp_path: Path, node: N
     await imported(node, snapshot, "hf://acme/copy")
     await imported(node, snapshot, *names)
     assert files_in(await client.snapshot("acme/model")) == files_in(snapshot)
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["local-dir", "snapshot"])
+async def test_the_files_that_an_unfinished_hf_download_lacks_are_named(
+    tmp_path: Path, node: Node, is_local: bool
+) -> None:
+    """A download that has failed leaves the same files as one of a chosen part."""
+    async with running_hub() as hub:
+        hub.has_xet = False
+        hub.commit("acme/model", {"config.json": b"{}", "model.bin": b"w"})
+        local_dir = str(tmp_path / "model") if is_local else None
+        client = HuggingFace(tmp_path / "hf", hub.url)
+        path = await client.snapshot("acme/model", local_dir=local_dir, allow_patterns="*.json")
+        run_import = partial(command, node, "import", path, "hf://acme/model")
+        assert "lacks files of its commit: model.bin;" in (await run_import()).stderr
+        assert not (await run_import("--include=*.json")).stderr
+        await client.snapshot("acme/model", local_dir=local_dir)
+        assert not (await run_import()).stderr

@@ -208,6 +208,14 @@ def test_an_incomplete_model_is_refused(tmp_path: Path, path: str, text: str) ->
         read_model(tmp_path)
 
 
+def test_a_pattern_does_not_hide_an_unfinished_file_that_it_chooses(tmp_path: Path) -> None:
+    for path in ("config.json", "sub/1.bin", "sub/.2.bin.part"):
+        write(tmp_path / path, "a")
+    with pytest.raises(EagleError, match="is incomplete"):
+        read_model(tmp_path, "*.bin")
+    assert list(read_model(tmp_path, "*.json").files) == ["config.json"]
+
+
 def test_a_folder_gives_no_file_of_the_host_away(tmp_path: Path) -> None:
     secret = write(tmp_path / "host" / "secret", "secret")
     makers: list[Callable[[Path], None]] = [
