@@ -41,7 +41,14 @@ from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable, Unreachable
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
-from eagle_node.peer.health import MIN_PROGRESS, SILENCE_S, Missing, PeerHealth, Stalled
+from eagle_node.peer.health import (
+    MIN_PROGRESS,
+    SILENCE_S,
+    CallInterrupted,
+    Missing,
+    PeerHealth,
+    Stalled,
+)
 from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
 from eagle_node.peer.receiver import DamagedPiece, Disconnected
 from eagle_node.tracker.messages import PeerAddress, UnreachablePeer
@@ -405,7 +412,7 @@ class Choice:
         """That of the node that was called last, unless it has failed since."""
         self._attempts = 0
         self._received_at_attempt = 0
-        self._reconnected_at = -math.inf
+        self._interrupted_at = -math.inf
         self._starved: _Starved | None = None
         self._stripes: Sequence[Sequence[PeerAddress]] = ()
         self._plan_requested_at: float | None = None
@@ -517,6 +524,9 @@ class Choice:
     def call_failed(self, now: float, error: EagleError, received: int) -> Unavailable:
         """Give the called node up, or call it once more. Returns the reason, which names it.
 
+        One `CallInterrupted` in a minute is excused: the removal of a cluster key ends all
+        connections, and another seeder would fetch the blob again.
+
         Raises ``error`` if it is a seeder's `DigestMismatch`, and so about the bytes so far too.
         """
         assert self.call is not None
@@ -525,23 +535,13 @@ class Choice:
             raise error
         text = str(error) if str(source.address) in str(error) else f"{source}: {error}"
         reason = Unreachable(text) if isinstance(error, Unreachable) else Unavailable(text)
-        if self._may_reconnect(now, self.call, error):
-            self._reconnected_at = now
-            self.call = Call(now, source, self._sources.timeouts, received)
+        if isinstance(error, CallInterrupted) and now - self._interrupted_at >= COMPLAINT_TTL_S:
+            self._interrupted_at = now
         else:
             self._sources.call_failed(now, source, reason)
             self._answer = None
-            self.call_again()
+        self.call_again()
         return reason
-
-    def _may_reconnect(self, now: float, call: Call, error: EagleError) -> bool:
-        """Whether only the connection may have ended, as each does when a cluster key is removed.
-
-        Another seeder would fetch the blob again. A node that has died refuses the call at once.
-        """
-        was_working = call.is_answering(now) and self._sources.has_role(call.source)
-        is_first = now - self._reconnected_at >= COMPLAINT_TTL_S
-        return isinstance(error, Unreachable) and was_working and is_first
 
     # The parents
 

@@ -14,6 +14,7 @@ import msgspec
 from aiohttp.connector import Connection
 from msgspec.structs import asdict, replace
 
+from eagle_node.common import clock
 from eagle_node.common.errors import Malformed, Unavailable, Unreachable
 from eagle_node.common.net import Address, error_text, new_session, peer_address
 from eagle_node.common.tasks import monotonic
@@ -26,7 +27,7 @@ from eagle_node.common.tracing import (
 )
 from eagle_node.common.values import Digest
 from eagle_node.common.wire import SPOKEN, IncompatibleNodes
-from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S, PeerHealth
+from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S, CallInterrupted, PeerHealth
 from eagle_node.peer.pool import CallPool
 from eagle_node.peer.protocol import (
     MAX_PREFETCHED,
@@ -334,10 +335,14 @@ class SeederClient:
 
     @contextmanager
     def _translated(self, node: Address) -> Iterator[None]:
+        silence = clock.Stopwatch()
         try:
             yield
         except (aiohttp.ClientError, OSError) as error:  # a `TimeoutError` is an `OSError`
-            failure = Unreachable(f"seeder {node} does not answer: {_reason(error)}")
+            text = f"seeder {node} does not answer: {_reason(error)}"
+            if isinstance(error, aiohttp.ClientPayloadError) and silence.elapsed_s < SILENCE_S / 2:
+                raise CallInterrupted(text) from error  # the next call tells whether it is dead
+            failure = Unreachable(text)
             self.health.note_unreachable(node, failure)
             raise failure from error
 

@@ -54,6 +54,10 @@ _MAX_NODES = 1024
 _MAX_SUSPECTS = 64
 
 
+class CallInterrupted(Unreachable):
+    """The connection of a call has ended while the node was answering. It may well be alive."""
+
+
 class Stalled(Unavailable):
     """The node is alive, but makes no progress."""
 

@@ -19,7 +19,7 @@ from eagle_node.download.sources import (
     Sources,
     Timeouts,
 )
-from eagle_node.peer.health import SILENCE_S, Missing, PeerHealth, Stalled
+from eagle_node.peer.health import SILENCE_S, CallInterrupted, Missing, PeerHealth, Stalled
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.peer.receiver import DamagedPiece, Disconnected
 from eagle_node.tracker.messages import address_of
@@ -144,6 +144,10 @@ def planned(*stripes: Sequence[int]) -> Fetch:
 # Calls
 
 
+def test_a_seeder_is_called_once_more_after_an_interrupted_call() -> None:
+    assert Fetch(0, 1).fail_all(CallInterrupted("it was closed")) == [0, 0, 1]
+
+
 def test_the_order_is_seeders_holders_fallback_seeders_origin() -> None:
     """No election is waited for, because the seeders live."""
     fetch = Fetch(0, 1, is_elected=True)
@@ -198,26 +202,9 @@ def test_only_new_bytes_begin_a_new_wait_for_an_election(gain: int, waits_again:
         fetch.answer()
         fetch.received += gain
         fetch.fail_call(DEAD)
-        if fetch.now == 0.0:  # it refuses the new connection
-            fetch.fail_call(DEAD)
         assert fetch.called() is None
     fetch.fail_all(DEAD)
     assert fetch.now == (2 * ELECTION_S - 1 if waits_again else ELECTION_S)
-
-
-@pytest.mark.parametrize(
-    ("error", "silent_s", "order"),
-    [(DEAD, 0.0, [0, 0, 1]), (DEAD, SILENCE_S, [0, 1]), (BROKEN, 0.0, [0, 1])],
-)
-def test_a_seeder_is_called_once_more_only_if_a_working_connection_ends(
-    error: EagleError, silent_s: float, order: list[int]
-) -> None:
-    fetch = Fetch(0, 1)
-    for number in order:
-        assert fetch.called() == number
-        fetch.answer()
-        fetch.now += silent_s
-        fetch.fail_call(error)
 
 
 @pytest.mark.parametrize(
