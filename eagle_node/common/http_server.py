@@ -173,6 +173,11 @@ class Connections:
             self._timer.cancel()
             self._timer = None
 
+    def close_if_idle(self, key: Hashable) -> None:
+        """Close one connection, unless a request is being answered."""
+        if key in self._idle:
+            self._close(key)
+
     def _notify_if_idle(self) -> None:
         if len(self._claims) == len(self._idle):
             self._all_idle.set()
@@ -409,11 +414,14 @@ class HttpServer(web.Server):
         await asyncio.get_running_loop().connect_accepted_socket(self, connection)
 
     def end_keep_alive(self) -> None:
-        """Close the idle connections now, and the others after their responses."""
+        """Close the idle connections now, and the others after their responses.
+
+        Handshakes go on: a client takes a reset there for the death of this node.
+        """
         self._sessions.go_away()
         for connection in self.connections:
             connection.close()
-        self._open.close_waiting()
+            self._open.close_if_idle(connection)
 
     async def shutdown(self, timeout: float | None = None) -> None:
         """Give running requests ``timeout`` seconds, and close all connections."""
