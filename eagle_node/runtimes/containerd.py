@@ -379,20 +379,36 @@ def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[
     if not existing or _FROM_DEFAULT in (files.read(path) or b""):
         for source in (f"{root}/{_DEFAULT}/hosts.toml" for root in roots):
             if (content := original(files, source)) is not None:
+                content = _with_absolute_paths(content, source)
                 _check_movable(toml_blocks.parse(content, source), source, path)
                 return path, source, _FROM_DEFAULT + content
     return path, path, b""
 
 
-def _check_movable(document: Document, path: str, target: str) -> None:
-    """Refuse relative paths, which break when the file is copied."""
+def _relative_paths(document: Document) -> Iterator[str]:
+    """The certificates and keys that a ``hosts.toml`` names relative to its directory."""
     for host in (document, *(table(document, "host", url) for url in table(document, "host"))):
         for name in chain(strings(host.get("ca")), *client_files(host)):
-            if not posixpath.isabs(name):
-                raise MirrorError(
-                    f"{path} has the relative path {name}, and must be copied to {target}; make "
-                    "the path absolute and run this again"
-                )
+            if name and not posixpath.isabs(name):
+                yield name
+
+
+def _with_absolute_paths(content: bytes, path: str) -> bytes:
+    """The ``hosts.toml`` at ``path``, for a copy in another directory."""
+    for name in _relative_paths(toml_blocks.parse(content, path)):
+        absolute = quoted(posixpath.join(posixpath.dirname(path), name))
+        for written in (quoted(name), f"'{name}'"):
+            content = content.replace(written.encode(), absolute.encode())
+    return content
+
+
+def _check_movable(document: Document, path: str, target: str) -> None:
+    """Refuse relative paths, which break when the file is copied."""
+    if name := next(_relative_paths(document), None):
+        raise MirrorError(
+            f"{path} has the relative path {name}, and must be copied to {target}; make "
+            "the path absolute and run this again"
+        )
 
 
 def _has_host(document: Document, url: str) -> bool:

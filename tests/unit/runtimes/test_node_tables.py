@@ -285,3 +285,15 @@ def test_a_copied_ca_does_not_hide_the_clusters_url(tmp_path: Path) -> None:
     shared = SharedSettings(options={"registry": [{"name": "r.example", "url": "https://h.test"}]})
     (table,) = load({}, file=str(config), environment={}, shared=shared).registry
     assert table.url == "https://h.test"
+
+
+def test_a_copy_of_the_default_hosts_finds_their_certificates(tmp_path: Path) -> None:
+    default = Path("/etc/containerd/certs.d/_default")
+    hosts = """[host."https://c.example"]\nca = "ca.crt"\nclient = [['a.cert', "/tls/a.key"]]\n"""
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, f"{default}/hosts.toml", hosts)
+    installed(tmp_path, "r.example")
+    copy = tomllib.loads(Path(f"{tmp_path}{DIRECTORY}/hosts.toml").read_text())
+    expected = {"ca": f"{default}/ca.crt", "client": [[f"{default}/a.cert", "/tls/a.key"]]}
+    assert copy["host"]["https://c.example"] == expected
+    assert tables_of(tmp_path)["r.example"].mirror[0].ca_file == default / "ca.crt"
