@@ -47,7 +47,10 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
     That is by ``server``, unless one of the hosts before it is the same server, or a path on a
     server that was made for this registry (``override_path``: a project of Harbor, for example).
     The hosts before that are its mirrors. ``node`` is the node's own URL. Raises `MirrorError`.
+
+    The servers in ``_default`` are all mirrors: they need ``?ns=`` to tell the registries apart.
     """
+    is_for_all = name == ALL_OTHER_REGISTRIES or source.endswith("/_default/hosts.toml")
     server = _url(hosts.get("server") or f"https://{name}", source)
     found = hosts
     mirrors = []
@@ -58,16 +61,16 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
             continue
         is_same = host.netloc in (name, server.netloc)
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
-        if "resolve" in capabilities and (is_same or (is_project and name != ALL_OTHER_REGISTRIES)):
+        if "resolve" in capabilities and (is_same or (is_project and not is_for_all)):
             server = host
             found = entry
             break
         if not is_same:
             mirror = _server(host.netloc, host, entry, source)
             mirrors.append(replace(mirror, resolves_tags="resolve" in capabilities))
-    if name == ALL_OTHER_REGISTRIES:
+    if name == ALL_OTHER_REGISTRIES or (is_for_all and server.netloc != name):
         if "server" in hosts:
-            mirrors.append(_server(server.netloc, server, hosts, source))
+            mirrors.append(_server(server.netloc, server, found, source))
         return with_mirrors(RuntimeRegistry(name=name, source=source), mirrors)
     registry = _server(name, server, found, source)
     is_hub = name in _HUB and registry.url.partition("://")[2] in _HUB

@@ -297,3 +297,19 @@ def test_a_copy_of_the_default_hosts_finds_their_certificates(tmp_path: Path) ->
     expected = {"ca": f"{default}/ca.crt", "client": [[f"{default}/a.cert", "/tls/a.key"]]}
     assert copy["host"]["https://c.example"] == expected
     assert tables_of(tmp_path)["r.example"].mirror[0].ca_file == default / "ca.crt"
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    ['server = "https://c.example"\n', '[host."https://c.example/v2"]\noverride_path = true\n'],
+)
+def test_a_cache_for_all_registries_is_the_mirror_of_a_named_one(
+    tmp_path: Path, hosts: str
+) -> None:
+    """Only a mirror learns the registry from ``?ns=``, and names with one URL are aliases."""
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, "etc/containerd/certs.d/_default/hosts.toml", hosts)
+    installed(tmp_path, "r.example")
+    table = tables_of(tmp_path)["r.example"]
+    assert table.url == "https://r.example"
+    assert [each.url for each in table.mirror] == ["https://c.example"]
