@@ -137,7 +137,7 @@ def _keys(lines: Sequence[str], parent: _Key | None = None) -> dict[str, _Key]:
             raise ValueError(text)
         if found:
             found[-1].stop = number
-        value = (key[2] or "").partition(" #")[0].strip()
+        value = re.split("(?:^| )#", key[2] or "")[0].strip()
         found.append(_Key(printable(key[1].strip("\"'")), indent, value, number, stop))
     return {each.name: each for each in found}
 
@@ -175,7 +175,9 @@ def _blocks(lines: Sequence[str], mirrors: _Key, names: Sequence[str], url: str)
     entries = _keys(lines, mirrors)
     if new := [name for name in names if name not in entries]:
         body = [line for name in new for line in _new_entry(lines, entries.get(_ALL), name, url)]
-        yield _below(mirrors, entries, body)
+        # A copy goes right before its original: an alias in it must follow its anchor.
+        following = {_ALL: entries[_ALL]} if _ALL in entries else entries
+        yield _below(mirrors, following, body)
     for entry in (entries[name] for name in names if name in entries):
         if not _has_url("".join(lines[entry.line : entry.stop]), url):
             yield _endpoint(lines, entry, url)
@@ -213,7 +215,7 @@ def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block:
 
 
 def _below(key: _Key, children: Mapping[str, _Key], body: Sequence[str]) -> Block:
-    """A block that inserts ``body`` as the first children of ``key``."""
+    """A block that inserts ``body`` below ``key``, before these ``children``."""
     first = next(iter(children.values()), None)
     body = [(first.indent if first else f"{key.indent}  ") + line for line in body]
     if key.value:  # an empty mapping or list

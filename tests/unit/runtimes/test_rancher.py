@@ -153,3 +153,17 @@ def test_the_nodes_earlier_address_does_not_become_its_mirror() -> None:
     }
     (upstream,) = plan_for(Runtime.K3S, contents).upstreams
     assert [each.url for each in upstream.mirrors] == [cache]
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        '  "*": # all others\n    endpoint: [https://c.example]\n',
+        '  a.io:\n    endpoint: [&cache https://c.example]\n  "*":\n    endpoint: [*cache]\n',
+        '  a.io:\n  "*":\n    endpoint: [https://c.example]\n',
+    ],
+)
+def test_the_entry_for_all_is_copied_with_comments_and_aliases(entries: str) -> None:
+    text = after({CONFIG: f"mirrors:\n{entries}"}, "ghcr.io", "a.io")
+    assert mirrors(text)["ghcr.io"] == {"endpoint": [DEFAULT_PROXY, "https://c.example"]}
+    assert mirrors(text)["a.io"]["endpoint"][0] == DEFAULT_PROXY
