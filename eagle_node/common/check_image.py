@@ -41,6 +41,11 @@ class CheckImage(Struct, frozen=True, kw_only=True):
         return {digest_of(self.config): self.config, digest_of(self.layer): self.layer}
 
 
+def is_check_repository(name: str) -> bool:
+    """Whether ``name`` is `REPOSITORY`. podman puts the path of a ``location`` before it."""
+    return f"/{name}".endswith(f"/{REPOSITORY}")
+
+
 def is_check_tag(tag: str) -> bool:
     """Whether ``tag`` is ``check-`` followed by 16 hex digits."""
     return bool(re.fullmatch("check-[0-9a-f]{16}", tag))

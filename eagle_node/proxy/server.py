@@ -15,7 +15,13 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from eagle_node.common.accepted import host_of
-from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
+from eagle_node.common.check_image import (
+    MANIFEST_TYPE,
+    REPOSITORY,
+    check_image,
+    is_check_repository,
+    is_check_tag,
+)
 from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
 from eagle_node.common.http_server import (
@@ -528,10 +534,10 @@ class CheckImageHandler:
                 port = _local_port(request)
                 tags = [tag for tag, used in self._pulled.items() if used == port]
                 return web.json_response({"name": REPOSITORY, "tags": tags})
-            case ImageReference(repository, reference) if repository.name == REPOSITORY:
+            case ImageReference(repository, reference) if is_check_repository(repository.name):
                 digest = self._add(reference) if is_check_tag(reference) else Digest(reference)
                 return self._respond(request, digest, MANIFEST_TYPE)
-            case BlobRef() as blob if blob.repository.name == REPOSITORY:
+            case BlobRef() as blob if is_check_repository(blob.repository.name):
                 return self._respond(request, blob.digest, "application/octet-stream")
         return None
 

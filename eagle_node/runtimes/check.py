@@ -323,7 +323,7 @@ class _RuntimeCheck:
         runtime = self._runtime
         url = self._mirror.url
         is_podman = Runtime.PODMAN in runtime.sharing_files
-        locations = registries_conf.locations(self._files) if is_podman else {}
+        locations = registries_conf.locations(self._files, url) if is_podman else {}
         used = filter(self._is_mirrored, images)
         named = [x for x in tested if x not in (PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN)]
         given = filter(self._is_mirrored, self._mirror.registries)

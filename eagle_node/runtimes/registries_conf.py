@@ -63,6 +63,20 @@ class _RegistryTable(Struct, frozen=True):
     """Their locations."""
     document: Document
 
+    def forbids_node(self, url: str) -> bool:
+        """Whether the registry is blocked, and the node at ``url`` is not a mirror of it."""
+        has_node = _location_at_node(url, self.location) in self.mirrors
+        return bool(self.document.get("blocked")) and not has_node
+
+    def substitute(self, url: str) -> Document:
+        """The mirror that the node serves in place of a blocked registry; empty if none."""
+        mirrors = self.document.get("mirror", ()) if self.forbids_node(url) else ()
+        return next((x for x in mirrors if not is_own_node(f"http://{x.get('location')}", url)), {})
+
+    def served_location(self, url: str) -> str:
+        """The location that clients ask the node at ``url`` for."""
+        return str(self.substitute(url).get("location", self.location))
+
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan; `MirrorError` when a file cannot be merged with ours. Earlier installs are kept."""
@@ -83,11 +97,13 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     if spares_apptainer:
         plan.notes.append(_APPTAINER_NOTE)
     for name in registries:
-        if why := _why_no_mirror(name, tables):
+        if why := _why_no_mirror(name, tables, mirror.url):
             plan.notes.append(f"pulls from {name} do not use the node: {why}")
             continue
         table = tables.get(name)
-        added = [_node_mirror(mirror.url, table.location if table else name)]
+        location = table.served_location(mirror.url) if table else name
+        substitute = table.substitute(mirror.url) if table else {}
+        added = [substitute | _node_mirror(mirror.url, location)]  # keeps its pull-from-mirror
         if spares_apptainer and "/" not in name:  # apptainer looks for the host alone
             if (first := _mirror_for_apptainer(name, table)) is None:
                 plan.notes.append(
@@ -99,11 +115,12 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         if table is None:
             ours += ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
             ours += _mirror_lines(added)
-        elif _location_at_node(mirror.url, table.location) not in table.mirrors:
+        elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
-        host = (table.location if table else name).partition("/")[0]
-        plan.upstreams.append(_upstream(files, host, mirror.url))
-        if table is not None:
+        host = location.partition("/")[0]
+        is_insecure = bool(substitute.get("insecure"))
+        plan.upstreams.append(_upstream(files, host, mirror.url, is_insecure=is_insecure))
+        if table is not None and not substitute:
             _adopt_mirrors(files, table, mirror.url, plan)
     if ours:
         after[OURS] = toml_blocks.appended(after.get(OURS), ours)
@@ -120,7 +137,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return plan
 
 
-def _why_no_mirror(name: str, tables: Mapping[str, _RegistryTable]) -> str:
+def _why_no_mirror(name: str, tables: Mapping[str, _RegistryTable], url: str) -> str:
     """The setting that a mirror for ``name`` would defeat; empty if there is none.
 
     Clients use only the table with the longest matching prefix.
@@ -128,7 +145,7 @@ def _why_no_mirror(name: str, tables: Mapping[str, _RegistryTable]) -> str:
     if not (prefixes := [each for each in tables if _matches(each, name)]):
         return ""
     table = tables.get(name) or tables[max(prefixes, key=len)]
-    if table.document.get("blocked"):
+    if table.forbids_node(url) and not table.substitute(url):
         return f"{table.path} blocks that registry, and the node would reach it"
     has_settings = table.mirrors or table.document.get("insecure") or table.location != table.prefix
     if table.prefix != name and has_settings:
@@ -149,7 +166,7 @@ def _matches(prefix: str, name: str) -> bool:
 def binds_apptainer(files: HostFiles, url: str) -> bool:
     """Whether apptainer is installed, and the node at ``url`` is the first mirror of a registry."""
     return _has_apptainer(files) and any(
-        table.mirrors[:1] == [_location_at_node(url, table.location)]
+        table.mirrors[:1] == [_location_at_node(url, table.served_location(url))]
         for prefix, table in _current_tables(files).items()
         if "/" not in prefix
     )
@@ -169,16 +186,16 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     return {
         prefix: table.path
         for prefix, table in _current_tables(files).items()
-        if _location_at_node(url, table.location) in table.mirrors
+        if _location_at_node(url, table.served_location(url)) in table.mirrors
     }
 
 
-def locations(files: HostFiles) -> dict[str, str]:
-    """The ``location`` of each configured registry, by prefix.
+def locations(files: HostFiles, url: str) -> dict[str, str]:
+    """The location that the node at ``url`` serves for each configured registry, by prefix.
 
     Raises `MirrorError` if a file cannot be read or parsed.
     """
-    return {prefix: table.location for prefix, table in _current_tables(files).items()}
+    return {prefix: table.served_location(url) for prefix, table in _current_tables(files).items()}
 
 
 def _current_tables(files: HostFiles) -> dict[str, _RegistryTable]:
@@ -205,12 +222,12 @@ def _tables(document: Document, key: str, path: str) -> list[Document]:
     return tables
 
 
-def _upstream(files: HostFiles, host: str, url: str) -> RuntimeRegistry:
+def _upstream(files: HostFiles, host: str, url: str, *, is_insecure: bool) -> RuntimeRegistry:
     """How these clients reach a registry: with the certificates in its directory."""
     for directory in (f"{each}/{host}" for each in _CERTIFICATES):
         if text := containerd.hosts_toml_from_certificates(files, directory):
             return upstream_of(host, toml_blocks.parse(text, directory), directory, node=url)
-    return RuntimeRegistry(name=host)
+    return RuntimeRegistry(name=host, url=f"http://{host}" if is_insecure else "")
 
 
 def _adopt_mirrors(files: HostFiles, table: _RegistryTable, url: str, plan: InstallPlan) -> None:

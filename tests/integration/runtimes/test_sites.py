@@ -180,3 +180,24 @@ async def test_a_new_port_of_the_proxy_names_the_command_for_the_runtimes(machin
     assert "mirror install" not in await machine.run(*config_set, "0.0.0.0:9")
     output = await machine.run(*config_set, "127.0.0.1:900")
     assert "eagle-node mirror install --proxy http://127.0.0.1:900 --restart" in output
+
+
+async def test_the_node_serves_the_companys_mirror_of_a_blocked_registry(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    async with docker_registry(tmp_path / "cache") as cache:
+        await push(images[0], cache, f"hub/{REPOSITORY}", "0")
+        mirror = f'location = "{cache.url.removeprefix("http://")}/hub"\ninsecure = true\n'
+        table = f'[[registry]]\nlocation = "{NAME}"\nblocked = true\n[[registry.mirror]]\n{mirror}'
+        machine.write("containers/registries.conf", table)
+        async with eagle_node(tmp_path / "node", f"--registry={NAME}={registry.url}") as node:
+            flags = ("--runtime=podman", f"--registry={NAME}", f"--proxy={node.proxy_url}")
+            await machine.mirror("install", *flags)
+            assert "already configured" in await machine.mirror("install", *flags)
+            copy = ("skopeo", "--insecure-policy", "copy")
+            await machine.run(*copy, f"docker://{APP}:0", f"dir:{tmp_path}/copy")
+            assert await _served(node) >= images[0].size
+            with pytest.raises(CommandFailed, match="is blocked"):
+                await machine.skopeo_digest(f"{APP}:1")
+            await registry.process.kill()
+            await machine.mirror("check", *flags)

@@ -124,3 +124,10 @@ def test_no_table_of_ours_hides_the_settings_of_a_wider_one(table: str, name: st
     plan = planned({MAIN: table}, name)
     assert written(plan) == {}
     assert f"pulls from {name} do not use the node" in plan.notes[0]
+
+
+def test_a_blocked_registry_keeps_the_node_that_the_operator_has_given_it() -> None:
+    mirrors = (f'[[registry.mirror]]\nlocation = "{x}"\n' for x in (f"{NODE}/docker.io", "c.test"))
+    plan = planned({MAIN: f"{HUB}blocked = true\n{''.join(mirrors)}"}, "docker.io")
+    assert written(plan) == {}
+    assert [x.url for each in plan.upstreams for x in each.mirrors] == ["https://c.test"]
