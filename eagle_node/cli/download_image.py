@@ -350,6 +350,8 @@ class RemoteImage(Struct, frozen=True):
     blobs: list[BlobDescriptor]
     attached: Sequence[Mapping[str, Any]] = ()
     """The descriptors of signatures and referrers, for ``index.json``."""
+    unlisted: Sequence[VerifiedManifest] = ()
+    """Indexes that are only blobs, for ``import``. Other tools fail at their missing platforms."""
 
     @property
     def top(self) -> VerifiedManifest:
@@ -383,7 +385,7 @@ class RemoteImage(Struct, frozen=True):
         with writing(directory):
             _create_layout(directory)
             await self.download_blobs(blobs, bars)
-            for each in (*self.indexes, *self.manifests):
+            for each in (*self.indexes, *self.unlisted, *self.manifests):
                 write_atomically(blobs / digest_hex(each.digest), each.body)
             write_atomically(index, self._index(index))
 
@@ -460,7 +462,7 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     """Fetch the manifests for a platform, or for ``all``; empty: for this host.
 
     A single-platform image is accepted unless ``platform`` names another one. For one platform,
-    an index is kept only if ``name`` has its digest.
+    an index is kept, unlisted, only if ``name`` has its digest.
     """
 
     async def read(digest: Digest) -> VerifiedManifest:
@@ -476,16 +478,18 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     selector = images.ManifestSelector(image=str(name), read=read, read_config=read_config)
     manifests = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
     indexes = selector.indexes
+    unlisted = []
     if wanted != images.ALL:
-        if ":" not in name.reference:
-            indexes = []
+        if ":" in name.reference:
+            unlisted = indexes
+        indexes = []
         manifests = manifests[:1]  # Windows images have one for each OS version
     blobs = {
         blob.digest: blob
         for manifest in manifests
         for blob in images.all_image_blobs(manifest.body, image=str(name))
     }
-    return RemoteImage(fetcher, name, indexes, manifests, list(blobs.values()))
+    return RemoteImage(fetcher, name, indexes, manifests, list(blobs.values()), unlisted=unlisted)
 
 
 async def resolve_with_referrers(

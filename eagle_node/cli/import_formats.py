@@ -186,6 +186,8 @@ class ImageArchive:
             top = self._manifest(each.digest, each.media_type)
             annotations = each.annotations or {}
             name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
+            if (named := name.partition("@")[2]) != each.digest and named in self._blobs:
+                top = self._manifest(named)  # ``get`` lists one platform of this index
             tag = name.rpartition(":")[2]
             if REFERRERS_TAG.fullmatch(tag):
                 self._tags[tag] = Digest(each.digest)

@@ -418,3 +418,18 @@ async def test_the_files_that_an_unfinished_hf_download_lacks_are_named(
         assert not (await run_import("--include=*.json")).stderr
         await client.snapshot("acme/model", local_dir=local_dir)
         assert not (await run_import()).stderr
+
+
+async def test_one_platform_of_an_index_by_digest_is_whole_for_other_tools(
+    tmp_path: Path, node: Node, image: Image
+) -> None:
+    layout = tmp_path / "layout"
+    async with site(tmp_path) as here:
+        digest = await push_index(here.registry, random_image(tmp_path / "own", [10240]), image)
+        name = f"{NAME}/{REPOSITORY}@{digest}"
+        await command(await here.node("a"), "get", name, "--platform=linux/mips", "-o", layout)
+    for flags in ([], ["--all"]):
+        copy = ["skopeo", "--insecure-policy", "copy", *flags]
+        await run([*copy, f"oci:{layout}", f"dir:{tmp_path}/copy"])
+    (row,) = await imported(node, layout)
+    assert row["digest"] == digest
