@@ -218,7 +218,7 @@ class _GetCommand:
         """A download replaces a `Path`, so a device or a pipe is opened instead."""
         if self._out is None:
             yield None
-        elif self._out == _STDOUT or _is_stdout(self._out):
+        elif _is_stdout(self._out):
             yield sys.stdout.buffer
         elif not (path := Path(self._out)).parent.is_dir():
             raise EagleError(f"there is no directory {path.parent}")
@@ -284,7 +284,8 @@ class _GetCommand:
         if self._arguments.json:
             result = {"output": out, "digest": digest, "size": size, "seconds": round(seconds, 3)}
             more = {"from": served, "trust": trust} if trust else {"from": served}
-            print(json.dumps(result | more), file=sys.stderr if out == _STDOUT else sys.stdout)
+            stream = sys.stderr if out and _is_stdout(out) else sys.stdout
+            print(json.dumps(result | more), file=stream)
             return
         where = {None: "the node's cache", _STDOUT: "standard output"}.get(out, out)
         line = f"{digest} in {where}: {format_size(size)} in {seconds:.1f} s"
@@ -295,7 +296,9 @@ class _GetCommand:
 
 
 def _is_stdout(path: str) -> bool:
-    """Whether it is another name of standard output, as ``/dev/stdout`` is."""
+    """Whether it is a name of standard output, as ``-`` and ``/dev/stdout`` are."""
+    if path == _STDOUT:
+        return True
     try:
         return os.path.samestat(os.stat(path), os.fstat(sys.stdout.fileno()))
     except OSError:

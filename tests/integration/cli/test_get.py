@@ -280,6 +280,6 @@ async def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None
     link.symlink_to("/proc/self/fd/1")
     async with scripted_site(tmp_path) as here:
         blob = f"{NAME}/{REPOSITORY}@{here.registry.add(b'content')}"
-        argv = command(await here.node("a"), blob, "--blob", "-o", link)
+        argv = command(await here.node("a"), blob, "--blob", "-o", link, "--json")
         await run(["sh", "-c", '"$@" > "$0"', str(tmp_path / "out"), *argv])
     assert (tmp_path / "out").read_text() == "content"
