@@ -899,10 +899,11 @@ class BlobCache:
         why_full = self._inventory.why_full()
         return f"the disk of {self._root} {why_full}" if why_full else ""
 
-    def check_room(self, sizes: Mapping[Digest, int]) -> None:
-        """Raise `NoSpace` unless the cache can keep all of these blobs at the same time."""
+    def check_room(self, sizes: Mapping[Digest, int], reserved: Mapping[Digest, int] = {}) -> None:
+        """Raise `NoSpace` unless the cache can keep all of these blobs and the ``reserved``."""
         needed = sum(size for digest, size in sizes.items() if self._needs_room(digest))
-        room = max(0, self._inventory.room(0))
+        taken = sum(reserved[each] for each in reserved.keys() - sizes if self._needs_room(each))
+        room = max(0, self._inventory.room(0) - taken)
         if needed > room:
             has = f"the cache has room for {format_size(room)} (--cache-size)"
             raise NoSpace(self.problem or f"it needs {format_size(needed)}, but {has}")

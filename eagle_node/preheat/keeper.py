@@ -67,6 +67,8 @@ class _Item(Struct):
     """The blobs that the name had before. They are kept until `blobs` are here."""
     has_room: bool = True
     """Without room for all blobs none is protected, or they would leave none for pulls."""
+    is_downloading: bool = False
+    """Other entries leave it the room for its missing blobs."""
     error: str = ""
     retry_s: float = _TICK_S
     due: float = 0.0
@@ -110,7 +112,7 @@ class Keeper:
         self._has_joined = has_joined
         self._labels_error = ""
         self._download_lock = asyncio.Lock()
-        """One entry at a time, so that two do not take each other's room."""
+        """One blob at a time, so that the pulls of clients get most of the link."""
         names = [checked_name(entry, config) for entry in config.keep]
         self._items = [
             _Item(entry, name, known_blobs(name))
@@ -192,6 +194,7 @@ class Keeper:
             item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
             item.retry_s = _TICK_S
         finally:
+            item.is_downloading = False
             if item.former and (item.error or self._is_here(item)):
                 item.former = ()  # they may be what leaves no room
             self._protect()
@@ -205,9 +208,12 @@ class Keeper:
         self._protect()
         if self._is_here(item):
             return
-        async with self._download_lock:
-            self._cache.check_room({blob.digest: blob.size for blob in item.blobs})
-            for blob in resolved.blobs:  # one at a time: pulls get most of the link
+        others = (blob for each in self._items if each.is_downloading for blob in each.blobs)
+        reserved = {blob.digest: blob.size for blob in others}
+        self._cache.check_room({blob.digest: blob.size for blob in item.blobs}, reserved)
+        item.is_downloading = True
+        for blob in resolved.blobs:
+            async with self._download_lock:
                 await self._manager.fetch(blob, resolved.credentials)
         log.info("keep %s: it is in the cache", item.name)
 

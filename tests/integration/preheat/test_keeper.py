@@ -120,3 +120,14 @@ async def test_an_entry_gives_way_while_the_cache_is_too_small_for_it(tmp_path: 
         assert row["have_bytes"] == other.size
         await change_setting(node, "cache-size", "20MiB")
         await node.until_status(lambda status: states(status) == ["kept"])
+
+
+async def test_a_small_entry_does_not_wait_for_all_of_a_large_one(tmp_path: Path) -> None:
+    small = random_image(tmp_path / "small", [10240], seed="small")
+    async with site(tmp_path, image=random_image(tmp_path / "large", [MIB] * 20)) as here:
+        entries = (f"--keep={IMAGE}", f"--keep={NAME}/{REPOSITORY}:small")
+        node = await here.node("a", "--download-limit=1MiB", *entries)
+        await node.until_status(lambda status: states(status) == ["downloading", "failed"])
+        await push(small, here.registry, REPOSITORY, "small")
+        status = await node.until_status(lambda status: "kept" in states(status))
+    assert states(status) == ["downloading", "kept"]
