@@ -214,6 +214,7 @@ class Parts:
             own_login=self.registry.own_login,
             is_encrypted=bool(self.identity),
             is_public=self.is_public,
+            has_private_mirror=self.registry.has_private_mirror,
             is_own=self.own.is_self,
             named=frozenset(config.seeder),
         )

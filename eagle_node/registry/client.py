@@ -200,8 +200,19 @@ class RegistryClient(RegistryApi):
         self._sizes.clear()
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        """The credentials that the registry will see: a node without a login is anonymous."""
+        """The credentials for the registry and its mirrors: without a login, anonymous ones."""
+        if credentials == NODE_CREDENTIALS and await self.has_private_mirror(registry):
+            return credentials
         return await self._logins.effective(registry, credentials)
+
+    async def has_private_mirror(self, registry: str) -> bool:
+        """Whether a mirror of ``registry`` gets a login that is only for this node's clients."""
+        if self._has_key:
+            return False
+        for mirror in self.endpoints.mirrors_of(registry):
+            if await self._logins.effective(mirror.name, NODE_CREDENTIALS) != ANONYMOUS:
+                return True
+        return False
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """GET or HEAD a manifest.

@@ -384,6 +384,10 @@ async def login_of_caller(registry: str, environment: Mapping[str, str]) -> str:
     return ""
 
 
+async def _has_no_mirror(_: str) -> bool:
+    return False
+
+
 class CredentialForwarding(Struct, kw_only=True):
     """Which credentials and private names go to which node: with a cluster key all, else none.
 
@@ -396,6 +400,8 @@ class CredentialForwarding(Struct, kw_only=True):
     """Whether there is a cluster key, so that all connections between nodes use mutual TLS."""
     is_public: Callable[[BlobRef, Credentials], Awaitable[bool]]
     """Whether the origin serves anybody the blob that a client with these credentials wants."""
+    has_private_mirror: Callable[[str], Awaitable[bool]] = _has_no_mirror
+    """Whether a mirror of a registry gets a login that is only for this node's clients."""
     is_own: Callable[[Address], bool] = lambda _: False
     """Whether a seeder is this process."""
     named: Collection[Address] = ()
@@ -425,7 +431,7 @@ class CredentialForwarding(Struct, kw_only=True):
             return None
         if credentials == NODE_CREDENTIALS:
             if (login := await self.own_login(name.registry)) is None:
-                return ANONYMOUS
+                return None if await self.has_private_mirror(name.registry) else ANONYMOUS
             if isinstance(name, FileRef) or not login.authorization:
                 return None
             credentials = ClientCredentials(login.authorization)
@@ -453,7 +459,8 @@ class CredentialForwarding(Struct, kw_only=True):
     async def is_anonymous(self, registry: str, credentials: Credentials) -> bool:
         """Whether the origin would see no credentials at all."""
         if credentials == NODE_CREDENTIALS:
-            return await self.own_login(registry) is None
+            has_login = await self.own_login(registry) is not None
+            return not has_login and not await self.has_private_mirror(registry)
         return credentials == ANONYMOUS
 
     def _warn_once(self) -> None:
