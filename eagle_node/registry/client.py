@@ -222,9 +222,19 @@ class RegistryClient(RegistryApi):
         """
         subject = f"manifest {query}"
         resource = Resource(query.repository, query.path, subject, query.credentials)
-        if not query.no_cache:
-            is_digest = looks_like_digest(query.reference)
-            resource = replace(resource, mirrored_as="digest" if is_digest else "tag")
+        is_digest = looks_like_digest(query.reference)
+        mirrored = replace(resource, mirrored_as="digest" if is_digest else "tag")
+        if query.no_cache:
+            try:
+                return await self._manifest(query, resource)
+            except Unavailable:
+                # A pull by digest may begin like a push, at a site that reaches only its mirrors.
+                if not is_digest or not self._mirrors_for(mirrored):
+                    raise
+        return await self._manifest(query, mirrored)
+
+    async def _manifest(self, query: ManifestQuery, resource: Resource) -> Manifest:
+        subject = resource.subject
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         async with self.read(query.method, resource, accept) as reply:
             self.pull_limits.record(query.registry, reply.headers)

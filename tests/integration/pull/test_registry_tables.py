@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 
 from eagle_node.registry.credentials import basic
-from tests.support import write
+from tests.support import http, write
 from tests.support.node import ELECTED, eagle_node
 from tests.support.origin import NAME, Origin, scripted_origin
-from tests.support.pulls import blob_url, manifest_url, refusal
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, refusal
 from tests.support.scripted_image import ScriptedImage
 
 
@@ -47,3 +47,14 @@ async def test_without_a_key_the_login_for_a_mirror_serves_only_the_nodes_own_cl
             async with eagle_node(tmp_path / "without", config, *seeder.pins) as child:
                 await refusal(manifest_url(child, image.tag), status=502)
                 await refusal(blob_url(child, image.blobs[0]), status=502)
+
+
+async def test_a_pull_by_digest_without_ns_needs_only_the_mirror(tmp_path: Path) -> None:
+    """It begins with the same request as a push, for which the registry is asked first."""
+    async with (
+        scripted_origin() as mirror,
+        eagle_node(tmp_path / "node", _only_through(mirror, tmp_path)) as node,
+    ):
+        image = ScriptedImage(mirror, "v1")
+        url = f"{node.proxy_url}/v2/{NAME}/{REPOSITORY}/manifests/{image.digest}"
+        assert (await http.request("HEAD", url)).status == 200
