@@ -312,10 +312,8 @@ class Proxy:
             why = f"this node is a mirror of its own cluster, {self._config.cluster}"
             way_out = "remove that [[registry.mirror]], or give each cluster its own --cluster"
             raise Denied(f"{why}; {way_out}", status=508, code="UNSUPPORTED")
-        if route.repository is not None and not registry.endpoints.serves(route.repository):
-            why = f"this node leaves {route.repository} to the runtime"
-            where = "include and exclude in [[registry]]"
-            raise Denied(f"{why} ({where})", status=404, code="NAME_UNKNOWN")
+        if route.repository is not None:
+            registry.endpoints.require_served(route.repository)
 
     async def _forward_proxy(
         self, request: web.BaseRequest, intercepted: InterceptedHost | None

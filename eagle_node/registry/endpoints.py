@@ -150,6 +150,13 @@ class Endpoints:
         is_included = any(fnmatchcase(repository.name, each) for each in table.include)
         return is_included and not any(fnmatchcase(repository.name, each) for each in table.exclude)
 
+    def require_served(self, repository: Repository) -> None:
+        """Raise `Denied` with 404 unless this node `serves` the repository."""
+        if not self.serves(repository):
+            why = f"this node leaves {repository} to the runtime"
+            where = "include and exclude in [[registry]]"
+            raise Denied(f"{why} ({where})", status=404, code="NAME_UNKNOWN")
+
     def _table_of(self, registry: str) -> RegistryConfig:
         known = self.configured.get(registry)
         return self._config.other_registries if known is None else known.config

@@ -399,6 +399,7 @@ async def resolve_image(
     must match ``platform``.
     """
     repository = image.repository
+    registry_client.endpoints.require_served(repository)
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)

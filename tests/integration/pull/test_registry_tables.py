@@ -10,10 +10,13 @@ from aiohttp import web
 
 from eagle_node.registry.credentials import basic
 from tests.support import http, write
-from tests.support.node import ELECTED, eagle_node
+from tests.support.images import random_image
+from tests.support.node import EAGLE_NODE, ELECTED, eagle_node
 from tests.support.origin import NAME, Origin, scripted_origin
+from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, refusal
 from tests.support.scripted_image import ScriptedImage
+from tests.support.site import site
 
 
 def _only_through(mirror: Origin, directory: Path) -> str:
@@ -58,3 +61,15 @@ async def test_a_pull_by_digest_without_ns_needs_only_the_mirror(tmp_path: Path)
         image = ScriptedImage(mirror, "v1")
         url = f"{node.proxy_url}/v2/{NAME}/{REPOSITORY}/manifests/{image.digest}"
         assert (await http.request("HEAD", url)).status == 200
+
+
+async def test_an_excluded_repository_is_not_preheated(tmp_path: Path) -> None:
+    """No client could get it from the caches."""
+    async with site(tmp_path, image=random_image(tmp_path / "image", [4096])) as here:
+        table = f'[[registry]]\nname = "{NAME}"\nurl = "{here.registry.url}"\nexclude = "team/*"\n'
+        here.flags = (f"--config={write(tmp_path / 'node.toml', table)}",)
+        node = await here.node("node")
+        command = [*EAGLE_NODE, "preheat", f"{NAME}/{REPOSITORY}", f"--api={node.api_url}"]
+        with pytest.raises(CommandFailed, match="include and exclude"):
+            await run(command)
+        assert (await node.status())["cache"]["blobs"] == 0
