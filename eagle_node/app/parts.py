@@ -551,6 +551,7 @@ class Parts:
         )
         self.stack.push_async_callback(store.aclose)
         self.cache.on_commit.append(store.upload)
+        self.problem_checks.append(store.problems)
         return store
 
     async def _open_external_files(self) -> ExternalFiles:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.window import Reading
-from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
+from eagle_node.common.errors import DigestMismatch, EagleError, Finding, Unavailable, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
@@ -43,10 +43,21 @@ class BlobStore:
         self._metrics = metrics
         self._tasks = TaskSet()
         self._turn = asyncio.Semaphore(1)
+        self._upload_error = ""
+        """Why the last upload has failed; empty if it has succeeded."""
 
     async def aclose(self) -> None:
         """Stop uploading; what was not uploaded whole is not in the store."""
         await self._tasks.cancel()
+
+    def problems(self) -> Iterator[Finding]:
+        """A warning from a failed upload until the next successful one."""
+        if self._upload_error:
+            remedy = (
+                "check --blob-store, its credentials and its free space; "
+                "blobs that it lacks come from the registry"
+            )
+            yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
 
     async def find(self, digest: Digest, origins: Sequence[Origin]) -> ByteSource | None:
         """The blob in the store; None when it is not there or the store cannot be reached.
@@ -116,8 +127,11 @@ class BlobStore:
                 if not await self._has(name, file.size):
                     chunks = _chunks(file, self._upload_limit)
                     await self._storage.upload(name, chunks, size=file.size)
+                    self._upload_error = ""
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
+                if self._cache.is_whole(digest):  # else the fault is that of the cache
+                    self._upload_error = str(error)
             finally:
                 handle.close()
 

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from tests.support import MIB, http
-from tests.support.node import PATIENT, Node, eagle_node
+from tests.support.node import PATIENT, Node, eagle_node, problems
 from tests.support.origin import Behaviour, Origin, scripted_origin
 from tests.support.pulls import blob_url, pull_blob, refusal, traffic
 from tests.support.registry import free_port
@@ -149,3 +149,17 @@ async def test_the_store_bypasses_no_permission_in_an_outage(tmp_path: Path, sto
             await refusal(blob_url(node, digest), status=502, headers=headers)
         url = blob_url(await here.node("fresh"), digest)
         assert "cannot connect" in await refusal(url, status=502, headers=known)
+
+
+async def test_the_status_names_a_store_that_fails_until_it_works(
+    tmp_path: Path, store: Path
+) -> None:
+    (store / "sha256").write_text("a file in the place of the directory")
+    async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
+        node = await here.node("a")
+        await pull_blob(node, here.registry.add_random(STORED))
+        await node.until_logged("cannot keep")
+        assert [each["subject"] for each in problems(await node.status())] == ["blob-store"]
+        (store / "sha256").unlink()
+        await pull_blob(node, here.registry.add_random(STORED, seed=1))
+        await node.until_status(lambda status: not problems(status))
