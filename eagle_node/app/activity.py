@@ -360,9 +360,13 @@ class PullReports:
         text = pull_summary(pull)
         self._events.publish(Event(kind=kind, subject=pull.image, text=text, pull=pull))
         if not pull.error:
-            self._failed.pop(pull.image, None)
+            self.forget_failure(pull.image)
         elif pull.error not in (CLIENT_GONE, NODE_STOPPED) and _REFERRERS not in pull.image:
             self._failed[pull.image] = pull.error
+
+    def forget_failure(self, image: str) -> None:
+        """The image can be pulled now."""
+        self._failed.pop(image, None)
 
     def failed(self) -> Mapping[str, str]:
         """Why the last pull of an image failed, for `_FAILURE_TTL_S` seconds; latest first."""

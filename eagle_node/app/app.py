@@ -425,6 +425,7 @@ async def start_proxy(
     logins = Logins(parts.registry, parts.authorizations)
     pulls = Pulls(parts.metrics, reports.publish)
     pulls.on_begin.append(rollouts.follow_pull)
+    pulls.on_available.append(reports.forget_failure)
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)

@@ -69,6 +69,8 @@ class Pull(Struct, eq=False):
     """Number of responses with a manifest body."""
     blobs: int = 0
     """Number of responses with blob data."""
+    is_resolved: bool = False
+    """Whether a request for a manifest has succeeded, even if it was only a HEAD."""
     is_model: bool = False
     timer: asyncio.TimerHandle | None = None
 
@@ -109,6 +111,7 @@ class ResponseProgress(Struct, eq=False):
     def add_manifest(self, digest: Digest | None, content: ManifestContent) -> None:
         """Add a manifest and its descriptors to the pull. ``content`` is empty for a HEAD."""
         pull = self.pull
+        pull.is_resolved = True
         pull.known.update(content.manifests, [digest] if digest else [])
         for blob in content.blobs:
             if blob.digest not in pull.known:
@@ -127,6 +130,8 @@ class Pulls:
         self._idle_s = idle_s
         self.on_begin: list[Callable[[Pull], None]] = []
         """Called with each pull at its first request."""
+        self.on_available: list[Callable[[str], None]] = []
+        """Called with the name of an image that was pushed, or resolved without a later error."""
         self._pulls: list[Pull] = []
         """Oldest first."""
         self._abort_reason = CLIENT_GONE
@@ -145,6 +150,17 @@ class Pulls:
         """End all pulls. Those with active requests have failed."""
         for pull in list(self._pulls):
             self._end(pull, NODE_STOPPED if pull.responses else "")
+
+    def pushed(self, image: ImageReference) -> None:
+        """A push asks for its manifest first. That 404 was no failure of a pull."""
+        for pull in self._pulls:
+            if pull.repository == image.repository:
+                pull.errors.pop(image.reference, None)
+        self._note_available(str(image))
+
+    def _note_available(self, image: str) -> None:
+        for listener in self.on_available:
+            listener(image)
 
     @contextmanager
     def manifest(
@@ -277,6 +293,8 @@ class Pulls:
             error=next(iter(pull.errors.values()), error),
         )
         pull.ended = ended
+        if pull.is_resolved and not ended.error:
+            self._note_available(pull.image)
         if pull.manifests or pull.is_model or ended.error not in ("", CLIENT_GONE):
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)

@@ -302,7 +302,7 @@ class Proxy:
             response = await forward()
         except Denied as error:
             raise with_login_hint(self._logins.for_client(client, error), request, route) from error
-        self._invalidate(request, route, request.query, response.status)
+        self._invalidate(request, route, request.query, response)
         return response
 
     def _require_served(self, request: web.BaseRequest, route: Route) -> None:
@@ -362,7 +362,7 @@ class Proxy:
                 return await self._manifests.handle_list(request, listed, forward, client)
         response = await forward()
         for route in self._rules.writes_at(registry, request.method, url):
-            self._invalidate(request, route, url.query, response.status)
+            self._invalidate(request, route, url.query, response)
         return response
 
     async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -377,19 +377,27 @@ class Proxy:
         return await self._blobs.get(request, blob, forward)
 
     def _invalidate(
-        self, request: web.BaseRequest, route: Route, query: Mapping[str, str], status: int
+        self,
+        request: web.BaseRequest,
+        route: Route,
+        query: Mapping[str, str],
+        response: web.StreamResponse,
     ) -> None:
         """Forget what a forwarded request has changed, if it was a successful write.
 
         ``query`` is that of the URL at the registry.
         """
-        if request.method in READ_METHODS or not 200 <= status < 300:
+        if request.method in READ_METHODS or not 200 <= response.status < 300:
             return
         forget = self._blobs.authorizations.forget
         credentials = credentials_of(request)
         match route:
             case ImageReference(repository, reference):
                 self._manifests.manifests.invalidate(repository, reference)
+                if request.method == hdrs.METH_PUT:
+                    self._pulls.pushed(route)
+                    if digest := response.headers.get("Docker-Content-Digest"):
+                        self._pulls.pushed(ImageReference(repository, Digest(digest)))
             case OtherRoute("upload", repository=Repository() as repository):
                 for name in ("digest", "mount"):
                     digest = query.get(name, "")

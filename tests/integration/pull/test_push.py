@@ -14,7 +14,7 @@ from eagle_node.common.values import digest_of
 from tests.integration.content.documents import descriptor
 from tests.support import http
 from tests.support.images import CONFIG_TYPE, MANIFEST_TYPE, PLAIN_LAYER_TYPE
-from tests.support.node import Node
+from tests.support.node import Node, problems
 from tests.support.origin import NAME
 from tests.support.registry import Registry
 from tests.support.site import Site, site
@@ -141,3 +141,25 @@ async def test_an_ipv6_address_is_a_registrys_name_in_ns_and_in_the_path(node: N
         assert (await client.follow("POST", "blobs/uploads/", 202)).query["ns"] == ELSEWHERE
         await client.upload(LAYER)
     assert await by_ns.digest(BLOB) == digest_of(LAYER)
+
+
+async def test_an_image_that_is_pushed_or_resolves_again_is_no_failed_pull(
+    here: Site[Registry],
+) -> None:
+    """A push asks for its manifest first. A runtime that has the manifest sends only a HEAD."""
+    node = await here.node("reporting", "--tag-ttl=0")
+    direct = Client(f"{here.registry.url}/v2/reported/app", ns="")
+    proxied = Client(f"{here.registry.url}/v2/reported/app", proxy=node.proxy_url)
+    for content in (LAYER, CONFIG):
+        await direct.upload(content)
+    await proxied.ask("HEAD", "manifests/quick", 404)
+    await proxied.put("quick")
+    for tag in ("slow", "elsewhere"):
+        await proxied.ask("HEAD", f"manifests/{tag}", 404)
+    await node.until_logged(f"pull failed: {NAME}/reported/app:elsewhere")
+    await proxied.put("slow")
+    failed = [each["subject"] for each in problems(await node.status())]
+    assert failed == [f"image {NAME}/reported/app:elsewhere"]
+    await direct.put("elsewhere")
+    await proxied.ask("HEAD", "manifests/elsewhere", 200)
+    await node.until_status(lambda status: not problems(status))
