@@ -176,7 +176,7 @@ class KnownImages:
         self.unsaved.add(name)
 
     def _renew_pinned(self) -> None:
-        """Make the oldest images the latest while they are pinned: the oldest is forgotten next."""
+        """Move pinned images from the start of `by_name`, which is evicted next, to its end."""
         for image in list(takewhile(self._has_sole_pin, self.by_name.values())):
             self.by_name.move_to_end(image.name)
             self.unsaved.add(image.name)
@@ -361,7 +361,7 @@ class CachedImages(Struct, frozen=True):
         return schema.ImageAction(image=name, action=action, text=await act(image, own))
 
     def _full_name(self, text: str) -> str:
-        """Also for a short digest, as lists show it. Raises `BadName`."""
+        """The normalized name. A digest may have the 12 digits of a listing. Raises `BadName`."""
         if found := re.fullmatch("(.+)(@[0-9a-f]{12})", text):
             repository, _ = split_image(full_name(found[1], default_registry=self.default_registry))
             for name in self.images.by_name:
@@ -438,7 +438,7 @@ class CachedImages(Struct, frozen=True):
         return f"evicted, {freed}{stay}"
 
     async def _count(self, image: KnownImage) -> None:
-        """Refresh an expired node count. Of many blobs, an even sample stands for all."""
+        """Refresh an expired node count. It asks about at most `MAX_COUNTED` of the blobs."""
         step = len(image.blobs) // MAX_COUNTED + 1
         offered = [blob.digest for blob in image.blobs[::step]]
         now = self.clock()

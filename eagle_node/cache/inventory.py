@@ -136,7 +136,7 @@ class Inventory:
 
     @property
     def staying_bytes(self) -> int:
-        """The same with the protected blobs."""
+        """Bytes of the pinned and the protected blobs, and of the replicas."""
         staying = self._pins | self.protected | self.replicas
         return sum(self._verified.get(digest, 0) for digest in staying)
 

@@ -68,7 +68,7 @@ class _Item(Struct):
     has_room: bool = True
     """Without room for all blobs none is protected, or they would leave none for pulls."""
     is_downloading: bool = False
-    """Other entries leave it the room for its missing blobs."""
+    """While it is true, the space for its missing blobs is reserved."""
     error: str = ""
     retry_s: float = _TICK_S
     due: float = 0.0
