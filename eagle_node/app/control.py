@@ -247,10 +247,11 @@ class NodeControl:
 
     async def act_on_image(self, action: str, request: schema.ImageRequest) -> schema.ImageAction:
         """Pin, unpin or evict the blobs of an image. Raises `ApiError` or `UsageError`."""
-        if action != "pin" and self._imports and self._imports.is_held_here(request.image):
+        name = self._images.full_name(request.image)
+        if action != "pin" and self._imports and self._imports.is_held_here(name):
             why = f"this node is a replica of the imported {request.image}"
             raise ApiError(f"{why}; to end the import: eagle-node images NAME --remove", status=409)
-        return await self._images.act(request.image, action)
+        return await self._images.act(name, action)
 
     async def imports(self, query: ImageQuery) -> schema.Imports:
         """The imports whose name contains ``query.q``. Raises `ApiError` without a catalog."""

@@ -8,6 +8,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from time import time
@@ -348,10 +349,7 @@ class CachedImages(Struct, frozen=True):
 
         Raises `UsageError` for a malformed name, and `ApiError` if the cache has no blob of it.
         """
-        try:
-            name = self._full_name(name)
-        except BadName as error:
-            raise UsageError(str(error)) from error
+        name = self.full_name(name)
         if (image := next((each for each in self._present() if each.name == name), None)) is None:
             raise ApiError(f"{name} is not in the cache of this node", status=404)
         if not (own := self._own_blobs(image)):
@@ -360,14 +358,18 @@ class CachedImages(Struct, frozen=True):
         act = {"pin": self._pin, "unpin": self._unpin, "evict": self._evict}[action]
         return schema.ImageAction(image=name, action=action, text=await act(image, own))
 
-    def _full_name(self, text: str) -> str:
-        """The normalized name. A digest may have the 12 digits of a listing. Raises `BadName`."""
-        if found := re.fullmatch("(.+)(@[0-9a-f]{12})", text):
-            repository, _ = split_image(full_name(found[1], default_registry=self.default_registry))
-            for name in self.images.by_name:
-                if split_image(name) == (repository, found[2]):
-                    return name
-        return full_name(text, default_registry=self.default_registry)
+    def full_name(self, text: str) -> str:
+        """The normalized name; a digest may be short, as in a listing. Raises `UsageError`."""
+        normalize = partial(full_name, default_registry=self.default_registry)
+        try:
+            if found := re.fullmatch("(.+)(@[0-9a-f]{12})", text):
+                repository, _ = split_image(normalize(found[1]))
+                for name in self.images.by_name:
+                    if split_image(name) == (repository, found[2]):
+                        return name
+            return normalize(text)
+        except BadName as error:
+            raise UsageError(str(error)) from error
 
     def _present(self) -> list[KnownImage]:
         latest_first = reversed(self.images.by_name.values())

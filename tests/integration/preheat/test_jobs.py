@@ -293,3 +293,18 @@ async def test_no_job_waits_for_a_host_that_has_left(tmp_path: Path, image: Imag
             await hosts.run("b", "leave")
             await until_value(read, lambda job: job.state == "succeeded")
         assert "on 1/1 nodes" in (await run(command(node, IMAGE))).stdout
+
+
+async def test_a_pinned_image_whose_tag_has_moved_is_unpinned_as_it_is_listed(
+    here: Site[Registry],
+) -> None:
+    hosts = Hosts(here)
+    (node,) = await hosts.cluster("a")
+    await run(command(node, IMAGE))
+    await hosts.run("a", "images", IMAGE, "--pin")
+    await push(random_image(here.directory / "new", [MIB]), here.registry, REPOSITORY)
+    await run(command(node, IMAGE))
+    (row,) = (line for line in (await hosts.run("a", "images")).splitlines() if "yes" in line)
+    repository, short_digest, *_ = row.split()
+    await hosts.run("a", "images", repository + short_digest, "--unpin")
+    assert not any(each["pinned"] for each in (await node.api("/v1/blobs"))["blobs"])
