@@ -59,7 +59,13 @@ class BlobReader:
     """One client's blob; a context manager."""
 
     def __init__(
-        self, manager: DownloadManager, blob: OpenBlob, keepalive_s: float, *, is_strict: bool
+        self,
+        manager: DownloadManager,
+        blob: OpenBlob,
+        keepalive_s: float,
+        *,
+        is_strict: bool,
+        was_cached: bool,
     ) -> None:
         self._is_strict = is_strict
         self._manager = manager
@@ -69,6 +75,8 @@ class BlobReader:
         self.digest = blob.file.digest
         self._keepalive_s = keepalive_s
         self._is_hit = blob.file.is_verified and not blob.file.window.is_sliding
+        self._was_cached = was_cached
+        """At the time of the request. A small download may end before its file is opened."""
         self._from_origin = (0, b"")
         """An offset, and the origin's bytes from there on, for a client that waits."""
         self._writing = threading.Lock()
@@ -89,9 +97,10 @@ class BlobReader:
         ``is_strict`` is for a client that checks no digest. If it resumes a whole blob, the last
         byte waits for the digest even if a window has to fetch the start again.
         """
+        was_cached = request.blob.digest in manager.cache
         with ExitStack() as on_failure:
             blob = on_failure.enter_context(await manager.open(request))
-            reader = cls(manager, blob, keepalive_s, is_strict=is_strict)
+            reader = cls(manager, blob, keepalive_s, is_strict=is_strict, was_cached=was_cached)
             if not request.is_whole and not blob.file.pieces.is_trusted:
                 raise Unverifiable(f"no digest proves a range of {request.blob} yet")
             if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
@@ -199,7 +208,7 @@ class BlobReader:
                 with Buffer() as memory:
                     buffer = memory.take(self._pool.buffer_size(file.buffer_size(ready)))
                     data = file.read(cursor, buffer, 0.0)
-                    source = "cache" if self._is_hit else file.source
+                    source = "cache" if self._is_hit and self._was_cached else file.source
                     self._write(file, cursor, client.write, data, source)
             if cursor.offset >= ready.stop and not file.window.is_sliding:
                 file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import KIB, MIB, http
-from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image
+from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image, random_image
 from tests.support.node import PATIENT, Node, cluster_key
 from tests.support.origin import Behaviour
 from tests.support.pulls import (
@@ -179,3 +179,12 @@ async def test_nothing_is_prefetched_when_it_is_off(tmp_path: Path) -> None:
         await pull_blob(node, image.blobs[0])
         await asyncio.sleep(0.3)
         assert here.registry.gets(image.blobs[1]) == []
+
+
+async def test_small_layers_that_arrive_at_once_are_no_cache_hits(tmp_path: Path) -> None:
+    """Such a download may end before its client's response begins."""
+    image = random_image(tmp_path / "image", [10 * KIB] * 60)
+    async with site(tmp_path, *cluster_key(tmp_path / "key"), image=image) as here:
+        for node in await here.nodes("a", "b"):
+            await asyncio.gather(*(pull_blob(node, each.digest) for each in image.layers))
+            assert (await traffic(node))["served_from"]["cache"] == 0
