@@ -51,8 +51,7 @@ class Prefetcher:
         clock: Clock = monotonic,
     ) -> None:
         """``has_holder`` tells whether another node has a blob, which then is not fetched."""
-        cache_limit = manager.cache.limit
-        self._limit = min(limit, cache_limit // CACHE_SHARE) if cache_limit else limit
+        self._limit = limit
         self._manager = manager
         self._metrics = metrics
         self._has_holder = has_holder
@@ -76,7 +75,9 @@ class Prefetcher:
         if credentials == ANONYMOUS and digest in self._denied:
             return
         unused = sum(self._prefetched.values())
-        is_full = unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS
+        cache_limit = self._manager.cache.limit
+        limit = min(self._limit, cache_limit // CACHE_SHARE) if cache_limit else self._limit
+        is_full = unused + size > limit or len(self._prefetched) >= MAX_BLOBS
         if is_full or self._manager.cache.problem:
             why = self._manager.cache.problem or f"{format_size(unused)} are still unused"
             log.debug("%s is not prefetched: %s", blob, why)
