@@ -385,6 +385,7 @@ def start_keeper(parts: Parts) -> Keeper:
         parts.manager,
         ManifestCache(parts.authorizations, parts.manifests),
         parts.models,
+        parts.registry.endpoints,
         known_blobs=known_blobs,
         on_model=parts.images.record_model,
         on_image=parts.images.record_manifest,

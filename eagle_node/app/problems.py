@@ -28,6 +28,7 @@ from eagle_node.common.wire import IncompatibleNodes
 from eagle_node.hub.names import is_model
 from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.endpoints import REPOSITORY_RULES
 from eagle_node.registry.health import remedy_for
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.security.trust import Trust
@@ -156,6 +157,8 @@ class Problems(Struct, frozen=True, kw_only=True):
             return remedy
         if why == self.cache.problem or "the cache " in why:
             return "make room on the disk, or raise --cache-size"
+        if REPOSITORY_RULES in why:
+            return f"correct the image's name, or {REPOSITORY_RULES}"
         failing = {each.registry for each in self.upstream.health.failures()}
         if image.partition("/")[0] in failing:
             return _CHECK_REGISTRY

@@ -34,6 +34,7 @@ from eagle_node.registry.credentials import (
     Credentials,
     credentials_in,
 )
+from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,
@@ -96,6 +97,7 @@ class Keeper:
         manager: DownloadManager,
         manifests: ManifestCache,
         models: Models,
+        endpoints: Endpoints,
         *,
         known_blobs: Callable[[str], Sequence[BlobDescriptor]],
         on_image: Callable[[Repository, str, Digest, ManifestContent], None],
@@ -107,6 +109,7 @@ class Keeper:
         self._cache = manager.cache
         self._manifests = manifests
         self._models = models
+        self._endpoints = endpoints
         self._on_image = on_image
         self._on_model = on_model
         self._has_joined = has_joined
@@ -232,6 +235,7 @@ class Keeper:
     async def _resolve_image(self, item: _Item) -> _Resolved:
         """The blobs for this host's platform."""
         image = parse_image(item.name, default_registry=self._config.default_registry)
+        self._endpoints.require_served(image.repository)
         paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
         credentials = await asyncio.to_thread(credentials_in, paths, image.registry)
 

@@ -50,6 +50,8 @@ from eagle_node.registry.credentials import basic
 from eagle_node.registry.names import BadName, Repository, authority_of, check_path, parse_registry
 
 log = logging.getLogger(__name__)
+REPOSITORY_RULES = "include and exclude in [[registry]]"
+"""How messages name the settings that choose the served repositories."""
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
 _LINK_TARGET = re.compile(r"<([^<>]*)>")
 """RFC 8288 section 3. A URI contains neither bracket, so the search takes linear time."""
@@ -154,8 +156,7 @@ class Endpoints:
         """Raise `Denied` with 404 unless this node `serves` the repository."""
         if not self.serves(repository):
             why = f"this node leaves {repository} to the runtime"
-            where = "include and exclude in [[registry]]"
-            raise Denied(f"{why} ({where})", status=404, code="NAME_UNKNOWN")
+            raise Denied(f"{why} ({REPOSITORY_RULES})", status=404, code="NAME_UNKNOWN")
 
     def _table_of(self, registry: str) -> RegistryConfig:
         known = self.configured.get(registry)

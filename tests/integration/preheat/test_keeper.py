@@ -131,3 +131,15 @@ async def test_a_small_entry_does_not_wait_for_all_of_a_large_one(tmp_path: Path
         await push(small, here.registry, REPOSITORY, "small")
         status = await node.until_status(lambda status: "kept" in states(status))
     assert states(status) == ["downloading", "kept"]
+
+
+async def test_an_excluded_repository_is_not_kept(tmp_path: Path) -> None:
+    """No pull could use it."""
+    async with site(tmp_path, image=random_image(tmp_path / "kept", [MIB])) as here:
+        table = f'name = "{NAME}"\nurl = "{here.registry.url}"\nexclude = ["{REPOSITORY}"]\n'
+        config = write(tmp_path / "config.toml", f'keep = ["{IMAGE}"]\n[[registry]]\n{table}')
+        async with eagle_node(tmp_path / "a", "--config", str(config)) as node:
+            status = await node.until_status(lambda status: states(status) != ["downloading"])
+        assert await here.registry.blob_requests() == {}
+    (problem,) = (each for each in status["problems"] if each["subject"] == "keep")
+    assert "exclude" in problem["remedy"]
