@@ -166,7 +166,21 @@ async def check_registries(config: Config, *, skipped: Sequence[str] = ()) -> li
             for each in (*endpoints.mirrors_of(name), endpoints.of(name))
         }
         found = await asyncio.gather(*(_registry(each, transport) for each in servers.values()))
-    return [finding for findings in found for finding in findings]
+    by_url = dict(zip(servers, found, strict=True))
+    working = {url for url in servers if any(each.level is Level.OK for each in by_url[url])}
+    for name in names:
+        if any(mirror.base in working for mirror in endpoints.mirrors_of(name)):
+            url = endpoints.of(name).base
+            by_url[url] = list(map(_with_working_mirror, by_url[url]))
+    return [finding for findings in by_url.values() for finding in findings]
+
+
+def _with_working_mirror(finding: Finding) -> Finding:
+    """A registry's error is a warning then: a firewall may admit only the mirror."""
+    if finding.level is not Level.ERROR:
+        return finding
+    text = f"{finding.text}; only what its mirrors have can be pulled"
+    return warning(finding.subject, text, finding.remedy)
 
 
 async def unreachable_registries(config: Config, names: Sequence[str]) -> dict[str, str]:

@@ -115,3 +115,14 @@ async def test_an_unreachable_registry_is_status_1(tmp_path: Path) -> None:
         await run([*DOCTOR, "--data-dir", str(tmp_path), "--registry", f"r=http://{CLOSED}"])
     assert f"no node runs on {tmp_path}" in str(caught.value)
     caught.match(r"✗ registry r .*does not answer.*\n +→ check DNS, routes.*--registry r=URL")
+
+
+async def test_a_registry_that_fails_is_a_warning_while_its_mirror_answers() -> None:
+    """A firewall may admit only the mirror. Pulls work there."""
+    closed = f"http://{CLOSED}"
+    async with scripted_origin() as origin:
+        mirror = RegistryConfig(name="m", url=origin.url)
+        findings = await check(closed, mirror=(mirror,))
+    assert [each.level for each in findings] == ["ok", "warning"]
+    assert findings[1].text.endswith("only what its mirrors have can be pulled")
+    assert [each.level for each in await check(closed, mirror=(mirror,))] == ["error", "error"]
