@@ -83,10 +83,15 @@ class ScannedFile(Struct, frozen=True):
 
 
 def scan(
-    archive: Archive, max_size: int, advance: Callable[[int], None] = lambda _: None
+    archive: Archive,
+    max_size: int,
+    advance: Callable[[int], None] = lambda _: None,
+    *,
+    keeps_documents: bool = True,
 ) -> dict[str, ScannedFile]:
     """The files by path. ``advance`` gets the size of each chunk.
 
+    Without ``keeps_documents`` each head is short: a data set may consist of JSON files.
     Raises `EagleError` for a damaged or unsafe archive, and for a file above ``max_size`` bytes.
     """
     found: dict[str, ScannedFile] = {}
@@ -99,7 +104,8 @@ def scan(
         if each.size > max_size:
             sizes = f"{format_size(each.size)}, but the node's cache has {format_size(max_size)}"
             raise EagleError(f"{archive.name}: {each.path!r} has {sizes} (--cache-size)")
-        scanned = _scan_file(each, advance)
+        may_be_document = keeps_documents and each.size <= MAX_MANIFEST
+        scanned = _scan_file(each, advance, may_be_document=may_be_document)
         if found.setdefault(each.path, scanned) != scanned:
             raise EagleError(f"{archive.name} is not safe: it has two files {each.path!r}")
         if (kept := kept + len(scanned.head)) > _MAX_DOCUMENTS:
@@ -108,15 +114,17 @@ def scan(
     return {path: found[target] for path, target in targets.items() if target in found} | found
 
 
-def _scan_file(file: ArchivedFile, advance: Callable[[int], None]) -> ScannedFile:
+def _scan_file(
+    file: ArchivedFile, advance: Callable[[int], None], *, may_be_document: bool
+) -> ScannedFile:
     hashed = hashlib.sha256()
     head = b""
     for chunk in file.chunks:
         hashed.update(chunk)
         advance(len(chunk))
-        if file.size <= MAX_MANIFEST or not head:
+        if may_be_document or not head:
             head += chunk
-    is_document = file.size <= MAX_MANIFEST and head.lstrip().startswith((b"{", b"["))
+    is_document = may_be_document and head.lstrip().startswith((b"{", b"["))
     digest = Digest(f"sha256:{hashed.hexdigest()}")
     return ScannedFile(file.path, digest, file.size, head if is_document else head[:_HEAD])
 

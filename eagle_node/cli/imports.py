@@ -122,10 +122,11 @@ def _spooled(file: BinaryIO, stack: ExitStack) -> BinaryIO:
 def _import_archive(
     arguments: argparse.Namespace, archive: Archive, max_size: int
 ) -> schema.Imports:
-    with ProgressBars(None, quiet=arguments.json) as bars, bars.bar("verifying", None) as advance:
-        files = scan(archive, max_size, advance)
     names = arguments.names
-    if isinstance(archive, Folder) and any(map(is_model, names)):
+    has_model = any(map(is_model, names))
+    with ProgressBars(None, quiet=arguments.json) as bars, bars.bar("verifying", None) as advance:
+        files = scan(archive, max_size, advance, keeps_documents=not has_model)
+    if isinstance(archive, Folder) and has_model:
         contents = model_contents(archive, files, names, is_whole=not arguments.include)
         if missing := format_paths(missing_files(archive, files)):
             remedy = "if clients need them, finish the download and import it again"
