@@ -38,7 +38,7 @@ from eagle_node.registry.authorization import Imports, ManifestQuery
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.files import FileRef, FileState, GitBlob
-from eagle_node.registry.images import parse_image
+from eagle_node.registry.images import ATTESTATION_PLATFORM, index_entries, parse_image
 from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import OCI_INDEX, BlobPermission, Manifest, RequestedRange
 from eagle_node.upstream.interface import ByteStream, Name
@@ -146,13 +146,8 @@ class CatalogAnswers(Imports):
 
 
 async def _manifest(query: ManifestQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
-    """The signatures of an imported image are the imported ones: an absent origin is slow."""
     if (found := _find_manifest(query.reference, images)) is None:
-        attached = REFERRERS_TAG.fullmatch(query.reference)
-        if attached and _find_manifest(f"sha256:{attached[1]}", images):
-            why = f"{query} was not imported with its image"
-            raise Denied(why, status=404, code="MANIFEST_UNKNOWN")
-        return await ask_origin()
+        return await _other_manifest(query, images, ask_origin)
     if not (query.is_digest and query.no_cache):
         return found
     try:
@@ -161,6 +156,37 @@ async def _manifest(query: ManifestQuery, images: _ByReference, ask_origin: AskO
         if not is_outage(error):
             raise
         return found
+
+
+async def _other_manifest(
+    query: ManifestQuery, images: _ByReference, ask_origin: AskOrigin
+) -> Manifest:
+    """One that no import has.
+
+    The signatures of an imported image are the imported ones: an absent origin is slow. While the
+    origin is down, so are its attestations. An export of one platform names those of all.
+    """
+    why = f"{query} was not imported with its image"
+    not_imported = Denied(why, status=404, code="MANIFEST_UNKNOWN")
+    attached = REFERRERS_TAG.fullmatch(query.reference)
+    if attached and _find_manifest(f"sha256:{attached[1]}", images):
+        raise not_imported
+    try:
+        return await ask_origin()
+    except Unavailable as error:
+        if query.is_digest and _is_attestation(query.reference, images):
+            raise not_imported from error
+        raise
+
+
+def _is_attestation(digest: str, images: _ByReference) -> bool:
+    bodies = (found.body for each in images.values() for found in each.content.manifests.values())
+    return any(
+        entry.digest == digest and entry.platform == ATTESTATION_PLATFORM
+        for body in bodies
+        if digest.encode() in body
+        for entry in index_entries(body) or ()
+    )
 
 
 def _find_manifest(reference: str, images: _ByReference) -> Manifest | None:

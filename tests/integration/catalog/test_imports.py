@@ -433,3 +433,29 @@ async def test_one_platform_of_an_index_by_digest_is_whole_for_other_tools(
         await run([*copy, f"oci:{layout}", f"dir:{tmp_path}/copy"])
     (row,) = await imported(node, layout)
     assert row["digest"] == digest
+
+
+async def test_an_import_without_its_attestations_is_imported_again_in_the_air_gap(
+    node: Node, image: Image
+) -> None:
+    """An export of one platform has the whole index, which also names the others' attestations."""
+    own = {"os": "linux", "architecture": parse_platform("").split("/")[1]}
+    absent = {"digest": digest_of(b""), "platform": {"os": "unknown", "architecture": "unknown"}}
+    listed = [image.manifest.to_json() | each for each in ({"platform": own}, absent)]
+    index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": listed})
+    digest = digest_of(index.encode())
+    write(image.layout / "blobs" / digest.replace(":", "/"), index)
+    write(image.layout / "index.json", json.dumps({"manifests": [{"digest": digest}]}))
+    (first,) = await imported(node, image.layout, "127.0.0.1:9/team/app:1")
+    (again,) = await imported(node, first["image"], "--replicas=1")
+    assert again == first | {"replicas": 1}
+
+
+async def test_a_data_set_may_have_more_json_than_an_image(tmp_path: Path, node: Node) -> None:
+    """The command keeps the JSON files of an image in memory, up to 256 MiB."""
+    first = write(tmp_path / "data" / "0.jsonl", "{}\n" * MIB)
+    for number in range(1, 90):
+        first.with_stem(str(number)).hardlink_to(first)
+    await imported(node, first.parent, "hf://datasets/acme/rows")
+    url = f"{node.proxy_url}/hf/datasets/acme/rows/resolve/main/89.jsonl"
+    await http.download(url, digest=digest_of(first.read_bytes()))
