@@ -237,7 +237,7 @@ class ConnectHandler:
     async def _certificates(self, target: Address) -> HostCertificates | None:
         """Certificates for intercepting ``target``. None, logged once: it is tunnelled."""
         try:
-            return await self._ca.certificates(target.host)
+            return await self._ca.certificates(target.host, target.port)
         except CannotIntercept as error:
             if not self._policy.may_tunnel_listed:
                 raise _denied(

@@ -160,6 +160,7 @@ class Installation:
         After a failure, the CA and the trust stores are as before. Raises `MirrorError`.
         """
         old_targets = local_ca.marked_targets(self._ca_path)
+        old_only = local_ca.trusted_only_for(self._ca_path)
         old_key_pair = local_ca.load(self._ca_path)
         was_trusted = old_key_pair is not None and local_ca.is_trusted(old_key_pair, self._ca_path)
         old_pem = self._old_files[0].read_bytes() if self._old_files else b""
@@ -167,7 +168,7 @@ class Installation:
             if self._ca is not self._old_ca:
                 local_ca.save(self._ca, self._ca_path)  # the node tunnels until the CA is marked
             self._stores.write(self._ca.pem, self._files)
-            local_ca.mark_trusted(self._ca, self._ca_path, self._targets)
+            local_ca.mark_trusted(self._ca, self._ca_path, self._targets, only=self._trusted_for())
             for target in self._targets:
                 self._verify(target)
         except EagleError as error:
@@ -178,10 +179,16 @@ class Installation:
                 else:
                     local_ca.save(old_key_pair, self._ca_path)
                 if old_key_pair is not None and was_trusted:
-                    local_ca.mark_trusted(old_key_pair, self._ca_path, old_targets)
+                    local_ca.mark_trusted(old_key_pair, self._ca_path, old_targets, only=old_only)
             with suppress(EagleError):
                 self._stores.write(old_pem, self._old_files)
             raise MirrorError(str(error)) from error
+
+    def _trusted_for(self) -> list[Address]:
+        """The servers whose directory in ``certs.d`` has the CA. Empty: the system trusts it."""
+        if self._stores.has_system_file():
+            return []
+        return [_target(path.parent.name) for path in self._files]
 
     def _installed_ca(self) -> LocalCa | None:
         """The node's CA, if root has installed it.

@@ -39,8 +39,10 @@ FILE_NAME = "local-ca.pem"
 _TRUSTED_NAME = "local-ca.trusted"
 """Beside it; holds the fingerprint of the CA that this host's programs trust.
 
-Each further line is a ``host:port`` that the node intercepts, whatever its configuration says.
+Each further line is a ``host:port`` that the node intercepts, whatever its configuration says. If
+there are lines ``only=host:port``, programs trust the CA for these alone.
 """
+_ONLY = "only="
 VALID_FOR = datetime.timedelta(days=3650)
 CLOCK_SKEW = datetime.timedelta(hours=1)
 """How far behind the clock of a client may be."""
@@ -146,14 +148,17 @@ def load(path: Path) -> LocalCa | None:
     return LocalCa(certificate=certificate, private_key=private_key)
 
 
-def mark_trusted(ca: LocalCa, path: Path, targets: Iterable[Address] = ()) -> None:
+def mark_trusted(
+    ca: LocalCa, path: Path, targets: Iterable[Address] = (), *, only: Iterable[Address] = ()
+) -> None:
     """Record that this host's programs trust the CA in ``path``. Raises `UsageError`.
 
     A node intercepts only after this, because TLS handshakes would fail before. It intercepts
-    ``targets`` in addition to the hosts of its configuration.
+    ``targets`` in addition to the hosts of its configuration. With ``only``, programs trust the CA
+    for these servers alone, and the node tunnels all others.
     """
     marker = path.with_name(_TRUSTED_NAME)
-    lines = [ca.fingerprint, *map(str, targets)]
+    lines = [ca.fingerprint, *map(str, targets), *(f"{_ONLY}{each}" for each in only)]
     try:
         write_atomically(marker, "".join(f"{line}\n" for line in lines).encode())
     except OSError as error:
@@ -172,11 +177,21 @@ def is_trusted(ca: LocalCa, path: Path) -> bool:
 
 def marked_targets(path: Path) -> list[Address]:
     """The ``targets`` of the last `mark_trusted`, whatever the CA."""
-    targets = []
-    for line in _read_marker(path)[1:]:
+    return _addresses(line for line in _read_marker(path)[1:] if not line.startswith(_ONLY))
+
+
+def trusted_only_for(path: Path) -> list[Address]:
+    """The ``only`` of the last `mark_trusted`, whatever the CA."""
+    lines = _read_marker(path)
+    return _addresses(line.removeprefix(_ONLY) for line in lines if line.startswith(_ONLY))
+
+
+def _addresses(lines: Iterable[str]) -> list[Address]:
+    addresses = []
+    for line in lines:
         with suppress(ValueError):
-            targets.append(parse_address(line))
-    return targets
+            addresses.append(parse_address(line))
+    return addresses
 
 
 def _read_marker(path: Path) -> list[str]:
@@ -272,6 +287,7 @@ class LocalCaFile:
         self._version: object = None
         self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
         self._targets: Sequence[Address] = ()
+        self._only: Sequence[Address] = ()
         self._reading = asyncio.Lock()
 
     async def is_marked(self, target: Address) -> bool:
@@ -279,12 +295,18 @@ class LocalCaFile:
         await self._reload()
         return target in self._targets
 
-    async def certificates(self, host: str) -> HostCertificates:
+    async def certificates(self, host: str, port: int = 443) -> HostCertificates:
         """Certificates that clients accept for ``host``. Raises `CannotIntercept` otherwise."""
         await self._reload()
         certificates = self._certificates
         if isinstance(certificates, CannotIntercept):
             raise CannotIntercept(str(certificates))
+        if self._only and (target := Address(host, port)) not in self._only:
+            name = str(target).removesuffix(":443")
+            raise CannotIntercept(
+                "Docker trusts the local CA only for other registries; to add this one: "
+                f"eagle-node mirror install --https-proxy --registry {name}"
+            )
         if datetime.datetime.now(datetime.UTC) >= certificates.ca.expires:
             problem = "has expired"
         elif not certificates.ca.permits(host):
@@ -299,6 +321,7 @@ class LocalCaFile:
             if version != self._version:
                 self._certificates = await asyncio.to_thread(self._read)
                 self._targets = await asyncio.to_thread(marked_targets, self._path)
+                self._only = await asyncio.to_thread(trusted_only_for, self._path)
                 self._version = version
 
     def _read(self) -> HostCertificates | CannotIntercept:

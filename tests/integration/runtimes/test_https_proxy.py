@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,10 @@ class Site:
     registry: Registry
     authority: Path
     """The registry's CA, which the node and dockerd trust."""
+    config: Path
+    """The node's file, which is empty."""
+    another_registry: Callable[[Path], AbstractAsyncContextManager[Registry]]
+    """Starts one on the host of the first."""
 
     @property
     def data(self) -> Path:
@@ -81,10 +87,12 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         tls = issue(tmp_path / "tls", net.address)
         registry = await enter(docker_registry(tmp_path / "registry", on=net, tls=tls, auth=USER))
         env = {"SSL_CERT_FILE": str(tls.authority)}
-        node = await enter(eagle_node(tmp_path / "node", on=net, env=env))
+        config = write(tmp_path / "node.toml", "")
+        node = await enter(eagle_node(tmp_path / "node", f"--config={config}", on=net, env=env))
         machine = await enter(host(tmp_path / "host", namespace=net.namespace))
         machine.write("docker/daemon.json", '{"log-level": "warn"}')
-        yield Site(machine, node, registry, tls.authority)
+        another_registry = partial(docker_registry, on=net, tls=tls)
+        yield Site(machine, node, registry, tls.authority, config, another_registry)
 
 
 async def test_one_command_shares_private_images_and_one_takes_it_back(
@@ -197,3 +205,22 @@ async def test_set_up_adds_a_registry_to_the_defaults_of_all_runtimes(site: Site
         for registry in (default, name):
             assert f"✓ {runtime} images of {registry} are pulled through the node" in output
     assert f"! podman images of {name} that need a login bypass the node" in output
+
+
+async def test_a_later_table_for_another_port_of_the_host_fails_no_pull(
+    site: Site, tmp_path: Path
+) -> None:
+    """The CA signs all ports of a host, but Docker trusts it for each port separately."""
+    image = files_image(tmp_path / "image", [MIB])
+    await site.machine.mirror(*site.install())
+    async with site.another_registry(tmp_path / "second") as second, site.dockerd() as (_, docker):
+        reference = await push(image, second, "app")
+        table = f'[[registry]]\nname = "{second.address}"\nurl = "{second.url}"\n'
+        write(site.config, table)
+        site.node.process.signal(signal.SIGHUP)
+        await site.node.until_logged("starts again to apply registry")
+        assert await docker.pull(reference) == image.digest
+        assert f"--https-proxy --registry {second.address}" in site.node.log()
+        await site.machine.mirror(*site.install(second.address))
+        output = await site.machine.mirror("check", *site.flags)
+    assert f"images of {second.address} are pulled through the node" in output
