@@ -18,7 +18,7 @@ from eagle_node.config.values import HostPattern
 from eagle_node.security import cluster_key, local_ca
 from eagle_node.security.cluster_key import KeyRing, load_key_file
 from eagle_node.security.local_ca import LocalCa
-from eagle_node.security.trust_stores import RECORD, TrustStores
+from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
 _RESTART_HINT = "restart containerd and dockerd: they read the system's CAs only when they start"
 
@@ -93,8 +93,7 @@ def ca(arguments: argparse.Namespace) -> None:
     elif arguments.action == "show":
         _show(_existing(path))
     elif arguments.remove:
-        local_ca.unmark_trusted(path)
-        removed = [f"removed {each}" for each in stores.remove()]
+        removed = [f"removed {each}" for each in end_trust(config.data_dir)]
         print(*removed, _RESTART_HINT if removed else "nothing was installed", sep="\n")
     else:
         authority = _existing(path)

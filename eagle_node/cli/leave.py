@@ -27,7 +27,7 @@ from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_erro
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE
-from eagle_node.security.trust_stores import RECORD, TrustStores
+from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
 _STOP_S = 60.0
 _OTHER_NODES = ("join", "seeder", "tracker")
@@ -66,8 +66,9 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
         _require_other_replicas(config)
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
-    if files.path == SERVICE_FILE or (config.data_dir / RECORD).exists():
-        for path in TrustStores(config.data_dir / RECORD).remove():
+    record = config.data_dir / RECORD
+    if record.exists() or (files.path == SERVICE_FILE and TrustStores(record).installed()):
+        for path in end_trust(config.data_dir):
             print(f"{path}: removed")
     if arguments.keep_data:
         _stop(files, config)

@@ -480,7 +480,7 @@ def _apply(operation: _Operation) -> None:
         if operation.installation:
             operation.installation.trust()
         if operation.removed_proxy:
-            https_proxy.remove_trust(operation.removed_proxy)
+            https_proxy.remove_trust(_data_dirs(operation.removed_proxy))
 
     if operation.installation:
         operation.installation.check_node(plan)
@@ -490,6 +490,13 @@ def _apply(operation: _Operation) -> None:
             mirrors.apply(files, plan, url=(operation.mirror or Mirror()).url, confirm=finish)
         else:
             finish()
+
+
+def _data_dirs(proxy: HttpsProxy) -> list[Path]:
+    """The node's data directory now, and at the install of ``proxy``: it may have been moved."""
+    with suppress(UsageError):  # a broken configuration must not prevent the removal
+        return [_node_config().data_dir, Path(proxy.data_dir)]
+    return [Path(proxy.data_dir)]
 
 
 def _notes(operation: _Operation) -> list[str]:

@@ -41,7 +41,7 @@ from eagle_node.runtimes.system_files import (
 )
 from eagle_node.security import local_ca
 from eagle_node.security.local_ca import LocalCa
-from eagle_node.security.trust_stores import RECORD, TrustStores
+from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
 _FIRST_WITH_PROXIES = 23
 """Older releases of dockerd do not start with ``proxies`` in ``daemon.json``."""
@@ -253,14 +253,14 @@ def trusted_files() -> list[Path]:
     return TrustStores(Path(RECORD)).installed()
 
 
-def remove_trust(settings: HttpsProxy) -> None:
+def remove_trust(data_dirs: Sequence[Path]) -> None:
     """Stop the interception, and remove the CA from all trust stores. Raises `MirrorError`.
 
     The node tunnels from now on, so dockerd pulls until it is restarted without the proxy.
     """
     try:
-        local_ca.unmark_trusted(Path(settings.data_dir, local_ca.FILE_NAME))
-        TrustStores(Path(settings.data_dir, RECORD)).remove()
+        for data_dir in data_dirs:
+            end_trust(data_dir)
     except EagleError as error:
         raise MirrorError(str(error)) from error
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
+from eagle_node.security import local_ca
 
 NAME = "eagle-node-local-ca.crt"
 """The name of the CA's file in each store."""
@@ -150,6 +151,15 @@ class TrustStores:
     def _write_record(self, directories: Iterable[Path]) -> None:
         record = {"directories": list(dict.fromkeys(str(each) for each in directories))}
         write_atomically(self._record, json.dumps(record, indent=1).encode())
+
+
+def end_trust(data_dir: Path) -> Sequence[Path]:
+    """Let the node of ``data_dir`` tunnel, then `TrustStores.remove` its CA from this host.
+
+    A node that went on intercepting would fail every TLS handshake.
+    """
+    local_ca.unmark_trusted(data_dir / local_ca.FILE_NAME)
+    return TrustStores(data_dir / RECORD).remove()
 
 
 def _make_directories(directory: Path) -> list[Path]:

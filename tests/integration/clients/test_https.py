@@ -184,6 +184,12 @@ $trust --remove
 if $request; then exit 93; else [ $? = 56 ] || exit 94; fi
 [ "$before" = "$(find /etc/docker /etc/containers /usr/local/share/ca-certificates | sort)" ]
 [ -z "$(find /etc/ssl/certs -name 'eagle-node*' -o -lname '*eagle-node*')" ]
+$trust
+mkdir {scratch}/kept
+cp -a {data}/local-ca.* {scratch}/kept
+echo 'data-dir = "kept"' >{scratch}/kept.toml
+{python} -m eagle_node uninstall --keep-data --config {scratch}/kept.toml
+[ ! -e {scratch}/kept/local-ca.trusted ] || exit 97
 $trust --manual
 if $request; then exit 95; else [ $? = 60 ] || exit 96; fi
 """

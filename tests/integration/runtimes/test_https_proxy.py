@@ -224,3 +224,21 @@ async def test_a_later_table_for_another_port_of_the_host_fails_no_pull(
         await site.machine.mirror(*site.install(second.address))
         output = await site.machine.mirror("check", *site.flags)
     assert f"images of {second.address} are pulled through the node" in output
+
+
+async def test_docker_pulls_after_an_uninstall_that_follows_a_move_of_the_data(
+    site: Site, tmp_path: Path
+) -> None:
+    """The data directory had another path at the install."""
+    image = files_image(tmp_path / "image", [MIB])
+    reference = await push(image, site.registry, "app")
+    former = tmp_path / "former"
+    former.symlink_to(site.data)
+    before = site.tree()
+    await site.machine.mirror(*site.install(data=former))
+    former.unlink()
+    site.machine.env["EAGLE_NODE_DATA_DIR"] = str(site.data)
+    async with site.dockerd() as (_, docker):
+        await site.machine.mirror("uninstall", "--runtime=docker")
+        assert await docker.pull(reference, user=USER.login) == image.digest
+    assert site.tree() == before
