@@ -181,7 +181,7 @@ class Proxy:
 
     def is_idle(self) -> bool:
         """Whether the proxy could stop now without harm to a client."""
-        return self._connections.is_idle and self._pulls.is_idle
+        return self._connections.is_idle and self._pulls.is_idle and self._connect.is_idle
 
     async def _stop_listening(self, listening: list[asyncio.Server]) -> None:
         """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.

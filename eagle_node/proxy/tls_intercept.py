@@ -180,6 +180,12 @@ class ConnectHandler:
         self._resolver = Resolver()
         self._tasks = TaskSet()
         self._warned: dict[Address, str] = {}
+        self._clients: set[ConnectClient] = set()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `aclose` would end only quiet tunnels."""
+        return all(client.is_idle for client in self._clients)
 
     async def check(self) -> None:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
@@ -199,6 +205,7 @@ class ConnectHandler:
         self._tasks.spawn(self._serve(ConnectClient(transport, rest), head + end), name="connect")
 
     async def _serve(self, client: ConnectClient, head: bytes) -> None:
+        self._clients.add(client)
         try:
             with client.claim:
                 async with client.claim.cancelling():
@@ -211,6 +218,8 @@ class ConnectHandler:
         except BaseException:  # cancellation or a bug: do not leave the client waiting
             client.transport.abort()
             raise
+        finally:
+            self._clients.remove(client)
 
     async def _connect(self, client: ConnectClient, target: Address) -> None:
         is_listed = self._policy.is_listed(target) or await self._ca.is_marked(target)

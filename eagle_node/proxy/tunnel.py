@@ -27,7 +27,7 @@ _BUFFER = 256 << 10
 _CONNECT_BYTES = 24 << 10
 """What a ``CONNECT`` costs beside the bytes in its buffers."""
 _QUIET_S = 5.0
-"""A tunnel without traffic for so long is among the first to be closed for lack of memory."""
+"""A tunnel without traffic for so long may be closed: for lack of memory, or for a reload."""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 
@@ -47,6 +47,14 @@ class ConnectClient(asyncio.Protocol):
         disable_local_pacing(connection)
         self.claim = current_budget().connections.empty_claim(host_of(connection))
         """Its memory until it is handed over. The caller releases it."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has become a tunnel in which no bytes move or wait."""
+        end = self.transport.get_protocol()
+        if not isinstance(end, _TunnelEnd):
+            return False
+        return _is_quiet((end, end.other)) and not (end.is_full or end.other.is_full)
 
     def charge(self, more: int = 0) -> None:
         """Charge the connection and ``more`` bytes to `claim`."""
@@ -162,8 +170,11 @@ async def run_tunnel(
 
 
 def _is_stalled(ends: Sequence[_TunnelEnd]) -> bool:
-    is_quiet = all(monotonic() - end.active_at > _QUIET_S for end in ends)
-    return is_quiet or any(end.is_full for end in ends)
+    return _is_quiet(ends) or any(end.is_full for end in ends)
+
+
+def _is_quiet(ends: Sequence[_TunnelEnd]) -> bool:
+    return all(monotonic() - end.active_at > _QUIET_S for end in ends)
 
 
 class _TunnelEnd(asyncio.Protocol):

@@ -9,7 +9,7 @@ import stat
 import time
 from base64 import b64encode
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -44,6 +44,7 @@ from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
 from tests.support.waiting import until, until_value
+from tests.unit.proxy.builders import head, read_response
 
 
 async def import_model(node: Node, name: str, *flags: str) -> None:
@@ -494,3 +495,24 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
     assert (await http.get(url, ssl=identity.ssl_context(server=False))).status == 200
     async with SeederClient(identity=identity) as client:
         await client.check_blob(seeder, blob, ANONYMOUS)
+
+
+async def test_a_change_of_the_settings_waits_for_a_download_in_a_tunnel(hosts: Hosts) -> None:
+    """Docker's HTTPS proxy tunnels other registries and storage. A quiet tunnel delays nothing."""
+    (node,) = await hosts.cluster("a")
+    origin = hosts.site.registry
+    digest = origin.add_random(8 * MIB)
+    is_changed = asyncio.Event()
+    origin.always(digest, Behaviour(rate=100_000, until=is_changed))
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port("proxy"))
+    with closing(writer):
+        writer.write(head("CONNECT", origin.host) + head("GET", f"/v2/{REPOSITORY}/blobs/{digest}"))
+        assert (await read_response(reader)).status == 200
+        download = asyncio.create_task(read_response(reader))
+        await hosts.run("a", "config", "set", "--cluster", "tag-ttl", "10s")
+        await node.until_logged("tag-ttl will change when no pull runs")
+        later = origin.sent(digest) + 200_000
+        await until(lambda: download.done() or origin.sent(digest) > later)
+        is_changed.set()
+        assert len((await download).body) == 8 * MIB
+        await node.until_logged("starts again to apply tag-ttl")
