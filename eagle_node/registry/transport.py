@@ -595,6 +595,8 @@ def tls_context(registry: RegistryConfig, *, own: bool) -> ssl.SSLContext:
     # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
     # private authorities without an Authority Key Identifier. Container runtimes accept them.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # They also end a chain at any trusted certificate. Before 3.13 Python requires a root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if own and registry.client_cert_file is not None:
         context.load_cert_chain(registry.client_cert_file, registry.client_key_file)
     if not own and registry.ca_file is not None:

@@ -254,3 +254,13 @@ async def test_a_downgrade_to_http_is_refused(servers: Servers, tmp_path: Path) 
             await attempt
     assert await read(lenient, BASIC) == CONTENT
     assert plain.authorizations == [None]
+
+
+async def test_a_ca_file_needs_no_root_certificate(servers: Servers, tmp_path: Path) -> None:
+    """Runtimes accept an intermediate CA in ``certs.d``, or the server's own certificate."""
+    tls = issue(tmp_path / "right")
+    other = issue(tmp_path / "other")
+    registry = at(await servers.serve(tls=server_context(tls)))
+    assert await read(await servers.client(replace(registry, ca_file=tls.certificate))) == CONTENT
+    with pytest.raises(Unavailable, match="certificate is not trusted"):
+        await read(await servers.client(replace(registry, ca_file=other.certificate)))
