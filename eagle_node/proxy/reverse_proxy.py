@@ -112,7 +112,10 @@ class ReverseProxy(Struct, frozen=True):
         has_body = request.method != hdrs.METH_HEAD and status >= 200 and status not in (204, 304)
         response = web.StreamResponse(status=status, headers=headers)
         if has_body and hdrs.CONTENT_LENGTH not in headers:
-            response.enable_chunked_encoding()
+            if request.version >= (1, 1):
+                response.enable_chunked_encoding()
+            else:  # the body ends with the connection (RFC 9112 section 6.3)
+                response.force_close()
         await response.prepare(request)
         try:
             if has_body:

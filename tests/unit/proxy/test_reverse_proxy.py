@@ -58,3 +58,20 @@ async def test_an_origin_that_ends_early_is_an_incomplete_body(start: Start) -> 
         await (await start(broken)).raw(head("GET", f"{TAGS}?ns={NAME}"))
     assert caught.value.expected == 1000
     assert b"half".startswith(caught.value.partial)  # aiohttp drops what came with the error
+
+
+async def test_a_body_without_a_length_reaches_a_client_of_http_1_0(start: Start) -> None:
+    """nginx speaks it to the node by default."""
+
+    async def chunked(_: web.Request) -> web.StreamResponse:
+        response = web.Response(body=b"all")
+        response.enable_chunked_encoding()
+        return response
+
+    proxy = await start(chunked)
+    for fields in ([], ["Connection: keep-alive"]):
+        request = head("GET", f"/v2/_catalog?ns={NAME}", *fields)
+        reader, _ = await proxy.send(request.replace(b"HTTP/1.1", b"HTTP/1.0"))
+        assert await reader.readline() == b"HTTP/1.0 200 OK\r\n"
+        async with asyncio.timeout(30):
+            assert (await reader.read()).endswith(b"\r\n\r\nall")
