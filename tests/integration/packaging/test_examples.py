@@ -163,3 +163,22 @@ async def test_dash_parses_the_maintainer_scripts_and_the_installer() -> None:
     scripts = [DEBIAN / name for name in ("postinst", "prerm", "postrm")]
     for script in (*scripts, EXAMPLES / "three-hosts" / "install.sh"):
         await run(["dash", "-n", str(script)])
+
+
+PURGE = """
+for directory in /etc /run /var/lib /var/cache; do mount -t tmpfs tests $directory; done
+mkdir -p /etc/eagle-node/keys /var/lib/eagle-node/cache
+[ -z "$2" ] || mount -t tmpfs disk "$2"
+mkdir -p /var/lib/eagle-node/cache/blobs
+touch /etc/eagle-node/config.toml /var/lib/eagle-node/cache/blobs/layer
+sh "$1" purge
+find /var/lib -mindepth 1 | tail -n 1
+find /etc -mindepth 1
+"""
+
+
+@pytest.mark.parametrize("disk", ["", "/var/lib/eagle-node", "/var/lib/eagle-node/cache"])
+async def test_a_purge_leaves_only_the_mount_point_of_a_disk(disk: str) -> None:
+    script = ("sh", "-ec", PURGE, "sh", str(DEBIAN / "postrm"), disk)
+    done = await run(["unshare", "--mount", "--propagation", "private", *script])
+    assert done.stdout.strip() == disk
