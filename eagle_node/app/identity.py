@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import hashlib
 import logging
@@ -138,6 +139,9 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
         raise StartError(f"data directory {directory} is a file; {remedy}") from error
     except OSError as error:
         why = f"cannot use data directory {directory}: {error.strerror}"
+        if error.errno == errno.EROFS:
+            allow = f"ReadWritePaths={directory} (systemctl edit eagle-node)"
+            remedy = f"the service needs {allow}; or {remedy}"
         raise StartError(f"{why}; {remedy}") from error
     with ExitStack() as stack:
         stack.callback(os.close, descriptor)

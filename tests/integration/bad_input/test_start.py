@@ -150,3 +150,10 @@ async def test_a_data_directory_of_another_user_cannot_be_used(tmp_path: Path) -
 
 async def test_a_missing_cluster_key_is_status_2(tmp_path: Path) -> None:
     assert "--cluster-key-file" in await _failure(tmp_path, "--cluster-key-file", "/no", status=2)
+
+
+async def test_a_read_only_data_directory_names_the_setting_of_the_unit(tmp_path: Path) -> None:
+    """With ``ProtectSystem=strict`` the service sees every other directory like this."""
+    script = 'mount --bind -o ro "$0" "$0"; exec "$@"'
+    prefix = ("unshare", "--mount", "--propagation", "private", "sh", "-ec", script, str(tmp_path))
+    assert f"ReadWritePaths={tmp_path}" in await _failure(tmp_path, prefix=prefix)
