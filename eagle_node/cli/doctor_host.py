@@ -368,7 +368,9 @@ def _check_certificates(registry: RegistryConfig, now: datetime.datetime) -> Ite
 
     subject = f"registry {registry.name}"
     key = registry.client_key_file
-    for path in filter(None, (registry.ca_file, registry.client_cert_file)):
+    for path, is_bundle in ((registry.ca_file, True), (registry.client_cert_file, False)):
+        if path is None:
+            continue
         remedy = f"put a valid PEM certificate into {path}"
         try:
             certificates = x509.load_pem_x509_certificates(path.read_bytes())
@@ -377,8 +379,10 @@ def _check_certificates(registry: RegistryConfig, now: datetime.datetime) -> Ite
         except ValueError as failure:
             yield error(subject, f"{path} holds no PEM certificates: {failure}", remedy)
         else:
-            ends = min(each.not_valid_after_utc for each in certificates)
-            yield _expiry(subject, path, ends, now, remedy)
+            ends = [each.not_valid_after_utc for each in certificates]
+            if is_bundle and max(ends) > now:  # it may keep former CAs
+                ends = [each for each in ends if each > now]
+            yield _expiry(subject, path, min(ends), now, remedy)
     if key and _PEM_KEY not in _read(key):
         text = f"{key} is missing, cannot be read, or holds no PEM key"
         yield error(subject, text, "correct client-key-file, or let the node's user read it")

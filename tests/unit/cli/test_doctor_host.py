@@ -142,3 +142,11 @@ def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) 
     write(tmp_path / "root" / STORE / "blobs" / "sha256" / ("0" * 64), "x" * (1 << 20))
     (found,) = about("content store", containerd_store=store)
     assert (found.level, "1 files, 1.0 MiB" in found.text) == ("ok", True)
+
+
+def test_an_expired_certificate_beside_a_valid_one_is_no_error_in_a_ca_file() -> None:
+    """A bundle keeps the former CA. In a client's chain each certificate is needed."""
+    former = issue(Path("former"), expired=True).certificate
+    both = write(Path("both"), former.read_text() + issue(Path("new")).authority.read_text())
+    registry = replace(REGISTRY, ca_file=both, client_cert_file=both)
+    assert [x.level == "error" for x in about("registry r", registry=(registry,))] == [False, True]
