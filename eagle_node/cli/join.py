@@ -12,7 +12,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
 
@@ -31,7 +31,7 @@ from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.config.config import Config
-from eagle_node.config.load import SERVICE_FILE, parse_value
+from eagle_node.config.load import SERVICE_FILE, deciding_layers, parse_value
 from eagle_node.config.shared import SharedSettings, parse_settings, read_settings, write_settings
 from eagle_node.config.values import PEER_PORT, parse_registry_name
 from eagle_node.security.cluster_key import (
@@ -196,6 +196,7 @@ class _Host:
         flags = {name: texts[-1] for name, texts in given.items()}
         if "data-dir" in flags:
             flags["data-dir"] = os.path.abspath(flags["data-dir"])
+        self._flags = flags
         self.files.plan(INIT_FILE, flags)
         self.config = self.files.load()
 
@@ -237,6 +238,16 @@ class _Host:
         if self.config.cluster_key_file is None:
             self.files.plan(INIT_FILE, {"cluster-key-file": str(self._key_path())})
         self.config = self.files.load()
+        self._print_overridden([*self._flags, *options])
+
+    def _print_overridden(self, names: Sequence[str]) -> None:
+        """Name the planned options to which a later file gives another value."""
+        layers = self.files.layers()
+        planned = self.files.options_in(INIT_FILE)
+        for name in names:
+            for layer in deciding_layers(layers, name):
+                if layer.written[name] != planned[name]:
+                    print(f"note: on this host, {name} is set by {layer.place_of(name)}")
 
     def choose_runtimes(
         self, settings: SharedSettings, *, follows_cluster: bool

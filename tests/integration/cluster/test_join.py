@@ -516,3 +516,11 @@ async def test_a_change_of_the_settings_waits_for_a_download_in_a_tunnel(hosts: 
         is_changed.set()
         assert len((await download).body) == 8 * MIB
         await node.until_logged("starts again to apply tag-ttl")
+
+
+async def test_a_flag_of_init_that_a_later_file_overrides_is_named(hosts: Hosts) -> None:
+    await hosts.run("a", "config", "set", "zone", "old")
+    assert "note" not in await hosts.run("a", "init", "--zone=old", "--rack=r1")
+    printed = await hosts.run("a", "init", "--zone=new")
+    assert "on this host, zone is set by" in printed
+    assert "90-config-set.toml" in printed
