@@ -349,6 +349,8 @@ class Transport:
         self._targets = targets
         self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
         """The versions of its files and the TLS context, by these files."""
+        system = ssl.get_default_verify_paths()
+        self._system_cas = [Path(each) for each in (system.cafile, system.capath) if each]
         self._sessions: dict[tuple[NamedBy, bool], aiohttp.ClientSession] = {}
         """By `NamedBy`, because a reused connection is not checked again; and by ``may_reuse``."""
         # DNS times out before the connection attempt, so that the error names the cause.
@@ -569,7 +571,7 @@ class Transport:
         own = request.is_at_registry
         client_files = (config.client_cert_file, config.client_key_file) if own else ()
         files = (config.ca_file, *client_files)
-        versions = tuple(map(file_version, files))
+        versions = tuple(map(file_version, (*files, *self._system_cas)))
         known = self._tls.get(files)
         if known is None or known[0] != versions:
             try:

@@ -264,3 +264,17 @@ async def test_a_ca_file_needs_no_root_certificate(servers: Servers, tmp_path: P
     assert await read(await servers.client(replace(registry, ca_file=tls.certificate))) == CONTENT
     with pytest.raises(Unavailable, match="certificate is not trusted"):
         await read(await servers.client(replace(registry, ca_file=other.certificate)))
+
+
+async def test_a_ca_that_is_added_to_the_system_needs_no_restart(
+    servers: Servers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else ``doctor`` reaches the registry, and the running node does not."""
+    tls = issue(tmp_path / "right")
+    system = issue(tmp_path / "system").authority
+    monkeypatch.setenv("SSL_CERT_FILE", str(system))
+    client = await servers.client(at(await servers.serve(tls=server_context(tls))))
+    with pytest.raises(Unavailable, match="certificate is not trusted"):
+        await read(client)
+    system.write_text(system.read_text() + tls.authority.read_text())
+    assert await read(client) == CONTENT
