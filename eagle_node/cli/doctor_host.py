@@ -351,7 +351,8 @@ def _check_private_file(subject: str, path: Path) -> Finding:
         remedy = "create it, or correct the node's configuration"
         return error(subject, f"cannot read {path}: {failure.strerror}", remedy)
     if path.stat().st_mode & stat.S_IRWXO:
-        return warning(subject, f"{path} is open to every user", f"chmod o= {path}")
+        remedy = f"let the node's user own it, then: chmod o= {path}"
+        return warning(subject, f"{path} is open to every user", remedy)
     return ok(subject, f"{path} exists and is not open to every user")
 
 
