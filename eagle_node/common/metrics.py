@@ -144,7 +144,7 @@ class Metrics:
     digest_mismatches = _counter(
         "eagle_digest_mismatches",
         "Blobs discarded for a wrong digest",
-        source=(*get_args(Source), "containerd"),
+        source=(*get_args(Source), "external"),
     )
     cache_damaged_pieces = _counter(
         "eagle_cache_damaged_pieces", "Pieces in the cache that were wrong or lost, and are dropped"

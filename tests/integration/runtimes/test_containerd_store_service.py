@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.common.metrics import Metrics, total
+from eagle_node.common.metrics import Metrics, by_label, total
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
@@ -104,6 +104,9 @@ async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -
             await cache.wait_for_external(digest)
         assert (right in cache, wrong in cache) == (True, False)
         assert store.statuses()[0].corrupt == total(metrics.digest_mismatches) == 1
+    (source,) = by_label(metrics.digest_mismatches)
+    at_start = f'eagle_digest_mismatches_total{{source="{source}"}} 0.0'
+    assert at_start in Metrics().exposition().decode(), "an alert sees no increase from nothing"
 
 
 async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
