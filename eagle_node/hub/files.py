@@ -137,6 +137,7 @@ class FileSender(Struct, frozen=True):
             progress.note_blob(blob.digest)
             header = request.headers.get(hdrs.RANGE)
             if small is not None and header is None:
+                progress.note_ready()
                 progress.served(small.source, size)
                 return web.Response(headers=headers, body=small.body)
             is_resumed = _RESUMED.fullmatch(header or "") is not None
@@ -213,6 +214,7 @@ async def send(
             body = _SteadyBody(encoded(client.write))
 
             def write(data: memoryview, source: Source) -> None:
+                progress.note_ready()
                 progress.is_writing = True
                 if check is not None:
                     check.take(data)

@@ -25,7 +25,6 @@ from eagle_node.common.ranges import (
     content_range,
     resolve_ranges,
 )
-from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
@@ -122,7 +121,6 @@ class BlobHandler(Struct, frozen=True):
         if ranges is None and _is_ollama(request):
             response.headers[hdrs.LOCATION] = self._location(request, blob, credentials)
         async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
-            self.metrics.first_byte_seconds.observe(monotonic() - progress.started_at)
             return await _send_blob(request, response, reader, body, progress)
 
     def _location(self, request: web.BaseRequest, blob: BlobRef, credentials: Credentials) -> str:
@@ -161,12 +159,14 @@ async def _send_blob(
         async with BodyWriter(request, response) as client:
 
             def write(data: memoryview, source: Source) -> None:
+                progress.note_ready()
                 progress.is_writing = True
                 client.write(data)
                 progress.is_writing = False
                 progress.served(source, len(data))
 
             def send_file(descriptor: int, run: ByteRange, source: Source) -> int:
+                progress.note_ready()
                 progress.is_writing = True
                 count = client.send_file(descriptor, run)
                 progress.is_writing = False

@@ -96,6 +96,11 @@ class ResponseProgress(Struct, eq=False):
         if len(self.pull.requested) < _MAX_REQUESTED:
             self.pull.requested.add(digest)
 
+    def note_ready(self) -> None:
+        """The next bytes of a blob are ready for the client."""
+        if not self.size:
+            self.metrics.first_byte_seconds.observe(monotonic() - self.started_at)
+
     def served(self, source: Source, count: int) -> None:
         """``count`` bytes of the body were sent, which came from ``source``."""
         self.metrics.served(source, count)

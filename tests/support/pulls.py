@@ -90,6 +90,13 @@ async def traffic(node: Node) -> dict[str, Any]:
     return dict((await node.status())["traffic"])
 
 
+async def metric(node: Node, name: str) -> float:
+    """The sum of a metric over its labels."""
+    answer = await http.get(f"{node.api_url}/metrics", headers={"Accept-Encoding": "identity"})
+    lines = answer.text.splitlines()
+    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name))
+
+
 async def until_traffic(node: Node, counter: str, count: int) -> None:
     """Wait until a counter of `traffic` has reached ``count`` bytes."""
     await node.until_status(lambda status: status["traffic"][counter] >= count)

@@ -9,21 +9,14 @@ from pathlib import Path
 import pytest
 
 from eagle_node.api.client import ApiClient
-from tests.support import MIB, http
+from tests.support import MIB
 from tests.support.images import push, random_image
 from tests.support.node import EAGLE_NODE, Node, cluster_key
 from tests.support.origin import NAME
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, pull_image
+from tests.support.pulls import REPOSITORY, metric, pull_image
 from tests.support.site import site
 from tests.support.waiting import until_value
-
-
-async def metric(node: Node, name: str) -> float:
-    """The sum over its labels."""
-    answer = await http.get(f"{node.api_url}/metrics", headers={"Accept-Encoding": "identity"})
-    lines = answer.text.splitlines()
-    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name))
 
 
 async def test_saved_is_what_clients_got_minus_what_the_registry_sent(tmp_path: Path) -> None:
