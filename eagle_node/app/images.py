@@ -26,7 +26,7 @@ from eagle_node.common.metrics import Metrics, by_label, total
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
+from eagle_node.common.values import BoundedDict, Digest, NodeId, looks_like_digest
 from eagle_node.hub.models import MAX_FILES
 from eagle_node.hub.names import (
     HubReference,
@@ -218,7 +218,10 @@ def traffic_status(metrics: Metrics) -> schema.TrafficStatus:
 
 
 class SavedState(TableStore):
-    """Loads image names and byte totals at start-up, and saves them periodically."""
+    """Loads image names and byte totals at start-up, and saves them periodically.
+
+    The totals belong to one node id. Otherwise a cluster would count them again for each clone.
+    """
 
     MIGRATIONS = (
         (
@@ -230,10 +233,12 @@ class SavedState(TableStore):
             "CREATE TABLE known_image (name TEXT PRIMARY KEY, manifests TEXT NOT NULL,"
             " blobs TEXT NOT NULL, pulled_at REAL NOT NULL)",
         ),
+        ("CREATE TABLE node (id TEXT PRIMARY KEY)",),
     )
 
-    def __init__(self, path: Path, images: KnownImages, metrics: Metrics) -> None:
+    def __init__(self, path: Path, images: KnownImages, metrics: Metrics, node_id: NodeId) -> None:
         super().__init__(path)
+        self._node_id = node_id
         self._images = images
         self._metrics = metrics
         self._optional = OptionalStore("names of images and totals")
@@ -241,6 +246,7 @@ class SavedState(TableStore):
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
+        await self._optional.attempt(self._drop_totals_of_other_id())
         now = datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
         first = "INSERT INTO start SELECT ? WHERE NOT EXISTS (SELECT * FROM start)"
         await self._optional.attempt(self._execute((first, [(now,)])))
@@ -270,6 +276,15 @@ class SavedState(TableStore):
         counted = self._counted()
         served = {name: counted.pop(name) for name in schema.ServedFrom.__struct_fields__}
         return schema.Totals(since=self._since, served_from=schema.ServedFrom(**served), **counted)
+
+    async def _drop_totals_of_other_id(self) -> None:
+        own = [(self._node_id,)]
+        await self._execute(
+            ("DELETE FROM total WHERE EXISTS (SELECT * FROM node WHERE id != ?)", own),
+            ("DELETE FROM start WHERE EXISTS (SELECT * FROM node WHERE id != ?)", own),
+            ("DELETE FROM node WHERE id != ?", own),
+            ("INSERT OR IGNORE INTO node VALUES (?)", own),
+        )
 
     def _counted(self) -> dict[str, int]:
         """The totals of earlier processes plus this one, as the table ``total`` has them."""

@@ -159,7 +159,7 @@ class Parts:
         self.tracer = await self._open_tracer() if config.otlp_endpoint else None
         self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
         self.images = KnownImages(self.cache.has_pin)
-        saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics)
+        saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics, identifier)
         self.saved = await self.open(saved)
         self.work["saved state"] = self.saved.run
         await self._load_catalog()

@@ -23,7 +23,7 @@ from eagle_node.cache.files import CacheIndex
 from eagle_node.cluster.raft.messages import ClusterId, PersistentState, Snapshot, node_of
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.values import Origin, digest_of
+from eagle_node.common.values import NodeId, Origin, digest_of
 from eagle_node.preheat.jobs import JobStore
 from eagle_node.registry.authorization import AuthorizationStore
 from eagle_node.registry.credentials import ANONYMOUS
@@ -91,7 +91,7 @@ async def permissions(directory: Path) -> None:
 
 async def saved_state(directory: Path) -> None:
     images = KnownImages()
-    async with SavedState(directory / "saved.sqlite", images, Metrics()) as saved:
+    async with SavedState(directory / "saved.sqlite", images, Metrics(), NodeId("a" * 32)) as saved:
         check_type(saved.totals(), Totals)
         check_type(dict(images.by_name), dict[str, KnownImage])
         check_type(dict(images.blob_names), dict[str, list[str]])

@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.api.client import ApiClient
 from tests.support import MIB, http
 from tests.support.fleet import until_converged
 from tests.support.images import random_image
-from tests.support.node import DEFAULT_PORT, UNMEASURED, Node, problems
+from tests.support.node import DEFAULT_PORT, UNMEASURED, Node, cluster_key, problems
 from tests.support.process import run
 from tests.support.pulls import pull_blob
 from tests.support.site import scripted_site, site
+from tests.support.waiting import until_value
 
 NEW_ID = "starts again with a new id"
 
@@ -77,3 +79,20 @@ async def test_a_tracker_finds_a_clone_which_says_why_it_keeps_the_id(tmp_path: 
             await node.until_status(lambda status: not problems(status))
         assert await clone.terminate() == 0
         assert "Traceback" not in clone.log()
+
+
+async def test_a_clone_does_not_repeat_the_totals_of_its_original(tmp_path: Path) -> None:
+    flags = (*cluster_key(tmp_path / "key"), "--announce-interval=1", UNMEASURED)
+    async with scripted_site(tmp_path, *flags) as here:
+        tracker = await here.node("tracker")
+        original = await here.node("original", *tracker.pins, host="127.0.0.3")
+        digest = here.registry.add_random(MIB)
+        for _ in range(2):
+            await pull_blob(original, digest)
+        await original.terminate()
+        shutil.copytree(tmp_path / "original" / "data", tmp_path / "clone" / "data")
+        await original.start()
+        await here.node("clone", *tracker.pins, host="127.0.0.2")
+        async with ApiClient(tracker.api_url) as api:
+            summary = await until_value(api.cluster, lambda found: len(found.nodes) == 3)
+        assert (summary.served, summary.saved) == (2 * MIB, MIB)

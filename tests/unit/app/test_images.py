@@ -14,12 +14,13 @@ from eagle_node.api.server import ApiError
 from eagle_node.app.images import MAX_IMAGES, MAX_NAMES, CachedImages, KnownImages, SavedState
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.values import Digest, digest_of, short_digest
+from eagle_node.common.values import Digest, NodeId, digest_of, short_digest
 from eagle_node.hub.names import parse_model
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BlobRef, Repository
 from tests.unit.cache.builders import ingest, make_cache
 
+NODE = NodeId("a" * 32)
 APP, NGINX = Repository("r.example", "team/app"), Repository("docker.io", "library/nginx")
 INDEX, MANIFEST, SECOND = map(digest_of, (b"index", b"manifest", b"second"))
 CONFIG, BASE, OTHER = b"config", b"base layer", b"other layer"
@@ -65,11 +66,11 @@ def test_names_are_bounded() -> None:
 
 async def test_names_and_totals_survive_a_restart(tmp_path: Path) -> None:
     before, after = KnownImages(), KnownImages()
-    async with SavedState(tmp_path / "saved.sqlite", before, metrics := Metrics()) as first:
+    async with SavedState(tmp_path / "saved.sqlite", before, metrics := Metrics(), NODE) as first:
         before.record_manifest(APP, "1.2", MANIFEST, manifest(BASE), is_pull=True)
         before.record_manifest(NGINX, "7", MANIFEST, manifest(BASE))
         metrics.served("cache", 100)
-    async with SavedState(tmp_path / "saved.sqlite", after, metrics := Metrics()) as second:
+    async with SavedState(tmp_path / "saved.sqlite", after, metrics := Metrics(), NODE) as second:
         metrics.served("peers", 20)
         metrics.served("cache", 3)
     assert after.names(LAYER) == (f"{NGINX}:7", f"{APP}:1.2")
@@ -222,7 +223,7 @@ async def test_many_later_pulls_do_not_displace_the_name_of_a_pinned_image(
     node: CachedImages, tmp_path: Path
 ) -> None:
     await store(node, CONFIG, TOP)
-    saved = partial(SavedState, tmp_path / "saved.sqlite", metrics=Metrics())
+    saved = partial(SavedState, tmp_path / "saved.sqlite", metrics=Metrics(), node_id=NODE)
     async with saved(node.images):
         node.images.record_manifest(NGINX, "1", MANIFEST, manifest(TOP))
         await node.act("nginx:1", "pin")
