@@ -59,3 +59,23 @@ tests:
               description: eagle-node tui, page 2, lists dead nodes first.
       - eval_time: 30m
         alertname: EagleMembersDead
+
+  - name: a cache thrashes below its limit if its disk is full; one large eviction is no alert
+    interval: 1m
+    input_series:
+      - series: eagle_cache_evictions_total{instance="a"}
+        values: 0+60x70
+      - series: eagle_cache_used_bytes{instance="a"}
+        values: 2000000000x70
+      - series: eagle_cache_limit_bytes{instance="a"}
+        values: 20000000000x70
+      - series: eagle_cache_evictions_total{instance="b"}
+        values: 0x30 1000x40
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: EagleCacheThrashes
+        exp_alerts:
+          - exp_labels: {severity: info, instance: a}
+            exp_annotations:
+              summary: a evicts blobs all the time
+              description: "Raise --cache-size, or free space on its disk: what is evicted is fetched again."

@@ -72,10 +72,10 @@ groups:
           summary: "{{ $labels.instance }} answers late"
           description: "The process gets too little processor time or its network loses packets."
       - alert: EagleCacheThrashes
-        expr: rate(eagle_cache_evictions_total[30m]) > 0.2 and eagle_cache_limit_bytes > 0 and eagle_cache_used_bytes / eagle_cache_limit_bytes > 0.9
+        expr: rate(eagle_cache_evictions_total[30m]) > 0.2
         for: 30m
         labels:
           severity: info
         annotations:
           summary: "{{ $labels.instance }} evicts blobs all the time"
-          description: "Raise --cache-size: what is evicted is fetched again."
+          description: "Raise --cache-size, or free space on its disk: what is evicted is fetched again."
