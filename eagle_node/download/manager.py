@@ -219,7 +219,12 @@ class DownloadManager:
         if self.cache.is_whole(blob.digest) and is_usable:
             return
         with await self.open(await self.request(blob, credentials)) as opened:
-            await opened.wait_whole(is_for_this_host=True)
+            try:
+                await opened.wait_whole(is_for_this_host=True)
+            except asyncio.CancelledError:
+                if (download := self.downloads.of(opened.file)) is not None:
+                    download.trace.is_preheat_cancelled = True
+                raise
         if blob.digest not in self.cache:
             raise _no_space(self.cache, blob)
 

@@ -55,6 +55,8 @@ class Trace:
         self.started_at = monotonic()
         self.is_for_this_host = False
         """Whether a client or a preheat job here wants the whole blob, not only other nodes."""
+        self.is_preheat_cancelled = False
+        """Whether a preheat has stopped waiting for it. The image's other blobs do not follow."""
         self.seeder: PeerAddress | None = None
         """The node that has answered the call for the blob last."""
         self.parent: PeerAddress | None = None

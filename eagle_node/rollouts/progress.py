@@ -191,7 +191,12 @@ class _Image:
 
     @property
     def _error(self) -> str:
-        return next((each.error for each in self.blobs.values() if each.error), "")
+        blobs = self.blobs.values()
+        if errors := [each.error for each in blobs if each.error]:
+            return errors[0]
+        if any(each.trace.is_preheat_cancelled for each in blobs) and self._have_bytes < self._size:
+            return "its preheat was cancelled"
+        return ""
 
 
 class Progress:

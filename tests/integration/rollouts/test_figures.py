@@ -1,0 +1,32 @@
+"""What a roll-out says at its end, against what the nodes have got."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from eagle_node.api.client import ApiClient
+from tests.support import MIB
+from tests.support.images import random_image
+from tests.support.node import PATIENT, cluster_key
+from tests.support.origin import NAME
+from tests.support.pulls import REPOSITORY, until_traffic
+from tests.support.site import site
+from tests.support.waiting import until_value
+
+
+async def test_a_host_whose_preheat_job_was_cancelled_is_not_done(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [MIB] * 16)
+    async with site(tmp_path, PATIENT, *cluster_key(tmp_path / "key"), image=image) as here:
+        seeder = await here.node("s")
+        slow = await here.node("a", "--download-limit=1MiB", *seeder.pins)
+        async with ApiClient(slow.api_url) as api:
+            await until_value(api.cluster, lambda summary: len(summary.nodes) == 2)
+            nodes = f"node={(await api.status()).node.id}"
+            job = await api.preheat(f"{NAME}/{REPOSITORY}:latest", nodes=nodes)
+            await until_traffic(slow, "peer_download_bytes", MIB)
+            await api.cancel_preheat(job.id)
+            await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
+            host = (await api.rollout("1")).hosts[0]
+            (cached,) = (await api.images()).images
+    assert (host.state, host.error) == ("failed", "its preheat was cancelled")
+    assert host.have_bytes == cached.have_bytes < image.size
