@@ -97,9 +97,10 @@ class _Blob:
 
     @property
     def is_unassigned(self) -> bool:
-        """Whether all of it has come from a node, and it is in no image."""
+        """Whether all of it has come from a node or the origin, and it is in no image."""
         is_whole = self.ended_at is not None and self.have_bytes == self.size
-        return is_whole and self.trace.parent is not None and not self.has_image
+        has_source = self.trace.parent is not None or self.trace.origin is not None
+        return is_whole and has_source and not self.has_image
 
     def sample(self, download: Download, now: float) -> None:
         if download.file is not None:
@@ -124,6 +125,8 @@ class _Image:
         self.timeline = Timeline(started_at)
         self.blobs: dict[Digest, _Blob] = {}
         """The latest download of each."""
+        self.unreported: set[str] = set()
+        """Short digests of the blobs that no report has named. One names at most `MAX_ROWS`."""
         self.ended_at: float | None = None
         self._cached: dict[Digest, int] = {}
         self._rate = _Rate(started_at)
@@ -133,6 +136,7 @@ class _Image:
         """A blob of it is downloaded. ``subject`` is its latest state: a model grows by files."""
         self.subject = subject
         self.blobs[blob.digest] = blob
+        self.unreported.add(short_digest(blob.digest))
         self._cached = {digest: size for digest, size in subject.sizes.items() if digest in cache}
 
     def sample(self, now: float, wait: Bottleneck | None, idle: Bottleneck) -> None:
@@ -153,10 +157,11 @@ class _Image:
         waits = self._waits.ranked() if is_running else ranked(self.timeline.totals())
         largest = max(self.blobs.values(), key=lambda each: each.size).trace.parent
         latest = sorted(self.blobs.values(), key=lambda each: -(each.ended_at or now))
+        named = dict.fromkeys([*self.unreported, *(short_digest(each.digest) for each in latest)])
         return ImageReport(
             digest=self.subject.digest,
             image=self.subject.name[:MAX_TEXT] if has_texts else "",
-            blobs=tuple(short_digest(each.digest) for each in latest[:MAX_ROWS]),
+            blobs=tuple(named)[:MAX_ROWS],
             size=self._size,
             have_bytes=self._have_bytes if is_running or error else self._size,
             rate=int(self._rate) if is_running else int(self._received / seconds),
@@ -281,13 +286,17 @@ class Progress:
         )
 
     def reported(self, report: NodeReport, made_at: float) -> None:
-        """A tracker has taken ``report``. What had ended in it is not reported again."""
+        """A tracker has taken ``report``. What had ended and was all in it is not sent again."""
+        for row in report.images:
+            for image in self._images_of(row.digest):
+                image.unreported.difference_update(row.blobs)
         sent = {each.digest for each in report.images if each.ended_s is not None}
         numbers = {each.number for each in report.origins}
         self._images = [
             each
             for each in self._images
-            if not (_has_ended(each.ended_at, made_at) and each.subject.digest in sent)
+            if each.unreported
+            or not (_has_ended(each.ended_at, made_at) and each.subject.digest in sent)
         ]
         self._blobs = [
             each
@@ -298,12 +307,18 @@ class Progress:
     def _from_origin(self) -> list[_Blob]:
         return [each for each in self._blobs if each.trace.origin][:MAX_ROWS]
 
+    def _images_of(self, digest: str) -> list[_Image]:
+        return [each for each in self._images if each.subject.digest == digest]
+
     def _add_to_image(self, blob: _Blob) -> None:
         subject = self._subject_of(blob.digest)
-        running = (each for each in self._images if each.ended_at is None)
-        image = next((each for each in running if each.subject.digest == subject.digest), None)
+        known = self._images_of(subject.digest)
+        image = next((each for each in known if each.ended_at is None), None)
         if image is None:
             image = _Image(subject, blob.trace.started_at)
+            for ended in known:  # if it stayed, each report would add its borders again
+                image.unreported |= ended.unreported
+                ended.unreported.clear()
             self._images.append(image)
         image.add(blob, subject, self._observer.cache)
         blob.has_image = True
@@ -314,6 +329,7 @@ class Progress:
             for blob in self._blobs:
                 if blob.is_unassigned and blob.digest in image.subject.sizes:
                     image.blobs.setdefault(blob.digest, blob)
+                    image.unreported.add(short_digest(blob.digest))
                     blob.has_image = True
 
     def _sample_uploads(self, now: float) -> None:

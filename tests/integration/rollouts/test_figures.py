@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from eagle_node.api.client import ApiClient
+from eagle_node.rollouts.messages import MAX_ROWS
 from tests.support import MIB
 from tests.support.images import random_image
 from tests.support.node import PATIENT, cluster_key
@@ -30,3 +31,14 @@ async def test_a_host_whose_preheat_job_was_cancelled_is_not_done(tmp_path: Path
             (cached,) = (await api.images()).images
     assert (host.state, host.error) == ("failed", "its preheat was cancelled")
     assert host.have_bytes == cached.have_bytes < image.size
+
+
+async def test_the_registrys_bytes_count_for_more_blobs_than_a_report_holds(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [4096] * (3 * MAX_ROWS))
+    async with site(tmp_path, PATIENT, *cluster_key(tmp_path / "key"), image=image) as here:
+        node = await here.node("s")
+        async with ApiClient(node.api_url) as api:
+            await api.preheat(f"{NAME}/{REPOSITORY}:latest")
+            await until_value(
+                api.rollouts, lambda found: [r.origin_copies for r in found.rollouts] == [1.0]
+            )
