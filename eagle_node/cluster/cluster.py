@@ -413,6 +413,8 @@ class Cluster:
             found.append(warning("cpu", text, remedy))
         found += self._membership.incompatible.problems()
         found += self._saved.problems()
+        if self._vip is not None:
+            found += self._vip.problems()
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""

@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from eagle_node.cluster import arp
 from eagle_node.cluster.lease_store import VIP, HeldLease, LeaseStore, uptime
-from eagle_node.common.errors import StartError, Unavailable
+from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.tasks import TaskSet, run_to_end
 from eagle_node.config.values import VipAddress
 
@@ -119,6 +119,8 @@ class VirtualIp:
         """When the lifetime in the kernel ends; 0 if the address is certainly not there."""
         self._is_taken = False
         self._announcing: asyncio.Task[None] | None = None
+        self._error = ""
+        """Why this node has the lease, but not the address."""
 
     async def __aenter__(self) -> Self:
         from pyroute2.iproute.linux import AsyncIPRoute  # needs 13 MiB
@@ -142,26 +144,32 @@ class VirtualIp:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
+    def problems(self) -> list[Finding]:
+        """What keeps the address from this node."""
+        if not self._error:
+            return []
+        text = f"cannot add the virtual IP: {self._error}"
+        return [warning("virtual IP", text, "correct that; the node keeps trying")]
+
     async def follow(self, store: LeaseStore) -> None:
         """Hold the address while this node holds its lease. It runs until cancelled."""
-        is_failing = False
         while True:
             pause_s = _RENEW_S
             if (lease := store.held().get(VIP)) is not None:
                 try:
                     await self.acquire(lease)
                 except Unavailable as error:
-                    if not is_failing:
+                    if not self._error:
                         log.error("cannot add the virtual IP: %s", error)
-                    is_failing = True
+                    self._error = str(error)
                     pause_s = _RETRY_S
                 else:
-                    if is_failing:
+                    if self._error:
                         log.info("added the virtual IP after a retry")
-                    is_failing = False
+                    self._error = ""
             else:
                 await self.release()
-                is_failing = False
+                self._error = ""
                 if VIP not in store.state.held:  # it may still list a lease that has expired
                     await store.wait_for(lambda state: VIP in state.held)
                     continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.support.fleet import fleet
+from tests.support.netns import Host, network
 from tests.support.node import eagle_node
 from tests.support.waiting import until_value
 
@@ -12,6 +13,10 @@ VIP = "10.77.0.100"
 FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008")
 PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}")
 DIFFERENT = "nodes have different --vip"
+
+
+async def has(host: Host, address: str) -> bool:
+    return address in await host.ip("address")
 
 
 async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None:
@@ -39,3 +44,13 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
         for node in nodes.nodes.values():
             await node.terminate()
         assert await holders() == []
+
+
+async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> None:
+    async with network(["a", "other"]) as net:
+        await net["other"].ip(f"address add {VIP}/16 dev eth0")
+        async with eagle_node(tmp_path, *FLAGS, on=net["a"]) as node:
+            await node.until_status(lambda status: f"answers for {VIP}" in str(status["problems"]))
+            await net["other"].ip(f"address del {VIP}/16 dev eth0")
+            await node.until_status(lambda status: VIP not in str(status["problems"]))
+            assert await has(net["a"], VIP)
