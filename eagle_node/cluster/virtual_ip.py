@@ -15,12 +15,14 @@ import errno
 import itertools
 import logging
 import os
+import socket
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from typing import Any, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.cluster import arp
 from eagle_node.cluster.lease_store import VIP, HeldLease, LeaseStore, uptime
@@ -192,7 +194,10 @@ class VirtualIp:
                 await self._put()
                 self._start_announcing()
             elif self._valid_until - uptime() >= 1:
+                before = self._interface
                 await self._put()
+                if self._interface != before:
+                    self._start_announcing()  # its MAC may be new
 
     async def release(self) -> None:
         """Remove the address now; nothing happens when it is not here. Finishes when cancelled.
@@ -226,6 +231,9 @@ class VirtualIp:
 
     async def _put(self) -> None:
         """Add the address or renew its lifetime: whole seconds, never beyond the lease."""
+        with suppress(OSError):  # an interface that was made again has another index
+            index = socket.if_nametoindex(self._interface.name)
+            self._interface = replace(self._interface, index=index)
         vip = self._vip
         interface = self._interface
         now = uptime()

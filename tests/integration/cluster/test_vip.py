@@ -6,13 +6,16 @@ from pathlib import Path
 
 from tests.support.fleet import fleet
 from tests.support.netns import Host, network
-from tests.support.node import eagle_node
-from tests.support.waiting import until_value
+from tests.support.node import DEFAULT_PORT, UNMEASURED, eagle_node
+from tests.support.waiting import until, until_value
 
 VIP = "10.77.0.100"
 FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008")
 PINS = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}")
 DIFFERENT = "nodes have different --vip"
+SECOND_LINK = ("link add eth1 type veth peer name port", "link set eth1 up", "link set port up")
+SECOND_VIP = "10.88.0.100/24"
+SECOND_FLAGS = (f"--vip={SECOND_VIP}@eth1", DEFAULT_PORT, UNMEASURED)
 
 
 async def has(host: Host, address: str) -> bool:
@@ -54,3 +57,14 @@ async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> N
             await net["other"].ip(f"address del {VIP}/16 dev eth0")
             await node.until_status(lambda status: VIP not in str(status["problems"]))
             assert await has(net["a"], VIP)
+
+
+async def test_the_address_returns_to_an_interface_that_was_made_again(tmp_path: Path) -> None:
+    """A restart of the host's network does that to VLANs, bonds and bridges."""
+    async with network(["a"]) as net:
+        host = net["a"]
+        await host.ip(*SECOND_LINK)
+        async with eagle_node(tmp_path, *SECOND_FLAGS, on=host):
+            await until(lambda: has(host, SECOND_VIP))
+            await host.ip("link del eth1", *SECOND_LINK)
+            await until(lambda: has(host, SECOND_VIP))
