@@ -250,6 +250,7 @@ async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor)
             Impairment.DISK: bool(parts.cache.problem),
             Impairment.NETWORK: network.is_cut_off or cluster.is_unreachable,
             Impairment.REGISTRY: bool(parts.registry.health.unusable()),
+            Impairment.VIP: cluster.is_vip_link_down,
         }
         severe = {each for each, is_present in observed.items() if is_present}
         mild = {Impairment.CPU} if clock.is_overloaded() else set()

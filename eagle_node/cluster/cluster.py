@@ -370,6 +370,11 @@ class Cluster:
         return self._membership.is_unreachable
 
     @property
+    def is_vip_link_down(self) -> bool:
+        """Whether this node has an interface for the virtual IP, and that is down."""
+        return self._vip is not None and self._vip.is_link_down
+
+    @property
     def duplicates(self) -> Set[Address]:
         """Where other processes with this node's id have answered."""
         return self._membership.duplicates

@@ -35,6 +35,8 @@ class Impairment(enum.StrEnum):
     """Other nodes cannot exchange data with it."""
     REGISTRY = "registry"
     """It cannot use a registry that other nodes can use."""
+    VIP = "vip"
+    """Its interface for the virtual IP is down."""
 
     @property
     def lasting_s(self) -> float:

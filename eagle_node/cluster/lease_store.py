@@ -54,6 +54,7 @@ _HANDICAPS: Mapping[tuple[str, str], _Handicap] = {
     (Role.TRACKER, Impairment.CPU): _Handicap.SLOW,
     (Role.TRACKER, Impairment.DISK): _Handicap.SLOW,
     (Role.TRACKER, Impairment.NETWORK): _Handicap.UNABLE,
+    (VIP, Impairment.VIP): _Handicap.UNABLE,
 }
 
 
@@ -215,7 +216,7 @@ def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str
             is_valid = setting.isascii() and setting.isdigit() and len(setting) < 4
             wanted = min(max(int(setting) if is_valid else count, len(fixed)), MAX_LEASES_PER_ROLE)
             holders = {f"{role}-{n}": held.get(f"{role}-{n}") for n in range(wanted)}
-            _remove_unfit(role, able, holders.values(), fixed)
+        _remove_unfit(role, able, holders.values(), fixed)
         planned |= _assign(role, holders, able, fixed)
     return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
 
@@ -229,7 +230,7 @@ def _remove_unfit(
     moves when all nodes get the same impairment at about the same time.
     """
     rates = sorted(each.upload_rate for each in able.values() if each.upload_rate)
-    min_rate = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
+    min_rate = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates and role != VIP else 0
 
     def handicap(each: Candidate, *, is_holder: bool) -> _Handicap:
         link = _Handicap.SLOW if 0 < each.upload_rate < min_rate else _Handicap.NONE

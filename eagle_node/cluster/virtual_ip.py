@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from eagle_node.cluster import arp
 from eagle_node.cluster.lease_store import VIP, HeldLease, LeaseStore, uptime
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
+from eagle_node.common.net import is_link_down
 from eagle_node.common.tasks import TaskSet, run_to_end
 from eagle_node.config.values import VipAddress
 
@@ -146,8 +147,17 @@ class VirtualIp:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
+    @property
+    def is_link_down(self) -> bool:
+        """Whether no client could reach the address here. The kernel would add it all the same."""
+        return is_link_down(self._interface.name)
+
     def problems(self) -> list[Finding]:
         """What keeps the address from this node."""
+        if self.is_link_down:
+            name = self._interface.name
+            text = f"this node cannot hold the virtual IP: {name} is down"
+            return [warning("virtual IP", text, f"check its link: ip link show {name}")]
         if not self._error:
             return []
         text = f"cannot add the virtual IP: {self._error}"

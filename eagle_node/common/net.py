@@ -318,6 +318,7 @@ _SIOCGIFFLAGS = 0x8913
 _SIOCGIFADDR = 0x8915
 _IFF_UP = 0x1
 _IFF_LOOPBACK = 0x8
+_IFF_RUNNING = 0x40
 """netdevice(7); numbers of ``linux/sockios.h`` and ``linux/if.h``."""
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 """RTMGRP_LINK, and _IFADDR and _ROUTE of IPv4 and of IPv6 (``linux/rtnetlink.h``)."""
@@ -375,6 +376,17 @@ def end_lost_connections() -> None:
                 each.getpeername()
                 if not is_ours(str(each.getsockname()[0]).removeprefix("::ffff:")):
                     each.shutdown(socket.SHUT_RDWR)
+
+
+def is_link_down(interface: str) -> bool:
+    """Whether an interface is gone, is switched off, or has no carrier."""
+    request = struct.pack("256s", interface.encode())
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            (flags,) = struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, request), 16)
+    except OSError as error:
+        return error.errno == errno.ENODEV
+    return not flags & _IFF_RUNNING
 
 
 def interface_addresses() -> Iterator[str]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.fleet import fleet
+import pytest
+
+from tests.support.fleet import fleet, until_converged
 from tests.support.netns import Host, network
 from tests.support.node import DEFAULT_PORT, UNMEASURED, eagle_node
 from tests.support.waiting import until, until_value
@@ -68,3 +70,20 @@ async def test_the_address_returns_to_an_interface_that_was_made_again(tmp_path:
             await until(lambda: has(host, SECOND_VIP))
             await host.ip("link del eth1", *SECOND_LINK)
             await until(lambda: has(host, SECOND_VIP))
+
+
+@pytest.mark.slow
+async def test_the_address_leaves_a_live_node_whose_link_for_it_is_down(tmp_path: Path) -> None:
+    async with network(["a", "b"]) as net:
+        a, b = net.hosts
+        for host in net.hosts:
+            await host.ip(*SECOND_LINK)
+        async with eagle_node(tmp_path / "a", *SECOND_FLAGS, on=a) as first:
+            await until(lambda: has(a, SECOND_VIP))
+            async with eagle_node(tmp_path / "b", *SECOND_FLAGS, on=b) as second:
+                await until_converged(first, second)
+                assert await has(a, SECOND_VIP)
+                await a.ip("link set port down")
+                await until(lambda: has(b, SECOND_VIP), timeout=60)
+                await until_value(lambda: a.ip("address"), lambda found: SECOND_VIP not in found)
+                assert "eth1 is down" in str((await first.status())["problems"])
