@@ -51,6 +51,18 @@ def labels(members: Iterable[schema.MemberStatus]) -> Mapping[str, str]:
     return {node: name if many[name] == 1 else f"{name}·{node[:4]}" for node, name in names.items()}
 
 
+def non_members(
+    summary: schema.ClusterSummary, members: Iterable[schema.MemberStatus]
+) -> list[schema.MemberStatus]:
+    """The nodes that only the tracker lists, as with static roles. It tells only their ids."""
+    known = {member.id for member in members}
+    return [
+        schema.MemberStatus(id=each.id, address="", state="alive", roles=(), zone="")
+        for each in summary.nodes
+        if each.id not in known
+    ]
+
+
 def with_id(nodes: str, names: Mapping[str, str]) -> str:
     """Replace the name in ``node=NAME`` by its id in ``names``: trackers know only ids."""
     return next((f"node={node}" for node, name in names.items() if nodes == f"node={name}"), nodes)

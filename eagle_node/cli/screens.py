@@ -18,11 +18,12 @@ from eagle_tui.text import (
     served_legend,
     span,
 )
+from msgspec.structs import replace
 from rich.console import Console, Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
-from eagle_node.api.client import labels
+from eagle_node.api.client import labels, non_members
 from eagle_node.api.schema import ClusterStatus, ClusterSummary, NodeSummary, Readiness, Status
 from eagle_node.cli.output import new_table
 from eagle_node.common.text import format_size
@@ -210,6 +211,7 @@ def _members(status: Status, max_rows: int) -> Group:
 
 def _cluster_screen(cluster: ClusterStatus, summary: ClusterSummary, max_rows: int) -> Group:
     """Totals, then the nodes: unhealthy ones first, then by traffic."""
+    cluster = replace(cluster, members=(*cluster.members, *non_members(summary, cluster.members)))
     nodes = {each.id: each for each in summary.nodes}
     members = [each for each in cluster.members if each.state in _STATES]
     members.sort(key=lambda each: (_RANKS[each.state], _urgency(nodes.get(each.id)), each.name))

@@ -9,6 +9,7 @@ from typing import ClassVar
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
+from eagle_node.api.client import non_members
 from eagle_node.api.rollouts import Rollout
 from eagle_node.api.schema import MemberStatus
 from eagle_tui import rollouts, text
@@ -80,10 +81,14 @@ def _health_and_savings(node: NodeState, cells: int, rows: int) -> list[Line]:
 
 
 def _health(node: NodeState, cells: int, rows: int) -> list[Line]:
-    """The verdict, what is wrong, and the zones if all of them have room."""
+    """The verdict, what is wrong, and the zones if all of them are known and have room."""
     members = [each for each in node.members.values() if each.state != "left"]
+    others = non_members(node.summary, node.members.values())
+    members += others
     lines = [spread(_verdict(node, members), _cache_use(node), cells)]
     lines += text.at_most(list(_troubles(node, members)), rows - 1)
+    if others:
+        return lines
     zones = _zones(node, members, cells)
     if len(lines) + len(zones) < rows:
         return [*lines, (), *zones]
