@@ -43,6 +43,7 @@ class Roots:
         self._choice = choice
         self._has_holders = has_holders
         self._may_stream = run is None and swarm.peers.can_stream
+        self._may_holders_wait = False
         self._available = 0
         """While it is streaming: a called node has had the bytes before this offset."""
 
@@ -86,6 +87,7 @@ class Roots:
                     call.note_reply(clock.now())
                     if isinstance(reply, Referral) and request.accepts_referral and not has_header:
                         swarm.add_holders(reply.holders)
+                        self._may_holders_wait = reply.may_wait
                         self._choice.call_again()
                     elif isinstance(reply, Header) and not has_header:
                         has_header = True
@@ -145,6 +147,7 @@ class Roots:
             accepts_referral=swarm.may_use_holders and swarm.sources.accepts_referral,
             accepts_untrusted=not swarm.trusts(source),
             only_cached=source.kind is Kind.HOLDER,
+            may_wait=source.kind is Kind.HOLDER and self._may_holders_wait,
             accepts_stream=self._may_stream,
             accepts_body=self.run is None,
         )

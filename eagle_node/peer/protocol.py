@@ -164,6 +164,8 @@ class FetchCall(Call, frozen=True, kw_only=True):
     """The caller serves no byte before the digest. So it takes roots of untrusted bytes too."""
     only_cached: bool = False
     """The node is asked as a holder: it answers only if it has the whole blob."""
+    may_wait: bool = False
+    """With ``only_cached``: it first waits for a small blob that is on its way to it."""
     accepts_stream: bool = False
     """The caller can do without roots, because it sends a `StreamRequest`."""
     accepts_body: bool = False
@@ -329,6 +331,8 @@ class Referral(Reply, frozen=True, kw_only=True):
     """These nodes have the whole blob. The seeder lacks it, or has just sent it to their zone."""
 
     holders: Peers
+    may_wait: bool = False
+    """For the calls to them. They have asked before the caller, so none of them waits for it."""
 
 
 class Permission(Reply, frozen=True, kw_only=True):

@@ -200,7 +200,7 @@ class RootService:
         )
         log.debug("node %s requests %s", call.node_id, blob)
         await self._cache.wait_for_external(blob.digest)
-        if call.only_cached and not self._manager.has_copy_for(request):
+        if call.may_wait and not self._manager.has_copy_for(request):
             await self._wait_for_small_blob(blob.digest)
         is_cached = self._manager.has_copy_for(request)
         if not is_cached:
@@ -216,7 +216,7 @@ class RootService:
             wanted = _wanted(call, opened.file)
             has_body = call.accepts_body and is_whole and 0 < opened.file.size <= MAX_BODY
             if has_body and (near := await self._in_callers_zone(call, opened.file, is_cached)):
-                yield Referral(holders=near)
+                yield near
                 return
             if has_body:
                 answer = self._with_body(call, caller, opened)
@@ -228,19 +228,22 @@ class RootService:
 
     async def _in_callers_zone(
         self, call: FetchCall, file: BlobFile, is_cached: bool
-    ) -> tuple[PeerAddress, ...]:
+    ) -> Referral | None:
         """Who has or gets a small blob in another zone. It has no plan that would say so."""
         own = self._own_node
         if call.node.zone == own.info().zone or not call.accepts_referral:
-            return ()
-        earlier = self._readers.add(call, file, file.range)
-        if earlier or not is_cached:
-            return earlier
-        whole = await self._whole_holders(call)
-        return _first_holders(each for each in whole if own.zone_of(each.node_id) == call.node.zone)
+            return None
+        if earlier := self._readers.add(call, file, file.range):
+            return Referral(holders=earlier, may_wait=True)
+        whole = await self._whole_holders(call) if is_cached else []
+        near = _first_holders(each for each in whole if own.zone_of(each.node_id) == call.node.zone)
+        return Referral(holders=near) if near else None
 
     async def _wait_for_small_blob(self, digest: Digest) -> None:
-        """A seeder refers callers to this node while the blob is still on its way here."""
+        """A seeder refers callers to this node while the blob is still on its way here.
+
+        Other callers must not wait: a tracker also names former holders, which may wait for them.
+        """
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
         small = [e.finished for e in running if e.file is None or e.file.size <= MAX_BODY]
         if small:

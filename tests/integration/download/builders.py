@@ -271,12 +271,13 @@ class ScriptedTracker(TrackerClient):
 class ScriptedRoles(OwnNode):
     """A node whose seeders are ``order``, for all blobs."""
 
-    def __init__(self, node_id: NodeId, port: int, *, has_elections: bool) -> None:
+    def __init__(self, node_id: NodeId, port: int, options: Options) -> None:
         ports = {"peer": port, "seeder": port, "tracker": 0, "torrent": 0, "grpc": 0}
-        super().__init__(Config(), node_id=node_id, host=LOOPBACK, ports=ports, cluster=None)
+        config = Config(zone=options.zone)
+        super().__init__(config, node_id=node_id, host=LOOPBACK, ports=ports, cluster=None)
         self.order: list[Address] = []
         self.fallbacks: list[Address] = []
-        self._has_elections = has_elections
+        self._has_elections = options.has_elections
 
     def owners(self, key: str, origin: str) -> list[Address]:
         return self.order
@@ -298,6 +299,7 @@ class Options(Struct, frozen=True, kw_only=True):
     key: KeyRing | None = None
     """With it, transfers have records, and whole blobs come as streams. Calls stay in the clear."""
     is_seeder: bool = True
+    zone: str = ""
     has_elections: bool = False
     timeout_s: float = 30.0
     election_s: float = 30.0
@@ -329,7 +331,7 @@ class LocalNode:
         self._listener = PeerListener(Address(LOOPBACK, 0))
         self.address = self._listener.address
         node_id = NodeId(f"{self.address.port:032x}")
-        self.own = ScriptedRoles(node_id, self.address.port, has_elections=options.has_elections)
+        self.own = ScriptedRoles(node_id, self.address.port, options)
         self.peer: PeerAddress = address_of(self.own.info())
         self.metrics = Metrics()
         self.traffic = PeerTraffic(self.metrics)

@@ -11,6 +11,7 @@ from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import FetchCall, Frame, Heartbeat, Reply, Root, Roots
 from eagle_node.peer.server import Caller, Replies
 from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of
@@ -345,3 +346,26 @@ async def test_a_blob_larger_than_the_seeders_cache_passes_through_it_once(nodes
     child = await nodes.start(seeder)
     assert await child.read(blob_of(data)) == data
     assert source.sent == total(child.metrics.peer_download_bytes) == len(data)
+
+
+async def test_former_holders_that_pull_again_do_not_wait_for_each_other(nodes: Nodes) -> None:
+    """The tracker has not heard of their evictions yet."""
+    seeder = await cold(nodes)
+    former = [await cold(nodes, seeder, is_seeder=False) for _ in range(3)]
+    seeder.tracker.add_holders(*former)
+    async with asyncio.timeout(SILENCE_S):
+        assert await asyncio.gather(*(each.read(BLOB) for each in former)) == [DATA] * 3
+
+
+async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(nodes: Nodes) -> None:
+    small = DATA[:5000]
+    seeder = await nodes.start()
+    source = seeder.origins.add(small, hold_at=1)
+    far = [await nodes.start(seeder, is_seeder=False, zone="far") for _ in range(2)]
+    for each in far:
+        each.origins.add(small)
+    readings = [nodes.start_reading(each, blob_of(small)) for each in far]
+    await until(lambda: any(each.calls for each in far))
+    source.may_send.set()
+    assert await asyncio.gather(*readings) == [small] * 2
+    assert total(seeder.metrics.peer_upload_bytes) == len(small)
