@@ -60,7 +60,7 @@ async def _fetch(api: ApiClient, wanted: str) -> Rollouts:
 
 def _screen(found: Rollouts, console: Console) -> RenderableType:
     if not found.rollouts:
-        return "no roll-out in the last half hour; pull or preheat an image to see one"
+        return "no matching roll-out in the last half hour; pull or preheat an image to see one"
     cells, height = _size(console)
     first, *others = found.rollouts
     tree = view.Tree(first, cells, is_folded=first.host_count > view.MAX_UNFOLDED)
