@@ -114,6 +114,7 @@ class BlobSwarm:
         self._groups.stop(member)
         self._groups.leave(member)
         self._holders.remove(member)
+        self._withdraw_fallback(member)
         self._count_rate(member, 0)
         del self.members[node_id], member.record.swarms[self._key]
         member.record.transfers -= {self._key}
@@ -150,6 +151,7 @@ class BlobSwarm:
             member.progressed = now
             self._holders.place(member)
             self._groups.reassign(member.node_id)  # its children took it for complete
+            self._withdraw_fallback(member)
             self._groups.enter(member, now, is_slow=self._is_slow(member))
 
     def demote(self, member: SwarmMember) -> None:
@@ -210,6 +212,9 @@ class BlobSwarm:
             if not (each is member or each.node_id in member.children or each.node_id in failed)
             and self._groups.may_use_zone(member, each.record.info.zone)
         ]
+        for each in others:
+            if each.segments is None:
+                each.fallback_of.add(node_id)
         for stripe in range(max(1, len(member.parents))):
             ancestors = islice(self._ancestors(member, stripe), _MAX_DEPTH)
             usable = [each for each in ancestors if each.node_id not in failed]
@@ -239,6 +244,14 @@ class BlobSwarm:
             record.swarms[self._key] = None
             self._count_rate(self.members[node_id], record.rate)
         return self.members[node_id]
+
+    def _withdraw_fallback(self, holder: SwarmMember) -> None:
+        """Change the plans that list a former holder. It may come to wait for their nodes."""
+        for member in filter(None, map(self.members.get, holder.fallback_of)):
+            if member.is_downloading:
+                member.lost_fallbacks += 1
+                self._changed.add((self._key, member.node_id))
+        holder.fallback_of.clear()
 
     def _ancestors(self, member: SwarmMember, stripe: int) -> Iterator[SwarmMember]:
         """The ancestors of ``member`` in ``stripe``, up to one that has the blob."""

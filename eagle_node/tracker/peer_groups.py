@@ -145,6 +145,10 @@ class SwarmMember(Struct):
     """The parent of each stripe; empty unless it downloads."""
     children: dict[NodeId, int] = {}
     """Downloaders that take a stripe from it, and how many stripes each."""
+    fallback_of: set[NodeId] = set()
+    """Downloaders whose plans have listed it as a holder of the whole blob."""
+    lost_fallbacks: int = 0
+    """How many such holders in its own plans have lost the blob."""
     failed: frozenset[NodeId] = frozenset()
     """The peers that it has reported as stalled or unreachable."""
     unknown_seeder: NodeId | None = None

@@ -246,11 +246,12 @@ class TrackerState:
         assert members == {(key, n, each.info.group) for n, each in records for key in each.swarms}
 
     def _plan_of(self, request: PlanRequest) -> Plan:
-        """The revision is a checksum of the parents and their addresses."""
+        """The revision is a checksum of the parents, their addresses, and the lost fallbacks."""
         swarm = self.swarms[key_of(request)]
         stripes = swarm.stripes(request.node.node_id)
         parents = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
-        revision = f"{zlib.crc32(parents.encode()):08x}"
+        lost = swarm.members[request.node.node_id].lost_fallbacks
+        revision = f"{zlib.crc32(parents.encode(), lost):08x}"
         batch_size = swarm.batch_size(request.node.node_id)
         return Plan(
             stripes=stripes, interval_s=self.interval_s, revision=revision, batch_size=batch_size

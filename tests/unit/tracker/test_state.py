@@ -429,3 +429,21 @@ def test_another_zone_replaces_an_unknown_seeder_that_fails(
     tracker.plan(3, seeder=node_id(2))
     tracker.plan(3, *stalled, unreachable=unreachable, seeder=node_id(2))
     assert tracker.parents(3) == [1]
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_a_plan_changes_when_a_holder_among_its_fallbacks_has_lost_the_blob(
+    is_announced: bool,
+) -> None:
+    """As a downloader, that one may wait for the node that falls back to it."""
+    tracker = Tracker(1, 2)
+    first = tracker.plan(3)
+    ((parent, fallback),) = peers_of(first)
+    tracker.changed()
+    if is_announced:
+        tracker.announce(fallback, removed=(BLOB,))
+    assert tracker.peers(fallback)[0][0] == 3
+    assert 3 in tracker.changed()
+    current = tracker.state.current_plan(request(3))
+    assert peers_of(current) == [[parent]]
+    assert current.revision != first.revision
