@@ -424,7 +424,8 @@ class _Fetch:
     def _terms(self, stripe: Stripe) -> TransferTerms:
         accepts_unverified = not self._swarm.sources.must_verify(clock.now(), stripe.parent)
         if self._plan is None:
-            return TransferTerms(accepts_unverified=accepts_unverified)
+            is_holder = self._choice.is_holder(stripe.parent)
+            return TransferTerms(accepts_unverified=accepts_unverified, only_cached=is_holder)
         return TransferTerms(
             child=Child(self._peers.own_node.node_id, stripe.index, stripe.count),
             batch_size=self._peers.receiver.traffic.download.step(self._choice.batch_size),

@@ -479,6 +479,12 @@ class Choice:
         stripes = self._stripes if self._holders is None else [self._unplanned(self._holders)]
         return [self._sources.first_usable(now, peers) or self.called_node for peers in stripes]
 
+    def is_holder(self, parent: PeerAddress) -> bool:
+        """Whether ``parent`` is used only because a tracker says that it has the range."""
+        answer = self._answer
+        named = (answer.node, *answer.readers) if answer is not None else ()
+        return self._holders is not None and all(each.node_id != parent.node_id for each in named)
+
     def is_living_seeder(self, parent: PeerAddress, health: PeerHealth) -> bool:
         """Whether ``parent`` is the last one, and worth waiting for. Threads may call it."""
         answer = self._answer

@@ -550,7 +550,7 @@ class StreamRequest(Struct, frozen=True, kw_only=True):
 class TransferRequest(Struct, frozen=True, kw_only=True):
     """Asks for the ``wanted`` pieces of a span."""
 
-    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBBI?11x")
+    LAYOUT: ClassVar[struct.Struct] = struct.Struct("!BB?32sQQQ32sQQ16sBBI??10x")
     """The last bytes are for new fields, whose default is zero. Its size never changes."""
     digest: Digest
     size: int
@@ -563,6 +563,8 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     batch_size: int = 0
     """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
     accepts_unverified: bool = False
+    only_cached: bool = False
+    """The node is asked as a holder, and waits for no piece: it may be waiting for the receiver."""
     versions: Versions = SPOKEN
 
     def encode(self) -> bytes:
@@ -574,13 +576,14 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
         if self.child is not None:
             child = bytes.fromhex(self.child.node_id), self.child.stripe, self.child.stripes
         versions = self.versions.lowest, self.versions.highest
-        options = self.batch_size, self.accepts_unverified
+        options = self.batch_size, self.accepts_unverified, self.only_cached
         return self.LAYOUT.pack(*versions, self.has_hashes, *blob, *span, *wanted, *child, *options)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """The request in ``LAYOUT.size`` bytes. Its numbers are not checked."""
-        *fields, node_id, stripe, stripes, batch_size, accepts_unverified = cls.LAYOUT.unpack(data)
+        *fields, batch_size, accepts_unverified, only_cached = cls.LAYOUT.unpack(data)
+        *fields, node_id, stripe, stripes = fields
         lowest, highest, has_hashes, digest, size, *span, start, stop = fields
         return cls(
             digest=Digest(f"sha256:{digest.hex()}"),
@@ -591,6 +594,7 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
             child=Child(NodeId(node_id.hex()), stripe, stripes) if stripes else None,
             batch_size=batch_size,
             accepts_unverified=accepts_unverified,
+            only_cached=only_cached,
             versions=Versions(lowest, highest),
         )
 

@@ -73,11 +73,12 @@ class DamagedPiece(WrongPiece):
 
 
 class TransferTerms(Struct, frozen=True, kw_only=True):
-    """What all requests of one transfer say. `StreamRequest` explains the fields."""
+    """What all requests of one transfer say. `TransferRequest` explains the fields."""
 
     child: Child | None = None
     batch_size: int = 0
     accepts_unverified: bool = True
+    only_cached: bool = False
 
 
 def _never() -> bool:
@@ -250,7 +251,9 @@ class Transfer:
             size=file.size,
             origins=tuple(origins[:MAX_ORIGIN_NAMES]),
             runs=tuple((each.start, each.stop) for each in runs),
-            **asdict(self._terms),
+            child=self._terms.child,
+            batch_size=self._terms.batch_size,
+            accepts_unverified=self._terms.accepts_unverified,
         )
         self._is_streaming = True
         try:

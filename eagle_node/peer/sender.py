@@ -210,6 +210,8 @@ class _Upload:
         common_version(request.versions)
         span = request.root.span
         files = [file for file in files if _is_valid(request, file)]
+        if request.only_cached:
+            files = [file for file in files if _is_cached(file, request)]
         while True:
             files = [file for file in files if file.error is None]
             unknown = (file for file in files if not file.pieces.has_hashes(span))
@@ -329,6 +331,10 @@ def _is_valid(request: TransferRequest, file: BlobFile) -> bool:
     span, wanted = request.root.span, request.wanted
     is_within = span.start <= wanted.start and wanted.stop <= span.stop
     return is_within and file.layout.is_span(span) and file.layout.is_span(wanted)
+
+
+def _is_cached(file: BlobFile, request: TransferRequest) -> bool:
+    return file.pieces.has_hashes(request.root.span) and not file.missing(request.wanted)
 
 
 def _wait_for_hashes(file: BlobFile, span: ByteRange) -> bool:

@@ -348,13 +348,18 @@ async def test_a_blob_larger_than_the_seeders_cache_passes_through_it_once(nodes
     assert source.sent == total(child.metrics.peer_download_bytes) == len(data)
 
 
-async def test_former_holders_that_pull_again_do_not_wait_for_each_other(nodes: Nodes) -> None:
+@pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)], ids=["whole", "range"])
+async def test_former_holders_that_pull_again_do_not_wait_for_each_other(
+    nodes: Nodes, wanted: ByteRange | None
+) -> None:
     """The tracker has not heard of their evictions yet."""
     seeder = await cold(nodes)
     former = [await cold(nodes, seeder, is_seeder=False) for _ in range(3)]
-    seeder.tracker.add_holders(*former)
+    for node in (seeder, *former):
+        node.tracker.add_holders(*(each for each in former if each is not node))
     async with asyncio.timeout(SILENCE_S):
-        assert await asyncio.gather(*(each.read(BLOB) for each in former)) == [DATA] * 3
+        found = await asyncio.gather(*(each.read(BLOB, wanted) for each in former))
+    assert found == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 3
 
 
 async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(nodes: Nodes) -> None:
