@@ -67,6 +67,9 @@ class BlobSwarm:
     ) -> None:
         """Record what a node has, as in `HeldBlob`. One that uses the registry becomes a seeder."""
         member = self._member(record)
+        if member.segments is None and segments is not None:  # it has evicted the blob meanwhile
+            self.drop(member.node_id)
+            member = self._member(record)
         if member.segments != segments:
             member.progressed = now
         becomes_seeder = from_registry and not member.from_registry

@@ -447,3 +447,11 @@ def test_a_plan_changes_when_a_holder_among_its_fallbacks_has_lost_the_blob(
     current = tracker.state.current_plan(request(3))
     assert peers_of(current) == [[parent]]
     assert current.revision != first.revision
+
+
+def test_a_holder_that_announces_only_a_part_loses_its_children() -> None:
+    """It has evicted the blob and begun again, with the plan of another tracker."""
+    tracker = Tracker(SEEDER, 2)
+    assert tracker.peers(3) == [[2, 1]]
+    tracker.holds(2, segments=NOTHING)
+    assert tracker.parents(3) == [1]
