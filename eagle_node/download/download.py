@@ -14,6 +14,7 @@ from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common import clock
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
+from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Origin
@@ -72,8 +73,8 @@ class Download:
         """None until a source has told the size."""
         self.changed = Signal()
         """Wakes its own tasks. It follows them, and the file's signal."""
-        self.callers = 0
-        """Calls of other nodes that wait for it, with this node as their seeder."""
+        self.callers: list[Address] = []
+        """The node of each call that waits for it, with this node as its seeder."""
         self.trace = Trace()
         self._cache = cache
         self._requests = [request]
@@ -98,13 +99,13 @@ class Download:
             del self._requests[1 : 1 - _MAX_REQUESTS]
 
     @contextmanager
-    def called(self) -> Iterator[None]:
+    def called(self, caller: Address) -> Iterator[None]:
         """Another node's call waits for it during the block."""
-        self.callers += 1
+        self.callers.append(caller)
         try:
             yield
         finally:
-            self.callers -= 1
+            self.callers.remove(caller)
 
     async def wait_opened(self) -> BlobFile:
         """The file, or the download's error. A cancellation does not affect other callers."""

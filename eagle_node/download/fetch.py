@@ -264,7 +264,8 @@ class _Fetch:
             is_at_seeder=self._roots.is_next_at_seeder(),
             is_waited_for=self._download.is_waited_for,
             may_use_holders=self._swarm.may_use_holders,
-            has_callers=self._download.callers > 0,
+            has_callers=bool(self._download.callers),
+            must_break_circle=self._must_break_circle(),
         )
         if (error := choice.stall(now, need)) is not None:
             self._call_failed(error)
@@ -274,6 +275,13 @@ class _Fetch:
             self._lookup = self._start(self._swarm.look_up_holders(), "holders")
         if (file := self._download.file) is not None and self._may_use_parents(file):
             await self._follow_parents(file, choice.parents(now))
+
+    def _must_break_circle(self) -> bool:
+        """Of two nodes that call each other, it is the one with the lower address."""
+        call = self._choice.call
+        if call is None or call.source.address not in self._download.callers:
+            return False
+        return str(self._peers.own_node.address) < str(call.source.address)
 
     def _start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._tasks.start(work, name=name)

@@ -22,6 +22,7 @@ A seeder that lacks the blob refers to holders, which then come first.
     the called node makes no progress       `Choice.stall`: the same
     other nodes call this one as their      the origin sends the rest, because this node's parents
       seeder, and its parents send nothing    may be waiting for these callers
+    two seeders call each other             the origin sends it to one of them
     no node is left to call                 parents send what they can, and the origin the rest
 
 All times are those of `clock.now`, so this node's own stalls count against nobody.
@@ -142,6 +143,8 @@ class Need(Struct, frozen=True, kw_only=True):
     """Whether a node that is no seeder may be called."""
     has_callers: bool = False
     """Whether other nodes have given up their seeders, and call this node as the next one."""
+    must_break_circle: bool = False
+    """Whether the called node is among these callers, and leaves it to this one to give way."""
 
 
 class _Failure(Struct, frozen=True):
@@ -456,6 +459,8 @@ class Choice:
         self._note_need(now, need)
         if need.has_callers and self._starved_s(now) >= self._sources.timeouts.source_s:
             raise Unavailable("its parents send nothing, and other nodes call it as their seeder")
+        if need.must_break_circle and self.call and self.call.source.kind is Kind.SEEDER:
+            raise NotShared(f"{self.call.source} takes this node for the seeder")
         self.wait = None
         if self.call is not None:
             return

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, aclosing, contextmanager
+from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import islice
 
@@ -25,6 +25,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
+from eagle_node.download.download import BlobRequest
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
@@ -210,7 +211,7 @@ class RootService:
                 self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
                 yield Referral(holders=holders)
                 return
-        with await self._manager.open(request) as opened:
+        with await self._open(call, request) as opened:
             if self._prefetcher is not None:
                 self._prefetcher.requested(blob.digest)
             wanted = _wanted(call, opened.file)
@@ -225,6 +226,12 @@ class RootService:
             async with aclosing(answer) as replies:
                 async for reply in replies:
                     yield reply
+
+    async def _open(self, call: FetchCall, request: BlobRequest) -> OpenBlob:
+        """The call waits for a download that has no size yet, which may be waiting for it."""
+        download = self._manager.downloads.opening(request)
+        with download.called(call.node.address) if download is not None else nullcontext():
+            return await self._manager.open(request)
 
     async def _in_callers_zone(
         self, call: FetchCall, file: BlobFile, is_cached: bool
@@ -363,7 +370,7 @@ class _RootStream:
             cursor.wants_roots = not self._call.accepts_stream
             if file.window.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
-                stack.enter_context(self._opened.download().called())
+                stack.enter_context(self._opened.download().called(self._call.node.address))
             yield cursor
 
     async def _follow(self, file: BlobFile, cursor: Cursor) -> Replies:

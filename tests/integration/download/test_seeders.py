@@ -374,3 +374,18 @@ async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(nod
     source.may_send.set()
     assert await asyncio.gather(*readings) == [small] * 2
     assert total(seeder.metrics.peer_upload_bytes) == len(small)
+
+
+@pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)], ids=["whole", "range"])
+async def test_of_two_seeders_that_call_each_other_one_fetches(
+    nodes: Nodes, wanted: ByteRange | None
+) -> None:
+    """They disagree on the nearest zone for a while after that has changed."""
+    first = await cold(nodes)
+    second = await cold(nodes)
+    first.use_seeders(second, first)
+    second.use_seeders(first, second)
+    async with asyncio.timeout(SILENCE_S):
+        found = await asyncio.gather(first.read(BLOB, wanted), second.read(BLOB, wanted))
+    assert found == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 2
+    assert 0 in (from_origin(first), from_origin(second))
