@@ -277,11 +277,12 @@ class _Fetch:
             await self._follow_parents(file, choice.parents(now))
 
     def _must_break_circle(self) -> bool:
-        """Of two nodes that call each other, it is the one with the lower address."""
+        """See `Need.must_break_circle`. Of two seeders, it is the one with the lower address."""
         call = self._choice.call
         if call is None or call.source.address not in self._download.callers:
             return False
-        return str(self._peers.own_node.address) < str(call.source.address)
+        is_lower = str(self._peers.own_node.address) < str(call.source.address)
+        return is_lower or call.source.kind is Kind.HOLDER
 
     def _start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._tasks.start(work, name=name)

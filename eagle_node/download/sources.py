@@ -22,6 +22,7 @@ A seeder that lacks the blob refers to holders, which then come first.
     the called node makes no progress       `Choice.stall`: the same
     other nodes call this one as their      the origin sends the rest, because this node's parents
       seeder, and its parents send nothing    may be waiting for these callers
+    the called holder calls this node       `Choice.stall`: the next one is called
     two seeders call each other             the origin sends it to one of them
     no node is left to call                 parents send what they can, and the origin the rest
 
@@ -144,7 +145,7 @@ class Need(Struct, frozen=True, kw_only=True):
     has_callers: bool = False
     """Whether other nodes have given up their seeders, and call this node as the next one."""
     must_break_circle: bool = False
-    """Whether the called node is among these callers, and leaves it to this one to give way."""
+    """Whether the called node is among these callers, and this node has to end the wait."""
 
 
 class _Failure(Struct, frozen=True):
@@ -506,6 +507,8 @@ class Choice:
         """
         if (call := self.call) is None:
             return None
+        if need.must_break_circle and call.source.kind is Kind.HOLDER:
+            return Unavailable("it waits for this node")
         quiet_s = call.seconds_without_progress(now, need)
         if quiet_s >= _ATTEMPTS * self._sources.timeouts.source_s and call.is_answering(now):
             return Stalled(f"it has made no progress for {quiet_s:.0f} s")

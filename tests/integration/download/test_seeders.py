@@ -389,3 +389,17 @@ async def test_of_two_seeders_that_call_each_other_one_fetches(
         found = await asyncio.gather(first.read(BLOB, wanted), second.read(BLOB, wanted))
     assert found == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 2
     assert 0 in (from_origin(first), from_origin(second))
+
+
+async def test_a_seeder_gives_up_a_holder_that_calls_it(nodes: Nodes) -> None:
+    """That one has evicted the blob after it had taken the seeder's call."""
+    seeder = await cold(nodes)
+    seeder.use_seeders(seeder)
+    former = await cold(nodes, seeder, is_seeder=False)
+    former.answer = repeating(Heartbeat())
+    seeder.tracker.add_holders(former)
+    reading = nodes.start_reading(seeder, BLOB)
+    await until(lambda: former.calls)
+    async with asyncio.timeout(SILENCE_S):
+        assert await former.read(BLOB) == await reading == DATA
+    assert from_origin(former) == 0
