@@ -147,7 +147,7 @@ class Roots:
             accepts_referral=swarm.may_use_holders and swarm.sources.accepts_referral,
             accepts_untrusted=not swarm.trusts(source),
             only_cached=source.kind is Kind.HOLDER,
-            may_wait=source.kind is Kind.HOLDER and self._may_holders_wait,
+            may_wait=self._may_holders_wait,
             accepts_stream=self._may_stream,
             accepts_body=self.run is None,
         )

@@ -164,8 +164,11 @@ class FetchCall(Call, frozen=True, kw_only=True):
     """The caller serves no byte before the digest. So it takes roots of untrusted bytes too."""
     only_cached: bool = False
     """The node is asked as a holder: it answers only if it has the whole blob."""
-    may_wait: bool = False
-    """With ``only_cached``: it first waits for a small blob that is on its way to it."""
+    may_wait: bool = True
+    """With ``only_cached``: it first waits for a small blob that is on its way to it.
+
+    Release 0.3.0 does not send this field, and relies on the wait.
+    """
     accepts_stream: bool = False
     """The caller can do without roots, because it sends a `StreamRequest`."""
     accepts_body: bool = False
@@ -331,8 +334,8 @@ class Referral(Reply, frozen=True, kw_only=True):
     """These nodes have the whole blob. The seeder lacks it, or has just sent it to their zone."""
 
     holders: Peers
-    may_wait: bool = False
-    """For the calls to them. They have asked before the caller, so none of them waits for it."""
+    may_wait: bool = True
+    """For the calls to them. False if a tracker has named them: they may wait for the caller."""
 
 
 class Permission(Reply, frozen=True, kw_only=True):

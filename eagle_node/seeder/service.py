@@ -201,7 +201,7 @@ class RootService:
         )
         log.debug("node %s requests %s", call.node_id, blob)
         await self._cache.wait_for_external(blob.digest)
-        if call.may_wait and not self._manager.has_copy_for(request):
+        if call.only_cached and call.may_wait and not self._manager.has_copy_for(request):
             await self._wait_for_small_blob(blob.digest)
         is_cached = self._manager.has_copy_for(request)
         if not is_cached:
@@ -209,7 +209,7 @@ class RootService:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
             if call.accepts_referral and (holders := await self._holders(call, is_imported)):
                 self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
-                yield Referral(holders=holders)
+                yield Referral(holders=holders, may_wait=False)
                 return
         with await self._open(call, request) as opened:
             if self._prefetcher is not None:
@@ -244,7 +244,7 @@ class RootService:
             return Referral(holders=earlier, may_wait=True)
         whole = await self._whole_holders(call) if is_cached else []
         near = _first_holders(each for each in whole if own.zone_of(each.node_id) == call.node.zone)
-        return Referral(holders=near) if near else None
+        return Referral(holders=near, may_wait=False) if near else None
 
     async def _wait_for_small_blob(self, digest: Digest) -> None:
         """A seeder refers callers to this node while the blob is still on its way here.

@@ -6,13 +6,14 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import asdict
 
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.peer.health import SILENCE_S
-from eagle_node.peer.protocol import FetchCall, Frame, Heartbeat, Reply, Root, Roots
+from eagle_node.peer.protocol import FetchCall, Frame, Heartbeat, Referral, Reply, Root, Roots
 from eagle_node.peer.server import Caller, Replies
 from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of
 from tests.integration.download.peers import (
@@ -362,13 +363,30 @@ async def test_former_holders_that_pull_again_do_not_wait_for_each_other(
     assert found == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 3
 
 
-async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(nodes: Nodes) -> None:
+def omit_may_wait(node: LocalNode) -> None:
+    """Its calls and referrals lack that field, like those of release 0.3.0."""
+
+    async def answer(call: FetchCall, caller: Caller) -> Replies:
+        fields = asdict(call)
+        del fields["may_wait"]
+        async for reply in node.roots.fetch(FetchCall(**fields), caller):
+            yield Referral(holders=reply.holders) if isinstance(reply, Referral) else reply
+
+    node.answer = answer
+
+
+@pytest.mark.parametrize("older", ["nobody", "seeder", "caller"])
+async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(
+    nodes: Nodes, older: str
+) -> None:
     small = DATA[:5000]
     seeder = await nodes.start()
     source = seeder.origins.add(small, hold_at=1)
     far = [await nodes.start(seeder, is_seeder=False, zone="far") for _ in range(2)]
     for each in far:
         each.origins.add(small)
+    for each in {"nobody": [], "seeder": [seeder], "caller": far}[older]:
+        omit_may_wait(each)
     readings = [nodes.start_reading(each, blob_of(small)) for each in far]
     await until(lambda: any(each.calls for each in far))
     source.may_send.set()

@@ -183,7 +183,8 @@ async def test_a_referral_names_the_other_nodes_that_have_the_whole_blob(
     partial = await nodes.start()
     node.tracker.known_holders.append(Holder(peer=partial.peer, segments=b"\x01"))
     node.tracker.add_holders(node, holder)
-    assert await rest(fetch(node, accepts_referral=True)) == [Referral(holders=(holder.peer,))]
+    referral = Referral(holders=(holder.peer,), may_wait=False)
+    assert await rest(fetch(node, accepts_referral=True)) == [referral]
     assert source.opened == []
 
 
