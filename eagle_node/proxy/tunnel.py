@@ -27,7 +27,12 @@ _BUFFER = 256 << 10
 _CONNECT_BYTES = 24 << 10
 """What a ``CONNECT`` costs beside the bytes in its buffers."""
 _QUIET_S = 5.0
-"""A tunnel without traffic for so long may be closed: for lack of memory, or for a reload."""
+"""A tunnel without traffic for so long is among the first to be closed for lack of memory."""
+_BUSY_BYTES = 32 << 10
+"""A tunnel delays a reload for `_QUIET_S` after its start, and each time that so much has passed.
+
+A download does that without a gap. Heartbeats and log lines do not, and they never end.
+"""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 
@@ -50,11 +55,11 @@ class ConnectClient(asyncio.Protocol):
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has become a tunnel in which no bytes move or wait."""
+        """Whether it has become a tunnel in which few bytes move, and none wait."""
         end = self.transport.get_protocol()
         if not isinstance(end, _TunnelEnd):
             return False
-        return _is_quiet((end, end.other)) and not (end.is_full or end.other.is_full)
+        return not (end.is_busy or end.other.is_busy)
 
     def charge(self, more: int = 0) -> None:
         """Charge the connection and ``more`` bytes to `claim`."""
@@ -170,11 +175,8 @@ async def run_tunnel(
 
 
 def _is_stalled(ends: Sequence[_TunnelEnd]) -> bool:
-    return _is_quiet(ends) or any(end.is_full for end in ends)
-
-
-def _is_quiet(ends: Sequence[_TunnelEnd]) -> bool:
-    return all(monotonic() - end.active_at > _QUIET_S for end in ends)
+    is_quiet = all(monotonic() - end.active_at > _QUIET_S for end in ends)
+    return is_quiet or any(end.is_full for end in ends)
 
 
 class _TunnelEnd(asyncio.Protocol):
@@ -187,11 +189,17 @@ class _TunnelEnd(asyncio.Protocol):
         self._bytes = metrics.tunnel_bytes.labels(f"from_{peer}")
         self.transport: asyncio.Transport | None = None
         self.active_at = monotonic()
+        self._busy_at = self.active_at
+        self._bytes_since_busy = 0
         self.is_full = False
         """Whether its write buffer is above the limit."""
         self.has_finished = False
         """Whether its peer will send no more."""
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_busy(self) -> bool:
+        return self.is_full or monotonic() - self._busy_at <= _QUIET_S
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -199,6 +207,10 @@ class _TunnelEnd(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.active_at = monotonic()
+        self._bytes_since_busy += len(data)
+        if self._bytes_since_busy >= _BUSY_BYTES:
+            self._busy_at = self.active_at
+            self._bytes_since_busy = 0
         self._bytes.inc(len(data))
         if self.other.transport is not None:
             self.other.transport.write(data)

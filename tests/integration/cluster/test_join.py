@@ -524,3 +524,21 @@ async def test_a_flag_of_init_that_a_later_file_overrides_is_named(hosts: Hosts)
     printed = await hosts.run("a", "init", "--zone=new")
     assert "on this host, zone is set by" in printed
     assert "90-config-set.toml" in printed
+
+
+async def test_a_tunnel_with_a_few_bytes_each_second_delays_no_setting(hosts: Hosts) -> None:
+    """Docker's log drivers use its HTTPS proxy too, and never end."""
+    (node,) = await hosts.cluster("a")
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port("proxy"))
+
+    async def keep_asking() -> None:
+        while True:
+            writer.write(head("GET", "/v2/"))
+            await asyncio.sleep(1)
+
+    with closing(writer):
+        writer.write(head("CONNECT", hosts.site.registry.host))
+        assert (await read_response(reader)).status == 200
+        async with background(keep_asking(), name="requests"):
+            await hosts.run("a", "config", "set", "--cluster", "tag-ttl", "10s")
+            await node.until_logged("starts again to apply tag-ttl")
