@@ -6,6 +6,7 @@ import pytest
 from eagle_tui.node_state import NodeState, Wanted
 from eagle_tui.pages.cluster import ClusterPage, overview
 from eagle_tui.text import plain, width
+from msgspec.structs import replace
 
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import Unavailable
@@ -64,3 +65,12 @@ async def test_without_a_tracker_the_page_does_not_claim_that_nothing_moves() ->
     node = FakeNode()
     node.tracker_error = Unavailable("no tracker answers")
     assert "Not known: no tracker answers" in page(await polled(node))
+
+
+async def test_a_node_that_only_the_tracker_lists_hides_no_zone() -> None:
+    state = await polled(FakeNode(members=60))
+    rows = page(state).count("eu-2")
+    other = replace(state.summary.nodes[0], id="f" * 32)
+    state.summary = replace(state.summary, nodes=(*state.summary.nodes, other))
+    assert "of 61 nodes" in page(state)
+    assert page(state).count("eu-2") == rows

@@ -81,13 +81,13 @@ def _health_and_savings(node: NodeState, cells: int, rows: int) -> list[Line]:
 
 
 def _health(node: NodeState, cells: int, rows: int) -> list[Line]:
-    """The verdict, what is wrong, and the zones if all of them are known and have room."""
+    """The verdict, what is wrong, and the members' zones if all of them have room."""
     members = [each for each in node.members.values() if each.state != "left"]
     others = non_members(node.summary, node.members.values())
-    members += others
-    lines = [spread(_verdict(node, members), _cache_use(node), cells)]
-    lines += text.at_most(list(_troubles(node, members)), rows - 1)
-    if others:
+    nodes = members + others
+    lines = [spread(_verdict(node, nodes), _cache_use(node), cells)]
+    lines += text.at_most(list(_troubles(node, nodes)), rows - 1)
+    if others and len(members) <= 1:  # a node with static roles knows only its own zone
         return lines
     zones = _zones(node, members, cells)
     if len(lines) + len(zones) < rows:
