@@ -85,6 +85,8 @@ class ResponseProgress(Struct, eq=False):
     started_at: float = field(default_factory=monotonic)
     is_writing: bool = False
     """Whether it waits for the client to take bytes."""
+    has_first_byte: bool = False
+    """Whether bytes have been ready. The first attempt to send them may send none."""
     size: int = 0
     """Bytes of the body that were sent."""
     error: str = ""
@@ -98,7 +100,8 @@ class ResponseProgress(Struct, eq=False):
 
     def note_ready(self) -> None:
         """The next bytes of a blob are ready for the client."""
-        if not self.size:
+        if not self.has_first_byte:
+            self.has_first_byte = True
             self.metrics.first_byte_seconds.observe(monotonic() - self.started_at)
 
     def served(self, source: Source, count: int) -> None:

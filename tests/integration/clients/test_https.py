@@ -20,7 +20,7 @@ from tests.support.images import MANIFEST_TYPE, Image, files_image, push
 from tests.support.netns import network
 from tests.support.node import Node, eagle_node
 from tests.support.process import CommandFailed, run
-from tests.support.pulls import traffic
+from tests.support.pulls import metric, traffic
 from tests.support.registry import USER, Registry, docker_registry
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -209,3 +209,13 @@ async def test_trust_is_given_and_taken_back(proxy: Proxy, tmp_path: Path) -> No
         name=NAME,
     )
     await run(["unshare", "--mount", "--propagation", "private", "sh", "-exc", script])
+
+
+async def test_a_response_with_tls_has_one_first_byte(proxy: Proxy, tmp_path: Path) -> None:
+    """For a small new layer the node tries sendfile first, which sends nothing."""
+    image = files_image(tmp_path / "image", [3 * MIB // 2], seed=tmp_path.name, cuts_files=True)
+    await push(image, proxy.registry, "team/app")
+    name = "eagle_proxy_first_byte_seconds_count"
+    before = await metric(proxy.node, name)
+    assert await proxy.status(f"{BASE}/blobs/{image.layers[-1].digest}") == "200"
+    assert await metric(proxy.node, name) == before + 1
