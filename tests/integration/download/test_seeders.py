@@ -405,7 +405,7 @@ async def test_of_two_seeders_that_call_each_other_one_fetches(
     second.use_seeders(first, second)
     async with asyncio.timeout(SILENCE_S):
         found = await asyncio.gather(first.read(BLOB, wanted), second.read(BLOB, wanted))
-    assert found == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 2
+    assert list(found) == [DATA[wanted.start : wanted.stop] if wanted else DATA] * 2
     assert 0 in (from_origin(first), from_origin(second))
 
 
