@@ -265,7 +265,7 @@ class _Fetch:
             is_waited_for=self._download.is_waited_for,
             may_use_holders=self._swarm.may_use_holders,
             has_callers=bool(self._download.callers),
-            must_break_circle=self._must_break_circle(),
+            must_break_deadlock=self._must_break_deadlock(),
         )
         if (error := choice.stall(now, need)) is not None:
             self._call_failed(error)
@@ -276,8 +276,8 @@ class _Fetch:
         if (file := self._download.file) is not None and self._may_use_parents(file):
             await self._follow_parents(file, choice.parents(now))
 
-    def _must_break_circle(self) -> bool:
-        """See `Need.must_break_circle`. Of two seeders, it is the one with the lower address."""
+    def _must_break_deadlock(self) -> bool:
+        """See `Need.must_break_deadlock`. Of two seeders, it is the one with the lower address."""
         call = self._choice.call
         if call is None or call.source.address not in self._download.callers:
             return False

@@ -144,7 +144,7 @@ class Need(Struct, frozen=True, kw_only=True):
     """Whether a node that is no seeder may be called."""
     has_callers: bool = False
     """Whether other nodes have given up their seeders, and call this node as the next one."""
-    must_break_circle: bool = False
+    must_break_deadlock: bool = False
     """Whether the called node is among these callers, and this node has to end the wait."""
 
 
@@ -460,7 +460,7 @@ class Choice:
         self._note_need(now, need)
         if need.has_callers and self._starved_s(now) >= self._sources.timeouts.source_s:
             raise Unavailable("its parents send nothing, and other nodes call it as their seeder")
-        if need.must_break_circle and self.call and self.call.source.kind is Kind.SEEDER:
+        if need.must_break_deadlock and self.call and self.call.source.kind is Kind.SEEDER:
             raise NotShared(f"{self.call.source} takes this node for the seeder")
         self.wait = None
         if self.call is not None:
@@ -507,7 +507,7 @@ class Choice:
         """
         if (call := self.call) is None:
             return None
-        if need.must_break_circle and call.source.kind is Kind.HOLDER:
+        if need.must_break_deadlock and call.source.kind is Kind.HOLDER:
             return Unavailable("it waits for this node")
         quiet_s = call.seconds_without_progress(now, need)
         if quiet_s >= _ATTEMPTS * self._sources.timeouts.source_s and call.is_answering(now):
