@@ -378,12 +378,20 @@ def end_lost_connections() -> None:
                     each.shutdown(socket.SHUT_RDWR)
 
 
+def _ifreq(interface: str) -> bytes:
+    return struct.pack("256s", interface.encode()[:15])
+
+
+def _interface_flags(probe: socket.socket, interface: str) -> int:
+    (flags,) = struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, _ifreq(interface)), 16)
+    return int(flags)
+
+
 def is_link_down(interface: str) -> bool:
     """Whether an interface is gone, is switched off, or has no carrier."""
-    request = struct.pack("256s", interface.encode())
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            (flags,) = struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, request), 16)
+            flags = _interface_flags(probe, interface)
     except OSError as error:
         return error.errno == errno.ENODEV
     return not flags & _IFF_RUNNING
@@ -393,10 +401,9 @@ def interface_addresses() -> Iterator[str]:
     """Addresses of the interfaces that are up, loopback left out: IPv4, then global IPv6 ones."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
-            request = struct.pack("256s", name.encode()[:15])
             try:
-                (flags,) = struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, request), 16)
-                address = fcntl.ioctl(probe, _SIOCGIFADDR, request)[20:24]
+                flags = _interface_flags(probe, name)
+                address = fcntl.ioctl(probe, _SIOCGIFADDR, _ifreq(name))[20:24]
             except OSError:  # has none, or is gone by now
                 continue
             if flags & _IFF_UP and not flags & _IFF_LOOPBACK:
