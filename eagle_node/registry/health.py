@@ -225,8 +225,8 @@ _REMEDIES = {
     "certificate is not yet valid": "set this host's clock",
     "certificate is not valid for": "use the name that its certificate has (--registry NAME=URL)",
     "certificate is not trusted": (
-        "add the registry's CA to this host's CA certificates and restart the node, or set ca-file "
-        "in its [[registry]] table"
+        "add the registry's CA to this host's CA certificates (in Kubernetes, then restart the "
+        "pod), or set ca-file in its [[registry]] table"
     ),
     "TLS failed": "check the registry's URL, and the client certificate in its [[registry]] table",
     "does not speak TLS": "give the node its http:// URL (--registry NAME=URL)",
