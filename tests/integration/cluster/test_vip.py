@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.fleet import fleet, until_converged
 from tests.support.netns import Host, network
 from tests.support.node import DEFAULT_PORT, UNMEASURED, eagle_node
@@ -72,7 +70,6 @@ async def test_the_address_returns_to_an_interface_that_was_made_again(tmp_path:
             await until(lambda: has(host, SECOND_VIP))
 
 
-@pytest.mark.slow
 async def test_the_address_leaves_a_live_node_whose_link_for_it_is_down(tmp_path: Path) -> None:
     async with network(["a", "b"]) as net:
         a, b = net.hosts
