@@ -241,6 +241,13 @@ class Window:
             missing = self._pieces.missing(self._layout.aligned(run))
             return all(map(IntervalSet(fetched).covers, missing))
 
+    def is_in_ranges(self, run: ByteRange) -> bool:
+        """Whether all that is missing of ``run`` is wanted by cursors that read only a range."""
+        with self._lock:
+            unread = (each.unread for each in self._fetching() if not each.is_whole)
+            ranges = IntervalSet(self._layout.aligned(each) for each in unread if each.length)
+            return all(map(ranges.covers, self._pieces.missing(self._layout.aligned(run))))
+
     @property
     def is_waited_for(self) -> bool:
         """Whether readers wait for its sources. False while a full window waits for its readers."""

@@ -98,6 +98,12 @@ class Download:
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
 
+    @property
+    def is_whole_from_origin(self) -> bool:
+        """Whether it fetches all of the blob, and depends on no other node for that."""
+        is_whole = self.file is None or self.file.window.wants_all
+        return is_whole and (self.trace.uses_origin or not self.first.may_use_peers)
+
     @contextmanager
     def called(self, caller: Address) -> Iterator[None]:
         """Another node's call waits for it during the block."""

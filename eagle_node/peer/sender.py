@@ -215,7 +215,7 @@ class _Upload:
         while True:
             files = [file for file in files if file.error is None]
             unknown = (file for file in files if not file.pieces.has_hashes(span))
-            coming = next((file for file in unknown if file.window.is_coming(span)), None)
+            coming = next((file for file in unknown if _may_wait(file, request)), None)
             for file in files:
                 if _has_root(file, request):
                     return file
@@ -335,6 +335,13 @@ def _is_valid(request: TransferRequest, file: BlobFile) -> bool:
 
 def _is_cached(file: BlobFile, request: TransferRequest) -> bool:
     return file.pieces.has_hashes(request.root.span) and not file.missing(request.wanted)
+
+
+def _may_wait(file: BlobFile, request: TransferRequest) -> bool:
+    """Only a planned child waits for a whole download. Any other node may be its ancestor."""
+    window = file.window
+    span = request.root.span
+    return window.is_coming(span) and (request.child is not None or window.is_in_ranges(span))
 
 
 def _wait_for_hashes(file: BlobFile, span: ByteRange) -> bool:

@@ -287,10 +287,13 @@ class RootService:
             yield msgspec.structs.replace(self._header(call, opened, opened.file.range), body=body)
 
     async def _holders(self, call: FetchCall, is_imported: bool) -> tuple[PeerAddress, ...]:
-        """The nodes that have the whole blob, unless this one is fetching all of it anyway."""
+        """The nodes that have the whole blob, unless the origin is sending it here anyway.
+
+        A download from other nodes is no reason to wait: its parent may be the caller.
+        """
         digest = call.blob.digest
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
-        if any(each.file is None or each.file.window.wants_all for each in running):
+        if any(each.is_whole_from_origin for each in running):
             return ()
         own = self._own_node
         whole = await self._whole_holders(call)

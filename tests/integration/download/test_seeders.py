@@ -421,3 +421,42 @@ async def test_a_seeder_gives_up_a_holder_that_calls_it(nodes: Nodes) -> None:
     async with asyncio.timeout(SILENCE_S):
         assert await former.read(BLOB) == await reading == DATA
     assert from_origin(former) == 0
+
+
+async def test_a_seeder_that_pulls_from_a_holder_refers_to_it(nodes: Nodes) -> None:
+    """The plan may put the seeder below its caller, so each would wait for the other."""
+    holder = await warm(nodes, is_seeder=False)
+    seeder = await cold(nodes)
+    seeder.use_seeders(seeder)
+    seeder.tracker.add_holders(holder)
+    serve = holder.serve_transfer
+    holder.serve_transfer = silent
+    nodes.start_reading(seeder, BLOB)
+    await until_called(holder, transfers=1)
+    holder.serve_transfer = serve
+    caller = await cold(nodes, seeder, is_seeder=False)
+    async with asyncio.timeout(SILENCE_S):
+        assert await caller.read(BLOB) == DATA
+    assert from_origin(seeder) == from_origin(caller) == 0
+
+
+async def test_a_range_does_not_wait_for_the_whole_download_of_a_former_reader(
+    nodes: Nodes,
+) -> None:
+    """The plan may put that download below the new reader, so each would wait for the other."""
+    wanted = ByteRange(MIB, MIB + 9)
+    seeder = await warm(nodes)
+    former = await cold(nodes, seeder, is_seeder=False)
+    await former.read(BLOB, wanted)
+    await former.read(BLOB)
+    await former.until_idle()
+    assert await former.cache.drop(BLOB.digest)
+    parent = await cold(nodes)
+    parent.serve_transfer = silent
+    former.tracker.set_plan([parent])
+    nodes.start_reading(former, BLOB)
+    await until_called(parent, transfers=1)
+    reader = await cold(nodes, seeder, is_seeder=False)
+    async with asyncio.timeout(SILENCE_S):
+        assert await reader.read(BLOB, wanted) == DATA[wanted.start : wanted.stop]
+    assert former.transfers

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from eagle_node.cache.window import Reading
 from eagle_node.common.budget import THREAD_BYTES, current_budget
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import layout_of
@@ -18,10 +19,10 @@ from eagle_node.common.listener import Preface
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background, monotonic
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import NodeId, digest_of
 from eagle_node.common.wire import Versions
 from eagle_node.peer.health import Missing
-from eagle_node.peer.protocol import FRAME_HEAD, Frame, Root, TransferRequest
+from eagle_node.peer.protocol import FRAME_HEAD, Child, Frame, Root, TransferRequest
 from eagle_node.peer.receiver import DamagedPiece, TransferTerms
 from eagle_node.security.cluster_key import KeyRing, new_key
 from tests.integration.peer.builders import Peer, Peers, root_for
@@ -45,6 +46,7 @@ PIECE = layout_of(len(DATA)).piece_size
 FIRST = layout_of(len(DATA)).segments[0].range
 ROOT = root_for(DATA, FIRST)
 REQUEST = TransferRequest(digest=DIGEST, size=len(DATA), root=ROOT, wanted=FIRST)
+CHILD = Child(NodeId("ab" * 16), 0, 1)
 only_plain = pytest.mark.parametrize("peers", ["plain"], indirect=True)
 only_tls = pytest.mark.parametrize("peers", ["tls"], indirect=True)
 
@@ -134,6 +136,8 @@ async def test_pieces_pass_along_a_chain_while_they_arrive(peers: Peers) -> None
     """Its first node has no byte when the others ask."""
     chain = [await peers.add() for _ in range(3)]
     files = [await each.begin(DATA) for each in chain]
+    for each in chain:
+        each.terms = TransferTerms(child=CHILD)
     async with AsyncExitStack() as stack:
         for file in files:
             file.window.want_all()
@@ -152,13 +156,16 @@ async def test_pieces_pass_along_a_chain_while_they_arrive(peers: Peers) -> None
     assert read_now(files[2]) == DATA
 
 
-async def test_a_sender_waits_only_while_its_own_download_runs(peers: Peers) -> None:
+@pytest.mark.parametrize("child", [CHILD, None], ids=["whole", "range"])
+async def test_a_sender_waits_only_while_its_own_download_runs(
+    peers: Peers, child: Child | None
+) -> None:
     sender = await peers.add()
     file = await sender.begin(DATA)
-    file.window.want_all()
     async with AsyncExitStack() as stack:
+        stack.enter_context(file.window.cursor(Reading.CLIENT, FIRST, is_whole=child is not None))
         with file.window.downloading():
-            reader = await stack.enter_async_context(asking(sender, REQUEST))
+            reader = await stack.enter_async_context(asking(sender, replace(REQUEST, child=child)))
             assert await read_frame(reader) == (Frame.WAITING, b"")
         while (kind := (await read_frame(reader))[0]) == Frame.WAITING:
             pass
