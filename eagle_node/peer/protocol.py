@@ -329,7 +329,7 @@ class Verdict(Reply, frozen=True, kw_only=True):
     root: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-@from_anybody("holders")
+@from_anybody("holders", "may_wait")
 class Referral(Reply, frozen=True, kw_only=True):
     """These nodes have the whole blob. The seeder lacks it, or has just sent it to their zone."""
 

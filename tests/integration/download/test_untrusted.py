@@ -11,6 +11,7 @@ from eagle_node.common.errors import Denied, Unavailable, Unverifiable
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.reader import BlobReader
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import FetchCall, Heartbeat, Referral
 from eagle_node.peer.server import Caller, Replies
 from eagle_node.registry.credentials import ANONYMOUS
@@ -215,3 +216,15 @@ async def test_a_range_reader_whose_file_becomes_untrusted_waits_for_the_digest(
             await reader.send(ByteRange(0, 9), lambda data, _: body.extend(data))
         assert opened.file.is_verified
     assert body == DATA[:9]
+
+
+async def test_former_holders_of_a_small_blob_do_not_wait_for_each_other(nodes: Nodes) -> None:
+    """The tracker has not heard of their evictions yet."""
+    small = DATA[:999]
+    seeder = await nodes.start(trust=Trust.NONE)
+    former = [await nodes.start(seeder, trust=Trust.NONE, is_seeder=False) for _ in range(2)]
+    seeder.tracker.add_holders(*former)
+    for node in (seeder, *former):
+        node.origins.add(small)
+    async with asyncio.timeout(SILENCE_S):
+        assert await asyncio.gather(*(each.read(blob_of(small)) for each in former)) == [small] * 2
