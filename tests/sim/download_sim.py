@@ -491,7 +491,7 @@ class Node:
         if not opened.is_accepted and self.have != _ALL:
             if opened.call.source.kind is Kind.HOLDER:
                 raise Unavailable("it does not have the blob")
-            fetches_all = self.choice is not None or self._from_origin | self.have == _ALL
+            fetches_all = self._from_origin | self.have == _ALL
             if opened.may_refer and not fetches_all and (found := self.wave.holders(self, caller)):
                 return found
         opened.is_accepted = True
