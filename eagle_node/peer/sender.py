@@ -215,7 +215,7 @@ class _Upload:
         while True:
             files = [file for file in files if file.error is None]
             unknown = (file for file in files if not file.pieces.has_hashes(span))
-            coming = next((file for file in unknown if _may_wait(file, request)), None)
+            coming = next((file for file in unknown if _may_wait(file, request, span)), None)
             for file in files:
                 if _has_root(file, request):
                     return file
@@ -238,7 +238,7 @@ class _Upload:
             if file.wait_readable(cursor, WAITING_S).length:
                 size = self._traffic.upload.step(self._batch_size(request))
                 self._send_batch(file, cursor, size, request)
-            elif file.window.is_coming(ByteRange(cursor.offset, cursor.offset + 1)):
+            elif _may_wait(file, request, ByteRange(cursor.offset, cursor.offset + 1)):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
@@ -337,11 +337,16 @@ def _is_cached(file: BlobFile, request: TransferRequest) -> bool:
     return file.pieces.has_hashes(request.root.span) and not file.missing(request.wanted)
 
 
-def _may_wait(file: BlobFile, request: TransferRequest) -> bool:
-    """Only a planned child waits for a whole download. Any other node may be its ancestor."""
-    window = file.window
-    span = request.root.span
-    return window.is_coming(span) and (request.child is not None or window.is_in_ranges(span))
+def _may_wait(file: BlobFile, request: Request, run: ByteRange) -> bool:
+    """Whether ``run`` is on its way here, and does not depend on the receiver.
+
+    Only a child waits for what comes along a plan. Any other node may be an ancestor in it.
+    """
+    if not file.window.is_coming(run):
+        return False
+    is_for_range = isinstance(request, TransferRequest) and request.child is None
+    may_have_plan = not file.is_verified and len(file.layout.segments) > 1
+    return not (is_for_range and may_have_plan) or file.window.is_in_ranges(run)
 
 
 def _wait_for_hashes(file: BlobFile, span: ByteRange) -> bool:

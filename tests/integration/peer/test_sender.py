@@ -172,6 +172,20 @@ async def test_a_sender_waits_only_while_its_own_download_runs(
     assert kind == Frame.MISSING
 
 
+@only_plain
+@pytest.mark.parametrize("has_hashes", [False, True])
+async def test_a_range_does_not_wait_for_a_whole_download(peers: Peers, has_hashes: bool) -> None:
+    sender = await peers.add()
+    file = await sender.begin(DATA)
+    file.window.want_all()
+    if has_hashes:
+        file.expect(FIRST, hashes_of(DATA, FIRST))
+    with file.window.downloading():
+        async with asking(sender, replace(REQUEST, has_hashes=True)) as reader:
+            kind, _ = await read_frame(reader)
+    assert kind == Frame.MISSING
+
+
 async def test_a_damaged_piece_is_refused_and_its_sender_finds_it_when_asked_to(
     peers: Peers, holder: Peer
 ) -> None:
