@@ -31,6 +31,7 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common import clock
+from eagle_node.common.dial import client_tls_context
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import error_text, new_session, read_body
 from eagle_node.common.text import printable
@@ -145,7 +146,7 @@ class _EtcdClient:
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=option.ca_file)
+        context = client_tls_context(option.ca_file)
         if option.client_cert_file is not None:
             context.load_cert_chain(option.client_cert_file, option.client_key_file)
     except OSError as error:

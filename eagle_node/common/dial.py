@@ -17,6 +17,7 @@ import ipaddress
 import math
 import re
 import socket
+import ssl
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
@@ -331,6 +332,20 @@ async def dial(
     except DnsError as cause:
         raise Unavailable(str(cause)) from cause
     raise error
+
+
+def client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
+    """A context that trusts only ``ca_file``, or else the system's CAs. Raises `OSError`.
+
+    It verifies a server as clients in Go do, such as container runtimes and etcdctl.
+    """
+    context = ssl.create_default_context(cafile=ca_file)
+    # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
+    # private authorities without an Authority Key Identifier.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # Before 3.13 it requires a root. Go ends a chain at any trusted certificate.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 async def _connect(family: int, sockaddr: tuple[object, ...]) -> socket.socket:

@@ -43,6 +43,7 @@ from eagle_node.common.dial import (
     NamedBy,
     RefusedAddress,
     Resolver,
+    client_tls_context,
     dns_timeout_text,
 )
 from eagle_node.common.errors import EagleError, NoResponse, Overloaded, Unavailable
@@ -593,12 +594,7 @@ def tls_context(registry: RegistryConfig, *, own: bool) -> ssl.SSLContext:
     redirect target gets no client certificate, and the system's CAs are trusted too, because
     registries with private CAs redirect to public storage.
     """
-    context = ssl.create_default_context(cafile=registry.ca_file if own else None)
-    # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
-    # private authorities without an Authority Key Identifier. Container runtimes accept them.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # They also end a chain at any trusted certificate. Before 3.13 Python requires a root.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context = client_tls_context(registry.ca_file if own else None)
     if own and registry.client_cert_file is not None:
         context.load_cert_chain(registry.client_cert_file, registry.client_key_file)
     if not own and registry.ca_file is not None:

@@ -102,13 +102,16 @@ async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(tmp_path: Path) -> None:
+@pytest.mark.parametrize("trusted", ["authority", "certificate"])
+async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(
+    tmp_path: Path, trusted: str
+) -> None:
     tls = issue(tmp_path / "tls")
     async with etcd(tmp_path, tls=tls) as [server]:
         await server.call("auth/user/add", name="root", password="right")
         await server.call("auth/user/grant", user="root", role="root")
         await server.call("auth/enable")
-        at = f"127.0.0.1:{server.port}?ca-file={tls.authority}"
+        at = f"127.0.0.1:{server.port}?ca-file={getattr(tls, trusted)}"
         async with nodes_of(f"etcds://root:wrong@{at}", f"etcds://root:right@{at}") as nodes:
             await until(lambda: "invalid user ID or password" in nodes[0].why_unavailable().text)
             await until_held(nodes[1:], 3)
