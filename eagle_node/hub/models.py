@@ -166,8 +166,8 @@ class Models:
         self._tasks = TaskSet()
         self._listings = DocumentCache[tuple[HubReference, HubClient], _Listing](_MAX_NAMES)
         self._trees = DocumentCache[Digest, Tree](_MAX_TREES)
-        self._names = BoundedDict[HubReference, HubReference](_MAX_NAMES)
-        """The branch or tag that has last led to each commit."""
+        self._commits = BoundedDict[HubReference, HubReference](_MAX_NAMES)
+        """The commit of each branch or tag; the one that was resolved last is last."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -183,8 +183,9 @@ class Models:
         return self._hubs[name]
 
     def name_of(self, commit: HubReference) -> HubReference:
-        """What people call a commit."""
-        return self._names.get(commit, commit)
+        """What people call a commit: a branch or tag that still leads to it, if there is one."""
+        names = (name for name, target in reversed(self._commits.items()) if target == commit)
+        return next(names, commit)
 
     def changed(self, repository: HubRepository, client: HubClient) -> None:
         """A client of this node has written to ``repository``."""
@@ -432,7 +433,7 @@ class Models:
         """Returns the commit."""
         commit = HubReference(reference.repository, sha)
         if not reference.is_commit:
-            self._names[commit] = reference
+            self._commits[reference] = commit
         return commit
 
     def _model_file(

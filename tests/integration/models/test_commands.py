@@ -103,3 +103,14 @@ async def test_get_names_the_files_that_its_commit_does_not_have(tmp_path: Path)
         assert not (await run([*get, NAME, "--include=*.json"])).stderr
         assert f"not in this commit: {WEIGHTS};" in (await run([*get, f"{NAME}@v2"])).stderr
     assert (tmp_path / "model" / WEIGHTS).exists(), "it may be the user's own"
+
+
+async def test_a_download_of_a_former_commit_is_not_listed_as_the_branch(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
+        node = here.nodes[0]
+        old = (await ask(node, f"main/{WEIGHTS}")).headers["X-Repo-Commit"]
+        new = here.hub.commit(MODEL, {WEIGHTS: b"new"})
+        await ask(node, f"main/{WEIGHTS}")
+        await ask(node, f"{old}/{WEIGHTS}")
+        listed = {row["image"]: row["digest"] for row in (await node.api("/v1/images"))["images"]}
+        assert listed == {NAME: f"sha1:{new}", f"{NAME}@{old}": f"sha1:{old}"}
