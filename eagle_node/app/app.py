@@ -430,7 +430,9 @@ async def start_proxy(
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)
-    model_files = FileSender(parts.models, parts.manager, mismatches, pulls, on_file)
+    model_files = FileSender(
+        parts.models, parts.manager, mismatches, pulls, on_file, parts.images.former_files
+    )
     proxy = await parts.open(
         Proxy(
             parts.config,

@@ -115,10 +115,15 @@ class KnownImages:
         *,
         is_pull: bool = False,
     ) -> None:
-        """Record files of a model. It consists of those that were asked for at its last commit."""
+        """Record files of a model. It consists of those that were recorded for its last commit."""
         self._add_manifest(str(model), model_digest(commit), ManifestContent(files), is_pull)
         for each in files:
             self._add_names(each.digest, [str(model)])
+
+    def former_files(self, model: HubReference, commit: str) -> Sequence[BlobDescriptor]:
+        """The files that `record_model` would drop for this commit."""
+        image = self.by_name.get(str(model))
+        return () if image is None or model_digest(commit) in image.manifests else image.blobs
 
     def record_manifest(
         self,

@@ -108,6 +108,8 @@ class FileSender(Struct, frozen=True):
     pulls: Pulls
     on_file: Callable[[HubReference, str, Sequence[BlobDescriptor]], None]
     """Called with model, commit and blob of each file that a client asks for."""
+    former_files: Callable[[HubReference, str], Sequence[BlobDescriptor]] = lambda *_: ()
+    """The known files of a model, if they are those of another commit than this one."""
     _ranges: SentRanges = field(default_factory=SentRanges)
 
     async def blob(self, found: ModelFile) -> BlobRef:
@@ -119,9 +121,15 @@ class FileSender(Struct, frozen=True):
         if small is not None and small.source == "peers":
             origin = self.manager.upstreams.origins(blob)[0]
             await put_blob(self.manager.cache, blob.digest, small.body, origin)
-        described = BlobDescriptor(digest=blob.digest, size=found.file.size)
-        self.on_file(self.models.name_of(found.commit), found.commit.revision, [described])
+        await self._record(found, BlobDescriptor(digest=blob.digest, size=found.file.size))
         return blob, small
+
+    async def _record(self, found: ModelFile, blob: BlobDescriptor) -> None:
+        """Clients do not ask again for the files that a new commit has not changed."""
+        model = self.models.name_of(found.commit)
+        commit = found.commit.revision
+        unchanged = await self.models.in_commit(found, self.former_files(model, commit))
+        self.on_file(model, commit, [*unchanged, blob])
 
     async def get(
         self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]

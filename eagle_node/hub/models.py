@@ -50,6 +50,7 @@ from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.files import FileDigest, FileRef, FileStore, SmallFile
+from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
@@ -271,6 +272,25 @@ class Models:
         blob = hub_blob(found.url, known.digest)
         self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
         return blob, known if isinstance(known, SmallFile) else None
+
+    async def in_commit(
+        self, found: ModelFile, blobs: Sequence[BlobDescriptor]
+    ) -> list[BlobDescriptor]:
+        """Those of ``blobs`` that are files of its commit; none if that is not listed."""
+        if not blobs:
+            return []
+        listing = self._listing(found.commit, found.client)
+        await listing.wait(listing.head_start_s)
+        if (snapshot := self._snapshot_of(listing)) is None:
+            return []
+        sizes = {each.size for each in blobs}
+        digests = set()
+        for file in filter(None, snapshot.tree.files.values()):
+            digests.add(file.digest)
+            if file.git_blob is not None and file.size in sizes:
+                known = await self._store.git_blob(replace(found.url, git_blob=file.git_blob))
+                digests.add(known.digest if known else None)
+        return [each for each in blobs if each.digest in digests]
 
     async def select(
         self, reference: HubReference, patterns: Sequence[str], client: HubClient

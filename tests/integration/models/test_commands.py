@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.text import format_size
-from tests.integration.models.builders import FILES, MODEL, READER, WEIGHTS, ask, mirrors
+from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
 from tests.support.hub import TOKEN
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, Node, cluster_key
@@ -114,3 +114,15 @@ async def test_a_download_of_a_former_commit_is_not_listed_as_the_branch(tmp_pat
         await ask(node, f"{old}/{WEIGHTS}")
         listed = {row["image"]: row["digest"] for row in (await node.api("/v1/images"))["images"]}
         assert listed == {NAME: f"sha1:{new}", f"{NAME}@{old}": f"sha1:{old}"}
+
+
+async def test_a_model_keeps_the_files_that_a_new_commit_has_not_changed(tmp_path: Path) -> None:
+    """The client has them, and asks only for the changed one."""
+    async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
+        node = here.nodes[0]
+        await here.client(node).snapshot(MODEL)
+        here.hub.commit(MODEL, {"README.md": FILES["README.md"].upper()})
+        await here.client(node).snapshot(MODEL)
+        await command(node, "images", NAME, "--pin")
+        blobs = (await node.api("/v1/blobs"))["blobs"]
+        assert sum(each["size"] for each in blobs if each["pinned"]) == SIZE
