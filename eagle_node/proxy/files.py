@@ -23,7 +23,7 @@ from msgspec import Struct
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, DiskFailure, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DiskFailure, EagleError, is_outage
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
 from eagle_node.config.values import RegistryConfig
@@ -104,9 +104,10 @@ class ResolveHandler(Struct, frozen=True):
                         record = TrustedDigest(digest=reply.digest, size=reply.size, at=now)
                         await self.store.trust(file.name, record)
                     yield _line(digest=reply.digest, size=reply.size, trust=trust)
-        except (DiskFailure, Unavailable):
+        except EagleError as error:
             # The client is still authorized before it gets the first byte.
-            if trusted is None or trust_new:
+            is_failure = is_outage(error) or isinstance(error, DiskFailure)
+            if not is_failure or trusted is None or trust_new:
                 raise
             yield _line(digest=trusted.digest, size=trusted.size, trust="recorded")
 

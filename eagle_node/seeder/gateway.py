@@ -27,6 +27,7 @@ from eagle_node.common.errors import (
     EagleError,
     NoSpace,
     Unavailable,
+    is_outage,
 )
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
@@ -163,8 +164,8 @@ class FileResolver:
             return await self._fetch_shared(file, credentials, state)
         try:
             state = await self._upstreams.of(file).resolve(file, credentials)
-        except Unavailable:
-            old = await self._store.last_fetch(file.name)
+        except EagleError as error:
+            old = await self._store.last_fetch(file.name) if is_outage(error) else None
             if old is None:
                 raise
             await self._authorizations.check(file.blob(old.digest), credentials)

@@ -122,6 +122,7 @@ class FileServer:
     def __init__(self) -> None:
         self.content = os.urandom(2 * MIB)
         self.is_private = False
+        self.status = 200
         self.gets = 0
         self.url = ""
 
@@ -130,7 +131,7 @@ class FileServer:
         if self.is_private and request.headers.get("Authorization") != "Bearer me":
             return web.Response(status=401)
         etag = f'"{digest_of(self.content)[-12:]}"'
-        return web.Response(body=self.content, headers={"ETag": etag})
+        return web.Response(status=self.status, body=self.content, headers={"ETag": etag})
 
 
 @pytest.fixture
@@ -193,6 +194,22 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path, server: File
     recorded = recorded_digests(tmp_path)
     assert url.split("/")[2].encode() in recorded
     assert b"Signature" not in recorded
+
+
+@pytest.mark.parametrize("status", [503, 429])
+async def test_a_cached_file_outlasts_an_outage_of_its_server(
+    tmp_path: Path, server: FileServer, status: int
+) -> None:
+    flags = allowing(server.url)
+    async with (
+        eagle_node(tmp_path / "a", *flags) as first,
+        eagle_node(tmp_path / "b", *flags, *first.pins) as second,
+    ):
+        await get(first, server.url, tmp_path / "x")
+        server.status = status
+        for node in (first, second, second):
+            result = await get(node, server.url, tmp_path / "y")
+            assert result["digest"] == digest_of(server.content)
 
 
 async def test_a_private_file_needs_credentials(tmp_path: Path, server: FileServer) -> None:
