@@ -8,11 +8,11 @@ import json
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
-from eagle_node.api.schema import Status
+from eagle_node.api.schema import BlobStatus, Status
 from eagle_node.cli.download_image import (
     Destination,
     Fetcher,
@@ -174,15 +174,23 @@ class _GetCommand:
                 digest, size = await self._get_model(fetcher, wanted)
             else:
                 digest = wanted.digest
-                async with self._progress(wanted.size) as bars:
-                    with bars.bar(digest, wanted.size) as advance, self._destination() as out:
-                        size = await fetcher.download(wanted, out, advance)
+                size = await self._get_blob(fetcher, wanted)
         await self._print_result(digest, size, time.monotonic() - started, trust)
 
     async def _resolve_file(self, fetcher: Fetcher, url: str) -> tuple[Source, str]:
         bars = ProgressBars(None, quiet=self._arguments.json)
         with bars, bars.bar("reading", None) as advance:
             return await fetcher.resolve(url, advance, trust_new=self._arguments.trust_new)
+
+    async def _get_blob(self, fetcher: Fetcher, blob: Source) -> int:
+        if blob.size is not None:
+            await self._check_room({blob.digest: blob.size})
+        async with self._progress(blob.size) as bars:
+            with bars.bar(blob.digest, blob.size) as advance, self._destination() as out:
+                size = await fetcher.download(blob, out, advance)
+        if blob.size is None:
+            await self._check_room({blob.digest: size})
+        return size
 
     async def _get_image(self, fetcher: Fetcher, name: ImageReference) -> tuple[Digest, int]:
         form = self._arguments.format or "oci"
@@ -191,6 +199,7 @@ class _GetCommand:
         else:
             image = await resolve_image(fetcher, name, self._arguments.platform)
         size = sum(blob.size for blob in image.blobs)
+        await self._check_room({blob.digest: blob.size for blob in image.blobs})
         async with self._progress(size) as bars:
             if self._out and form == "oci":
                 await image.to_layout(Path(self._out), bars)
@@ -204,6 +213,7 @@ class _GetCommand:
 
     async def _get_model(self, fetcher: Fetcher, name: HubReference) -> tuple[Digest, int]:
         model = await resolve_model(fetcher, name, self._arguments.include or ())
+        await self._check_room({each.digest or each.etag: each.size for each in model.files})
         async with self._progress(model.size) as bars:
             await model.download(Path(self._out) if self._out else None, bars)
         extra = model.extra_files(Path(self._out)) if self._out else ()
@@ -230,12 +240,7 @@ class _GetCommand:
 
     @asynccontextmanager
     async def _progress(self, total: int | None) -> AsyncIterator[ProgressBars]:
-        """Show bars while the block lasts, and how to resume if it is interrupted.
-
-        Raises `NoSpace` if the bytes are only for the cache, and exceed it.
-        """
-        if self._out is None and total:
-            await self._check_cache_size(total)
+        """Show bars while the block lasts, and how to resume if it is interrupted."""
         try:
             with ProgressBars(total, quiet=self._arguments.json) as bars:
                 async with background(self._show_sources(bars), name="sources"):
@@ -247,12 +252,26 @@ class _GetCommand:
                 print(f"eagle-node: interrupted; {hint}", file=sys.stderr)
             raise
 
-    async def _check_cache_size(self, size: int) -> None:
-        if not is_api_of_proxy(self._arguments) or (status := await self._status()) is None:
+    async def _check_room(self, blobs: Mapping[str, int]) -> None:
+        """Raise `NoSpace` if blobs of these sizes are only for the cache, and exceed it."""
+        if self._out is not None or not is_api_of_proxy(self._arguments):
             return
-        if 0 < (limit := status.cache.limit_bytes) < size:
+        status = await self._status()
+        if status is None or not 0 < (limit := status.cache.limit_bytes) < sum(blobs.values()):
+            return
+        size = sum(blobs[each] for each in blobs.keys() - await self._external_blobs())
+        if size > limit:
             sizes = f"it needs {format_size(size)}, but the node's cache has {format_size(limit)}"
             raise NoSpace(f"{sizes}; raise its --cache-size")
+
+    async def _external_blobs(self) -> set[str]:
+        """Those in containerd's store or a ``--model-cache``, if the caller may list blobs."""
+        rows: list[BlobStatus] = []
+        with suppress(Unavailable):
+            async with api_client(self._arguments) as api:
+                while page := (await api.blobs(sort="digest", offset=len(rows))).blobs:
+                    rows += page
+        return {each.digest for each in rows if each.source != "cache"}
 
     async def _show_sources(self, bars: ProgressBars) -> None:
         while not bars.disable:

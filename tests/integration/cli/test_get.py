@@ -275,6 +275,15 @@ async def test_an_image_that_exceeds_the_cache_can_only_go_to_a_file(
         assert (await get(node, IMAGE, tmp_path / "app"))["size"] == image.size
 
 
+async def test_a_file_of_unknown_size_is_not_reported_as_cached_if_it_exceeds_the_cache(
+    tmp_path: Path, server: FileServer
+) -> None:
+    digest = digest_of(server.content)
+    async with eagle_node(tmp_path / "a", *allowing(server.url), "--cache-size=1MiB") as node:
+        with pytest.raises(CommandFailed, match=r"it needs 2\.0 MiB"):
+            await run(command(node, server.url, "--digest", digest, "--format=cache"))
+
+
 async def test_a_device_or_a_pipe_is_written_and_not_replaced(tmp_path: Path) -> None:
     """The link stands for ``/dev/null``, which root could replace."""
     null = tmp_path / "null"

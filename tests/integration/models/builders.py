@@ -15,7 +15,8 @@ from tests.support import KIB, MIB, http
 from tests.support.hub import TOKEN, Hub, running_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import PYTHONS, HuggingFace
-from tests.support.node import PATIENT, UNMEASURED, Node, eagle_node
+from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED, Node, eagle_node
+from tests.support.process import run
 
 MODEL = "Team/Model-1.5B"
 WEIGHTS = "model.safetensors"
@@ -74,3 +75,9 @@ async def ask(
 ) -> http.Response:
     """A request for ``REVISION/PATH`` of a model."""
     return await http.request(method, f"{node.proxy_url}/hf/{name}/resolve/{path}", **options)
+
+
+async def command(node: Node, *arguments: str, token: str = TOKEN) -> str:
+    """The output of ``eagle-node`` at ``node``. Raises `CommandFailed`."""
+    env = {"HF_TOKEN": token, "EAGLE_NODE_PROXY": node.proxy_url}
+    return (await run([*EAGLE_NODE, *arguments, "--api", node.api_url], env=env)).stdout

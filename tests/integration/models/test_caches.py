@@ -8,11 +8,21 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.values import digest_of
-from tests.integration.models.builders import FILES, MODEL, READER, VERSIONS, WEIGHTS, ask, mirrors
+from tests.integration.models.builders import (
+    FILES,
+    MODEL,
+    READER,
+    VERSIONS,
+    WEIGHTS,
+    ask,
+    command,
+    mirrors,
+)
 from tests.support import MIB
 from tests.support.hub import TOKEN
 from tests.support.model_clients import HuggingFace
 from tests.support.node import cluster_key
+from tests.support.process import CommandFailed
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -40,3 +50,15 @@ async def test_a_model_that_was_downloaded_directly_is_shared_and_stays_gated(
             assert (await ask(node, f"main/{WEIGHTS}")).status == 401
             assert (await ask(node, f"main/{WEIGHTS}", headers=READER)).body == FILES[WEIGHTS]
         assert hub.sent - before < MIB
+
+
+async def test_get_needs_no_room_for_the_files_of_a_model_cache(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        client = HuggingFace(tmp_path / "hf", here.hub.url, env={"HF_HUB_DISABLE_XET": "1"})
+        await client.snapshot(MODEL)
+        node = await here.add("small", f"--model-cache={client.home}", "--cache-size=4MiB")
+        await here.nodes[0].until_holders(digest_of(FILES[WEIGHTS]), 1)
+        await command(node, "get", f"hf://{MODEL}", "--format=cache")
+        here.hub.commit("Team/other", {WEIGHTS: FILES[WEIGHTS][::-1]})
+        with pytest.raises(CommandFailed, match=r"it needs 6\.0 MiB"):
+            await command(node, "get", "hf://Team/other", "--format=cache")

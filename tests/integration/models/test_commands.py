@@ -8,19 +8,23 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.text import format_size
-from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
+from tests.integration.models.builders import (
+    FILES,
+    MODEL,
+    READER,
+    SIZE,
+    WEIGHTS,
+    ask,
+    command,
+    mirrors,
+)
 from tests.support.hub import TOKEN
 from tests.support.model_clients import files_in
-from tests.support.node import EAGLE_NODE, Node, cluster_key
+from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.process import CommandFailed, run
 from tests.support.waiting import until_value
 
 NAME = f"hf://{MODEL}"
-
-
-async def command(node: Node, *arguments: str, token: str = TOKEN) -> str:
-    env = {"HF_TOKEN": token, "EAGLE_NODE_PROXY": node.proxy_url}
-    return (await run([*EAGLE_NODE, *arguments, "--api", node.api_url], env=env)).stdout
 
 
 async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Path) -> None:
