@@ -35,7 +35,7 @@ from eagle_node.hub.names import HubReference, repository_of_file
 from eagle_node.hub.ranges import RangeResponse, SentRanges, VerifiedFile, Write
 from eagle_node.proxy.blobs import break_off, origin_to_ask
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
-from eagle_node.registry.files import FileStore, SmallFile
+from eagle_node.registry.files import FetchedFile, FileStore, SmallFile
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef
 
@@ -116,13 +116,13 @@ class FileSender(Struct, frozen=True):
         """The blob of a file that a client asks for. Raises `EagleError`."""
         return (await self._resolve(found))[0]
 
-    async def _resolve(self, found: ModelFile) -> tuple[BlobRef, SmallFile | None]:
-        blob, small = await self.models.resolve(found)
-        if small is not None and small.source == "peers":
+    async def _resolve(self, found: ModelFile) -> tuple[BlobRef, FetchedFile | None]:
+        blob, fetched = await self.models.resolve(found)
+        if isinstance(fetched, SmallFile) and fetched.source == "peers":
             origin = self.manager.upstreams.origins(blob)[0]
-            await put_blob(self.manager.cache, blob.digest, small.body, origin)
+            await put_blob(self.manager.cache, blob.digest, fetched.body, origin)
         await self._record(found, BlobDescriptor(digest=blob.digest, size=found.file.size))
-        return blob, small
+        return blob, fetched
 
     async def _record(self, found: ModelFile, blob: BlobDescriptor) -> None:
         """Clients do not ask again for the files that a new commit has not changed."""
@@ -141,13 +141,14 @@ class FileSender(Struct, frozen=True):
                 headers[hdrs.CONTENT_RANGE] = "bytes */0"
             return web.Response(headers=headers)
         with self.pulls.model(request, str(self.models.name_of(found.commit))) as progress:
-            blob, small = await self._resolve(found)
+            blob, fetched = await self._resolve(found)
+            progress.fetched_from = fetched.source if fetched else None
             progress.note_blob(blob.digest)
             header = request.headers.get(hdrs.RANGE)
-            if small is not None and header is None:
+            if isinstance(fetched, SmallFile) and header is None:
                 progress.note_ready()
-                progress.served(small.source, size)
-                return web.Response(headers=headers, body=small.body)
+                progress.served(fetched.source, size)
+                return web.Response(headers=headers, body=fetched.body)
             is_resumed = _RESUMED.fullmatch(header or "") is not None
             if is_resumed and await self.mismatches.has_any(blob.digest):
                 header = None

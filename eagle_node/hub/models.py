@@ -49,7 +49,7 @@ from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
-from eagle_node.registry.files import FileDigest, FileRef, FileStore, SmallFile
+from eagle_node.registry.files import FetchedFile, FileDigest, FileRef, FileStore, SmallFile
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
@@ -260,8 +260,8 @@ class Models:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
         return (await self.resolve(found))[0]
 
-    async def resolve(self, found: ModelFile) -> tuple[BlobRef, SmallFile | None]:
-        """As `blob`, with the bytes of a small file that was downloaded for its digest."""
+    async def resolve(self, found: ModelFile) -> tuple[BlobRef, FetchedFile | None]:
+        """As `blob`, with the file if this node has downloaded it for its digest."""
         file = found.file
         credentials = found.client.credentials
         try:
@@ -271,7 +271,7 @@ class Models:
             raise
         blob = hub_blob(found.url, known.digest)
         self._authorizations.put_allowed(blob, credentials, file.size, found.permission.age_s)
-        return blob, known if isinstance(known, SmallFile) else None
+        return blob, known if isinstance(known, FetchedFile) else None
 
     async def in_commit(
         self, found: ModelFile, blobs: Sequence[BlobDescriptor]

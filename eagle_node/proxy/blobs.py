@@ -80,11 +80,16 @@ class BlobHandler(Struct, frozen=True):
         return head_response(_headers(blob), await self.manager.size(blob, credentials))
 
     async def get(
-        self, request: web.BaseRequest, blob: BlobRef, forward: Forward
+        self,
+        request: web.BaseRequest,
+        blob: BlobRef,
+        forward: Forward,
+        fetched_from: Source | None = None,
     ) -> web.StreamResponse:
-        """Serve the blob or its ranges."""
+        """Serve the blob or its ranges. See `ResponseProgress.fetched_from`."""
         note(blob.attributes)
         with self.pulls.blob(request, blob) as progress:
+            progress.fetched_from = fetched_from
             credentials = self._credentials_for(request, blob)
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)

@@ -19,24 +19,27 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 
 from aiohttp import hdrs, web
-from msgspec import Struct
+from msgspec import Struct, field
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, DiskFailure, EagleError, is_outage
+from eagle_node.common.metrics import Source
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.peer.remote_registry import FileResolverApi
 from eagle_node.proxy.blobs import credentials_of
 from eagle_node.registry.endpoints import registries_by_origin
-from eagle_node.registry.files import FileDigest, FileRef, FileStore, TrustedDigest
+from eagle_node.registry.files import FetchedFile, FileDigest, FileRef, FileStore, TrustedDigest
 from eagle_node.registry.names import BadName, authority_of, oci_error, parse_registry
 
 PATH = "/eagle/v1/file"
 RESOLVE_PATH = "/eagle/v1/resolve"
 HEADER = "X-Eagle-Node"
+_MAX_FETCHED = 256
 
 
 def parse_url(
@@ -73,6 +76,11 @@ class ResolveHandler(Struct, frozen=True):
 
     resolver: FileResolverApi
     store: FileStore
+    _fetched: BoundedDict[Digest, Source] = field(default_factory=lambda: BoundedDict(_MAX_FETCHED))
+
+    def take_source(self, digest: Digest) -> Source | None:
+        """The source of a file that `handle` has fetched. Only its first reader gets it."""
+        return self._fetched.pop(digest, None)
 
     async def handle(self, request: web.BaseRequest, file: FileRef) -> web.StreamResponse:
         """Stream JSON lines. An error before the first line is raised."""
@@ -98,6 +106,8 @@ class ResolveHandler(Struct, frozen=True):
                     if isinstance(reply, Heartbeat):
                         yield _line(received=reply.received)
                         continue
+                    if isinstance(reply, FetchedFile):
+                        self._fetched[reply.digest] = reply.source
                     trust = _check_trust(file, trusted, reply, trust_new=trust_new)
                     if trust != "recorded":
                         now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())

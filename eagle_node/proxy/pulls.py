@@ -82,6 +82,8 @@ class ResponseProgress(Struct, eq=False):
     pull: Pull
     digest: Digest | None = None
     """Of the blob that it sends."""
+    fetched_from: Source | None = None
+    """The source of a file that is cached only because this client has needed its digest."""
     started_at: float = field(default_factory=monotonic)
     is_writing: bool = False
     """Whether it waits for the client to take bytes."""
@@ -106,6 +108,8 @@ class ResponseProgress(Struct, eq=False):
 
     def served(self, source: Source, count: int) -> None:
         """``count`` bytes of the body were sent, which came from ``source``."""
+        if source == "cache" and self.fetched_from is not None:
+            source = self.fetched_from
         self.metrics.served(source, count)
         self.size += count
         self.pull.sent[source] += count

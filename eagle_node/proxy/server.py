@@ -374,7 +374,8 @@ class Proxy:
         if request.method == hdrs.METH_HEAD:
             return await self._blobs.head(request, blob)
         forward = partial(self._reverse_proxy.to_url, request, url)
-        return await self._blobs.get(request, blob, forward)
+        fetched_from = self._resolver.take_source(blob.digest)
+        return await self._blobs.get(request, blob, forward, fetched_from)
 
     def _invalidate(
         self,

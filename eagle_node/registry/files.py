@@ -119,12 +119,17 @@ class FileDigest(Struct, frozen=True, kw_only=True):
     size: int
 
 
-class SmallFile(FileDigest, frozen=True, kw_only=True):
+class FetchedFile(FileDigest, frozen=True, kw_only=True):
+    """A file that this node has just fetched for its digest. So it is no cache hit."""
+
+    source: Source
+    """Where this node has got its bytes."""
+
+
+class SmallFile(FetchedFile, frozen=True, kw_only=True):
     """A small git blob that the origin has just sent to this client, with its bytes."""
 
     body: bytes
-    source: Source
-    """Where this node has got them."""
 
 
 class TrustedDigest(FileDigest, frozen=True, kw_only=True):

@@ -38,7 +38,14 @@ from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery,
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import Endpoints
-from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore, SmallFile
+from eagle_node.registry.files import (
+    FetchedFile,
+    FileDigest,
+    FileRef,
+    FileState,
+    FileStore,
+    SmallFile,
+)
 from eagle_node.registry.images import ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BlobRef, Repository
@@ -198,8 +205,10 @@ class FileResolver:
 
             try:
                 found = await self._flights.run(key, fetch)
+                if own or not isinstance(found, SmallFile):
+                    return found
                 # The origin has allowed only the first client to have the bytes.
-                return found if own else FileDigest(digest=found.digest, size=found.size)
+                return FetchedFile(digest=found.digest, size=found.size, source=found.source)
             except Denied as error:
                 if own:
                     raise
@@ -223,7 +232,7 @@ class FileResolver:
                 self._authorizations.put_allowed(file.blob(digest), credentials, size=state.size)
             elif await self._upstreams.of(file).resolve(file, credentials) != state:
                 raise Unavailable(f"file {file} changed while it was read; ask again")
-            found = FileDigest(digest=digest, size=state.size)
+            found = FetchedFile(digest=digest, size=state.size, source="registry")
             await run_to_end(self._keep(file, state, found, spool), name="keep file")
         log.log(logging.DEBUG if file.git_blob else logging.INFO, "file %s is %s", file, digest)
         return found

@@ -166,6 +166,15 @@ async def test_a_file_is_downloaded_once_and_verified(tmp_path: Path, server: Fi
         assert not (tmp_path / "z").exists()
 
 
+async def test_only_the_second_download_of_a_file_is_a_cache_hit(
+    tmp_path: Path, server: FileServer
+) -> None:
+    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
+        for source in ("registry", "cache"):
+            result = await get(node, server.url, tmp_path / source)
+            assert result["from"][source] == len(server.content)
+
+
 async def test_later_downloads_must_match_the_first(tmp_path: Path, server: FileServer) -> None:
     """After a change, ``--digest`` gets the old content and ``--trust-new`` the new one."""
     flags, url, out = allowing(server.url), f"{server.url}?X-Amz-Signature=", tmp_path / "x"

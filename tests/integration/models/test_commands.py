@@ -130,3 +130,11 @@ async def test_a_model_keeps_the_files_that_a_new_commit_has_not_changed(tmp_pat
         await command(node, "images", NAME, "--pin")
         blobs = (await node.api("/v1/blobs"))["blobs"]
         assert sum(each["size"] for each in blobs if each["pinned"]) == SIZE
+
+
+async def test_only_the_second_download_of_a_model_is_a_cache_hit(tmp_path: Path) -> None:
+    """The files that are not in LFS are cached before they are sent."""
+    async with mirrors(tmp_path, 1) as here:
+        for source in ("registry", "cache"):
+            printed = await command(here.nodes[0], "get", NAME, "--format=cache", "--json")
+            assert json.loads(printed)["from"][source] == SIZE

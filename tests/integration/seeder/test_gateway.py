@@ -51,7 +51,12 @@ async def resolving(
         upstreams = Upstreams(client)
         authorizations = AuthorizationCache(upstreams, Config())
         resolver = FileResolver(upstreams, node.cache, authorizations, store, retries=2)
-        yield lambda file, who=None: resolver.digest_of(file, client_credentials(who)), origin
+
+        async def resolve(file: FileRef, who: str | None = None) -> FileDigest:
+            found = await resolver.digest_of(file, client_credentials(who))
+            return FileDigest(digest=found.digest, size=found.size)
+
+        yield resolve, origin
 
 
 def file_response(data: bytes = DATA, version: int = 1) -> web.Response:
