@@ -69,7 +69,7 @@ class FileResolverApi(Protocol):
 
 
 class _Request(Struct, Generic[T]):
-    """How one question is put to a seeder and to the registry, and the first stale answer."""
+    """How one question is put to a seeder and to the registry, and the newest stale answer."""
 
     repository: Repository
     inquiry: Inquiry
@@ -238,6 +238,8 @@ class RegistryViaSeeder(Struct, frozen=True):
         if response.rate_limited and refusals.is_final(question, _RATE_LIMIT):
             return response
         if request.stale is not None:
+            if response.age_s < request.stale.age_s:
+                request.stale = response
             return await self._request(request)
         request.stale = response
         return await self.registry_client.fresh_or_stale(

@@ -316,6 +316,9 @@ class ManifestCache:
             raise
         if isinstance(query, ManifestQuery):
             verify_manifest(query, result)
+        own = await self._stale(query) if result.stale else None
+        if own is not None and own.digest != result.digest and own.age_s < result.age_s:
+            return replace(own, rate_limited=result.rate_limited)  # the seeder has missed a push
         if result.digest is not None:
             async with current_budget().documents.charged(query.registry, len(result.body)):
                 await self._save(query, result, result.digest, references)

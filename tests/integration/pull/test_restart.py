@@ -10,12 +10,14 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from eagle_node.common.values import rendezvous
 from tests.support import MIB, http
+from tests.support.images import push, random_image
 from tests.support.node import PATIENT, Node, eagle_node, problems
-from tests.support.origin import Behaviour, Origin, scripted_origin
-from tests.support.pulls import blob_url, pull_blob, refusal, traffic
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, refusal, traffic
 from tests.support.registry import free_port
-from tests.support.site import scripted_site
+from tests.support.site import scripted_site, site
 from tests.support.waiting import until, until_value
 
 SIZE = 12 * MIB
@@ -163,3 +165,26 @@ async def test_the_status_names_a_store_that_fails_until_it_works(
         (store / "sha256").unlink()
         await pull_blob(node, here.registry.add_random(STORED, seed=1))
         await node.until_status(lambda status: not problems(status))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_seeder_that_has_missed_a_push_moves_no_tag_back_in_an_outage(
+    tmp_path: Path, count: int
+) -> None:
+    """The host knows the newer manifest. A second seeder knows it too, and tells a new host."""
+    old, new = (random_image(tmp_path / seed, [MIB], seed=seed) for seed in ("old", "new"))
+    async with site(tmp_path, "--tag-ttl=0.001", image=old) as here:
+        seeders = [await here.node(f"s{n}", f"--peer-port={free_port()}") for n in range(count)]
+        pins = [flag for each in seeders for flag in each.pins]
+        host = await here.node("a", *pins)
+        await pull_image(host, old)
+        owner, *_ = rendezvous(f"{NAME}/{REPOSITORY}", seeders, name=lambda s: s.seeder_address)
+        await owner.terminate()
+        await push(new, here.registry, REPOSITORY)
+        await pull_image(host, new)
+        await here.registry.process.kill()
+        await owner.start()
+        await host.restart()
+        await pull_image(host, new)
+        if count > 1:
+            await pull_image(await here.node("b", *pins), new)
