@@ -13,17 +13,18 @@ import platform
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import NO_IMPORTS, Imports, ManifestQuery
+from eagle_node.registry.authorization import NO_IMPORTS, ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import (
     DOCKER_HUB,
     BadName,
@@ -391,19 +392,24 @@ async def resolve_image(
     credentials: Credentials,
     just_pushed: bool = False,
     strict: bool = False,
-    imports: Imports = NO_IMPORTS,
+    manifests: ManifestCache | None = None,
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
     With ``just_pushed`` a 404 is retried. With ``strict``, the config of an image without an index
-    must match ``platform``.
+    must match ``platform``. ``manifests`` knows the imports, and keeps the registry's answers for
+    pulls during an outage. A stale answer does not count here.
     """
+    imports = manifests.authorizations.imports if manifests else NO_IMPORTS
     repository = image.repository
     registry_client.endpoints.require_served(repository)
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
-        return await imports.answer(query, partial(registry_client.manifest, query))
+        query = replace(query, no_cache=not query.is_digest)
+        if manifests is not None and not (found := await manifests.get(query)).stale:
+            return found
+        return await registry_client.manifest(query)
 
     async def read_config(manifest: Manifest) -> bytes:
         if (named := image_config(manifest.body)) is None:

@@ -308,3 +308,16 @@ async def test_a_pinned_image_whose_tag_has_moved_is_unpinned_as_it_is_listed(
     repository, short_digest, *_ = row.split()
     await hosts.run("a", "images", repository + short_digest, "--unpin")
     assert not any(each["pinned"] for each in (await node.api("/v1/blobs"))["blobs"])
+
+
+async def test_a_preheated_image_is_pulled_while_its_registry_is_down(
+    here: Site[Registry], image: Image
+) -> None:
+    """A new job fails then: it cannot know what the tag stands for."""
+    nodes = await here.nodes("a", "b", "c", flags=["--tag-ttl=0.001", "--authorization-ttl=0.001"])
+    await until_value(partial(nodes[0].tracker, "/v1/nodes"), lambda known: len(known) == 3)
+    await run(command(nodes[1], IMAGE))
+    await here.registry.process.kill()
+    await asyncio.gather(*(pull_image(node, image) for node in nodes))
+    with pytest.raises(CommandFailed, match="cannot connect"):
+        await run(command(nodes[1], IMAGE))
