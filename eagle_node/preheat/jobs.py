@@ -296,7 +296,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         credentials: Credentials = NODE_CREDENTIALS,
         just_pushed: bool = False,
     ) -> PreheatJob:
-        """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
+        """Start a job, or return an equal one that has yet to resolve its name: tags move.
+
+        Raises `UsageError` or `ApiError`.
+        """
         try:
             image = full_name(request.image, default_registry=self.config.default_registry)
         except BadName as error:
@@ -311,7 +314,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            if same and job.include == request.include and not (just_pushed and job.digest):
+            if same and job.include == request.include and not job.digest:
                 return job
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(

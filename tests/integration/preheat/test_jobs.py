@@ -321,3 +321,18 @@ async def test_a_preheated_image_is_pulled_while_its_registry_is_down(
     await asyncio.gather(*(pull_image(node, image) for node in nodes))
     with pytest.raises(CommandFailed, match="cannot connect"):
         await run(command(nodes[1], IMAGE))
+
+
+async def test_a_preheat_after_a_push_does_not_join_the_job_for_the_former_image(
+    here: Site[Registry],
+) -> None:
+    new = random_image(here.directory / "new", [MIB], seed="new")
+    node = await here.node("a", *SLOW)
+    async with ApiClient(node.api_url) as api:
+        await api.preheat(IMAGE)
+        await until(partial(has_bytes, node))
+        await push(new, here.registry, REPOSITORY)
+        read = partial(api.preheat_job, (await api.preheat(IMAGE)).id)
+        await api.change("download-limit", "0")
+        job = await until_value(read, lambda now: now.state == "succeeded")
+    assert job.digest == new.digest
