@@ -45,6 +45,9 @@ class BlobStore:
         self._turn = asyncio.Semaphore(1)
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
+        self._failed: set[Digest] = set()
+        """Cached blobs whose upload has failed."""
+        cache.on_drop.append(self._failed.discard)
 
     async def aclose(self) -> None:
         """Stop uploading; what was not uploaded whole is not in the store."""
@@ -103,8 +106,17 @@ class BlobStore:
         return False
 
     def upload(self, digest: Digest) -> None:
-        """Upload a committed blob, when its turn comes."""
-        self._tasks.spawn(self._upload(digest), name=f"blob-store-{short_digest(digest)}")
+        """Upload a committed blob, when its turn comes. If that works, failed uploads follow."""
+        self._tasks.spawn(self._upload_and_retry(digest), name=f"blob-store-{short_digest(digest)}")
+
+    async def _upload_and_retry(self, digest: Digest) -> None:
+        await self._upload(digest)
+        if self._upload_error:
+            return
+        failed = list(self._failed)
+        self._failed.clear()
+        for each in failed:
+            await self._upload(each)
 
     async def _has(self, name: str, size: int) -> bool:
         """Whether the store has the object already: the blob may have come from there."""
@@ -132,6 +144,7 @@ class BlobStore:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
                 if self._cache.is_whole(digest):  # else the fault is that of the cache
                     self._upload_error = str(error)
+                    self._failed.add(digest)
             finally:
                 handle.close()
 

@@ -188,3 +188,17 @@ async def test_a_seeder_that_has_missed_a_push_moves_no_tag_back_in_an_outage(
         await pull_image(host, new)
         if count > 1:
             await pull_image(await here.node("b", *pins), new)
+
+
+async def test_a_failed_upload_is_repeated_when_the_store_works_again(
+    tmp_path: Path, store: Path
+) -> None:
+    (store / "sha256").write_text("a file in the place of the directory")
+    async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
+        node = await here.node("a")
+        missed = here.registry.add_random(STORED)
+        await pull_blob(node, missed)
+        await node.until_logged("cannot keep")
+        (store / "sha256").unlink()
+        await pull_blob(node, here.registry.add_random(STORED, seed=1))
+        await _until_stored(store, missed)
