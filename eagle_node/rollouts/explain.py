@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from itertools import count
 
 from msgspec.structs import replace
@@ -18,9 +18,10 @@ from eagle_node.api.rollouts import (
 )
 from eagle_node.api.schema import ServedFrom
 from eagle_node.common.text import format_size, without_secrets
+from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.download.trace import SourceUse, Trace
-from eagle_node.proxy.pulls import Pull
+from eagle_node.proxy.pulls import CLIENT_GONE, Pull
 from eagle_node.registry.names import BlobRef
 from eagle_node.rollouts.waits import ORIGIN, Observer, Timeline
 
@@ -93,6 +94,13 @@ class RecentPulls:
             else:
                 timeline.extend(pull.last, record.wait)
                 record.wait = self._observer.here(Cause.CLIENT)
+
+    def is_aborted(self, blobs: Set[Digest], since: float) -> bool:
+        """Whether the client has left the latest pull of any of ``blobs``, since that time."""
+        for pull in (each.pull for each in reversed(self._records)):
+            if not pull.requested.isdisjoint(blobs):
+                return pull.last >= since and CLIENT_GONE in pull.errors.values()
+        return False
 
     def explanations(self, now: float) -> tuple[PullExplanation, ...]:
         """The pulls that have got bytes, have failed or still wait; the latest first."""

@@ -15,6 +15,7 @@ from eagle_node.common.text import without_secrets
 from eagle_node.common.values import Digest, short_digest
 from eagle_node.download.download import Download
 from eagle_node.proxy.pulls import IDLE_S
+from eagle_node.rollouts.explain import RecentPulls
 from eagle_node.rollouts.messages import (
     MAX_ROWS,
     MAX_WAITS,
@@ -120,7 +121,7 @@ class _Blob:
 class _Image:
     """An image that this node wants, from its first download to its end."""
 
-    def __init__(self, subject: Subject, started_at: float) -> None:
+    def __init__(self, subject: Subject, started_at: float, pulls: RecentPulls) -> None:
         self.subject = subject
         self.timeline = Timeline(started_at)
         self.blobs: dict[Digest, _Blob] = {}
@@ -128,6 +129,8 @@ class _Image:
         self.unreported: set[str] = set()
         """Short digests of the blobs that no report has named. One names at most `MAX_ROWS`."""
         self.ended_at: float | None = None
+        self._pulls = pulls
+        self._is_aborted = False
         self._cached: dict[Digest, int] = {}
         self._rate = _Rate(started_at)
         self._waits = _RecentWaits()
@@ -149,6 +152,7 @@ class _Image:
         last = max(each.ended_at or now for each in self.blobs.values())
         if now - last >= IDLE_S or (self._have_bytes >= self._size and not self._error):
             self.ended_at = last
+            self._is_aborted = self._pulls.is_aborted(self.blobs.keys(), self.timeline.started_at)
 
     def report(self, now: float, *, has_texts: bool, has_zone: bool) -> ImageReport:
         seconds = max(0.001, (self.ended_at or now) - self.timeline.started_at)
@@ -199,18 +203,25 @@ class _Image:
         blobs = self.blobs.values()
         if errors := [each.error for each in blobs if each.error]:
             return errors[0]
-        if any(each.trace.is_preheat_cancelled for each in blobs) and self._have_bytes < self._size:
+        if self._have_bytes >= self._size:
+            return ""
+        if any(each.trace.is_preheat_cancelled for each in blobs):
             return "its preheat was cancelled"
-        return ""
+        return "its client has aborted the pull" if self._is_aborted else ""
 
 
 class Progress:
     """Follows this node's downloads and uploads. ``subject_of`` knows the image of a blob."""
 
     def __init__(
-        self, observer: Observer, subject_of: Callable[[Digest], Subject], now: float
+        self,
+        observer: Observer,
+        pulls: RecentPulls,
+        subject_of: Callable[[Digest], Subject],
+        now: float,
     ) -> None:
         self._observer = observer
+        self._pulls = pulls
         self._subject_of = subject_of
         self._numbers = count()
         self._blobs: list[_Blob] = []
@@ -315,7 +326,7 @@ class Progress:
         known = self._images_of(subject.digest)
         image = next((each for each in known if each.ended_at is None), None)
         if image is None:
-            image = _Image(subject, blob.trace.started_at)
+            image = _Image(subject, blob.trace.started_at, self._pulls)
             for ended in known:  # if it stayed, each report would add its borders again
                 image.unreported |= ended.unreported
                 ended.unreported.clear()

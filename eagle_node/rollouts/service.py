@@ -116,8 +116,8 @@ class RolloutService:
         self._tracker = tracker
         self._subject_of = subject_of
         self._has_key = has_key
-        self._progress = Progress(observer, subject_of, monotonic())
         self._pulls = RecentPulls(observer, self._name_of)
+        self._progress = Progress(observer, self._pulls, subject_of, monotonic())
         self._names: BoundedDict[str, str] = BoundedDict(_MAX_NAMES)
         self._interval_s = ReportReply().interval_s
         self._has_begun = asyncio.Event()

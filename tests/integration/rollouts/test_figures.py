@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 from eagle_node.api.client import ApiClient
@@ -10,7 +11,7 @@ from tests.support import MIB
 from tests.support.images import random_image
 from tests.support.node import PATIENT, cluster_key
 from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, until_traffic
+from tests.support.pulls import REPOSITORY, pull_image, until_traffic
 from tests.support.site import site
 from tests.support.waiting import until_value
 
@@ -42,3 +43,18 @@ async def test_the_registrys_bytes_count_for_more_blobs_than_a_report_holds(tmp_
             await until_value(
                 api.rollouts, lambda found: [r.origin_copies for r in found.rollouts] == [1.0]
             )
+
+
+async def test_a_host_whose_client_has_aborted_its_pull_is_not_done(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [MIB] * 16)
+    async with site(tmp_path, PATIENT, *cluster_key(tmp_path / "key"), image=image) as here:
+        seeder = await here.node("s")
+        slow = await here.node("a", "--download-limit=1MiB", *seeder.pins)
+        pull = asyncio.create_task(pull_image(slow, image))
+        await until_traffic(slow, "peer_download_bytes", MIB)
+        pull.cancel()
+        async with ApiClient(slow.api_url) as api:
+            await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
+            host = (await api.rollout("1")).hosts[0]
+    assert (host.state, host.error) == ("failed", "its client has aborted the pull")
+    assert host.have_bytes < image.size
