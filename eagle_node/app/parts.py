@@ -190,8 +190,9 @@ class Parts:
             config.data_dir, config.stale_if_error, repository_of=self.upstreams.repository_of
         )
         self._permissions = await self.open(permissions)
-        max_bytes = manifest_bytes(config.cache_size)
-        self.manifests = ManifestStore(config.data_dir / "manifests.sqlite", max_bytes=max_bytes)
+        self.manifests = ManifestStore(
+            config.data_dir / "manifests.sqlite", max_bytes=lambda: manifest_bytes(self.cache.limit)
+        )
         self.manifests.on_size.append(self.cache.set_manifest_bytes)
         self.files = FileStore(config.data_dir / "files.sqlite")
         await self.open(self.manifests)

@@ -74,7 +74,8 @@ _CREATE_CHECKSUMS = ("CREATE TABLE checksum (digest TEXT PRIMARY KEY, crc INTEGE
 class ManifestStore(AnswerStore):
     """Stores manifests and tags. A database error counts as a cache miss.
 
-    It holds at most ``max_bytes`` of manifests, and evicts the least recently used entries.
+    It holds at most ``max_bytes()`` of manifests, and evicts the least recently used entries.
+    A changed limit counts from the next `put` on.
     """
 
     MIGRATIONS = ((), (), (), _SCHEMA, _CREATE_CHECKSUMS)
@@ -82,7 +83,9 @@ class ManifestStore(AnswerStore):
     FORGET = ("DELETE FROM tag_answer", "DELETE FROM manifest", "DELETE FROM checksum")
     """A digest proves the body of a manifest, but neither its media type nor its registry."""
 
-    def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
+    def __init__(
+        self, path: Path | None, *, max_bytes: Callable[[], int] = lambda: MAX_BYTES
+    ) -> None:
         super().__init__(path)
         self._max_bytes = max_bytes
         self._optional = OptionalStore("manifests")
@@ -117,7 +120,8 @@ class ManifestStore(AnswerStore):
 
     async def put(self, manifest: Manifest, registry: str) -> None:
         """Store a verified manifest from ``registry``, and evict others above the limit."""
-        if len(manifest.body) > self._max_bytes:
+        max_bytes = self._max_bytes()
+        if len(manifest.body) > max_bytes:
             return
 
         def work(connection: sqlite3.Connection) -> int:
@@ -135,7 +139,7 @@ class ManifestStore(AnswerStore):
             )
             (total,) = connection.execute("SELECT sum(size) FROM manifest").fetchone()
             with parsing_rows():
-                while total > self._max_bytes:
+                while total > max_bytes:
                     digest, size = connection.execute(
                         "DELETE FROM manifest WHERE used = (SELECT min(used) FROM manifest)"
                         " RETURNING digest, size"

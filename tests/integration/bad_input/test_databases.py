@@ -56,7 +56,7 @@ async def cache_index(directory: Path) -> None:
 
 async def manifests(directory: Path) -> None:
     """A client cannot pull a manifest that comes with a wrong media type."""
-    async with ManifestStore(directory / "manifests.sqlite", max_bytes=3) as store:
+    async with ManifestStore(directory / "manifests.sqlite", max_bytes=lambda: 3) as store:
         check_type(await store.tagged(REPOSITORY, "latest"), list[TagResponse])
         for body in (b"{}", b"[]", b"{}"):
             digest = digest_of(body)

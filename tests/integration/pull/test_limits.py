@@ -9,6 +9,7 @@ from time import monotonic
 
 import pytest
 
+from eagle_node.api.client import ApiClient
 from eagle_node.registry.responses import OCI_MANIFEST
 from tests.support import MIB, http
 from tests.support.images import random_image
@@ -168,3 +169,17 @@ async def test_nodes_without_any_room_cost_no_more_than_no_mirror(tmp_path: Path
         for blob in image.blobs:
             await pull_blob(host, blob.digest)
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+
+
+async def test_manifests_leave_room_for_layers_after_the_cache_size_was_lowered(
+    tmp_path: Path,
+) -> None:
+    async with scripted_site(tmp_path) as here:
+        node = await here.node("a")
+        async with ApiClient(node.api_url) as api:
+            await api.change("cache-size", "30MiB")
+        for number in range(10):
+            digest = here.registry.add_manifest(f"v{number}", b"{}".ljust(3 * MIB + number))
+            await http.download(manifest_url(node, f"v{number}"), digest=digest)
+        await pull_blob(node, here.registry.add_random(4 * MIB))
+        await node.until_cached(1)

@@ -235,7 +235,7 @@ async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: P
     path, sizes = tmp_path / "manifests.sqlite", list[int]()
     bodies = [*(b"%d" % number + bytes(MIB - 2) for number in range(10, 50)), bytes(5 * MIB)]
     digests = list(map(digest_of, bodies))
-    async with ManifestStore(path, max_bytes=4 * MIB) as store:
+    async with ManifestStore(path, max_bytes=lambda: 4 * MIB) as store:
         store.on_size.append(sizes.append)
         for digest, body in zip(digests, bodies, strict=True):
             await store.put(replace(MANIFEST, digest=digest, body=body), REGISTRY)
