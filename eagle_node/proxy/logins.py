@@ -208,15 +208,17 @@ class Logins:
         response: web.Response,
     ) -> None:
         """Note the login's new token, or its denial. A 401 for a POST only asks for a GET."""
+        names = [s.removeprefix("repository:").removesuffix(":pull") for s in scopes[:_MAX_SCOPES]]
         if response.status == 200 and isinstance(response.body, bytes):
             with suppress(Unavailable):
-                token, _ = parse_token(response.body, client.registry)
+                token, lifetime_s = parse_token(response.body, client.registry)
                 credentials = ClientCredentials(f"Bearer {token}")
-                self._authorizations.token_issued(client.registry, credentials, login)
+                self._authorizations.token_issued(
+                    client.registry, credentials, login, names, lifetime_s
+                )
         elif response.status == 403 or (response.status, request.method) == (401, hdrs.METH_GET):
             denial = Denied("no token", status=response.status, code="DENIED")
-            for scope in scopes[:_MAX_SCOPES]:
-                name = scope.removeprefix("repository:").removesuffix(":pull")
+            for name in names:
                 anything = BlobRef(Repository(client.registry, name), digest_of(b""))
                 self._authorizations.revoke(anything, login, denial)
 

@@ -17,7 +17,7 @@ import math
 import secrets
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Denied, StartError, Unavailable, Unverifiable
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, select
@@ -223,6 +224,8 @@ class AuthorizationCache:
         self._denials = 0
         self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
         """The login for which each token was issued, by a hash of registry and token."""
+        self._token_scopes = ExpiringDict[bytes, None](_MAX_TOKENS, clock=clock)
+        """Hashes of each unexpired token with a repository for which it was requested."""
 
     async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see. Decisions are cached under them."""
@@ -248,9 +251,23 @@ class AuthorizationCache:
             self._metrics.stale_responses.labels("blob").inc()
         return found
 
-    def token_issued(self, registry: str, token: ClientCredentials, login: Credentials) -> None:
-        """From now on, the permissions and revocations of ``token`` are those of ``login`` too."""
+    def token_issued(
+        self,
+        registry: str,
+        token: ClientCredentials,
+        login: Credentials,
+        repositories: Iterable[str],
+        lifetime_s: float,
+    ) -> None:
+        """From now on, the permissions and revocations of ``token`` are those of ``login`` too.
+
+        Until it expires, it has the login's stale permissions in ``repositories``: a token service
+        may answer while its registry is down.
+        """
         self._logins[self.salted(registry, credentials=token).digest()] = login
+        for name in repositories:
+            scope = self.salted(registry, name, credentials=token).digest()
+            self._token_scopes.set(scope, None, ttl_s=lifetime_s)
 
     def _login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
         if not self._logins or blob.url_path:
@@ -327,6 +344,10 @@ class AuthorizationCache:
         credentials.
         """
         identities = dict.fromkeys((credentials, ANONYMOUS))
+        if (login := self._login_of(blob, credentials)) is not None:
+            scope = self.salted(blob.registry, blob.repository.name, credentials=credentials)
+            if scope.digest() in self._token_scopes:
+                identities[login] = None
         for identity in identities:
             decision = self._last(self.key(blob, identity))
             if decision is None or decision.denial is not None:

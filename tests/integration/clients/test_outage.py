@@ -52,7 +52,7 @@ async def private_registry(directory: Path, image: Image, login: str) -> AsyncIt
 async def test_only_the_same_login_gets_the_image_during_an_outage(
     tmp_path: Path, name: str, way: str, login: str
 ) -> None:
-    """The token service is down too. The node may restart meanwhile."""
+    """The token service fails later. The node may restart meanwhile."""
     image = files_image(tmp_path / "image", [300 * KIB])
     user = "" if login == "anonymous token" else USER.login
     numbers = itertools.count()
@@ -74,6 +74,8 @@ async def test_only_the_same_login_gets_the_image_during_an_outage(
         config.write_text(f'intercept-host = ["{NAME}"]\n{registry.table()}')
         ca = await trusted_ca(config, tmp_path / "node" / "data")
         async with eagle_node(tmp_path / "node", *flags) as node:
+            assert await pull(user) == image.digest
+            await registry.process.kill()
             assert await pull(user) == image.digest
             await origin.aclose()
             assert await pull(user) == image.digest

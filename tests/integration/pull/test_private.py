@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
 from tests.support import KIB, MIB, http, write
 from tests.support.capture import capture
 from tests.support.images import MANIFEST_TYPE, Image, random_image
@@ -233,3 +234,28 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
             assert (counters["registry_bytes"], counters["peer_download_bytes"]) == (size, 0)
         assert (await traffic(first))["peer_upload_bytes"] < 1.2 * size
         assert len(here.registry.gets(digest)) == 3
+
+
+async def test_in_an_outage_a_new_token_opens_what_its_login_has_pulled_in_its_scope(
+    tmp_path: Path,
+) -> None:
+    """The token service still answers."""
+
+    async def token(user: Credentials, repository: str = REPOSITORY) -> dict[str, str]:
+        agent = {"User-Agent": "containerd/v2", "Accept": MANIFEST_TYPE}
+        refused = await http.get(url, headers=agent)
+        challenge = parse_challenge(refused.headers["WWW-Authenticate"])
+        assert isinstance(challenge, BearerChallenge)
+        asked = f"{challenge.realm}?scope=repository:{repository}:pull"
+        issued = await http.get(asked, headers={"Authorization": user.header})
+        return {"Authorization": f"Bearer {issued.json()['token']}"}
+
+    image = random_image(tmp_path / "image", [MIB])
+    async with token_site(tmp_path, {"latest": image}, USER, OWN) as (here, _):
+        _seeder, node = await here.nodes("s", "a", flags=cluster_key(tmp_path / "key"))
+        url = manifest_url(node, image.digest)
+        await pull_image(node, image, headers=await token(USER))
+        await here.registry.process.kill()
+        await pull_image(node, image, headers=await token(USER))
+        await refusal(url, status=502, headers=await token(OWN))
+        await refusal(url, status=502, headers=await token(USER, "team/other"))
