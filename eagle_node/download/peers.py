@@ -137,13 +137,20 @@ class BlobRoles(Struct, frozen=True):
 
 
 async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
-    """The other nodes that have a blob or a part of it, the nearest first; none at a failure."""
-    try:
-        async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
-            return list(await tracker.holders(digest, near))
-    except (Unavailable, TimeoutError) as error:
-        log.debug("%s: its holders are unknown: %s", digest, error)
-        return []
+    """The other nodes that have a blob or a part of it, the nearest first; none at a failure.
+
+    If the first tracker is silent, the next one is asked.
+    """
+    for silent in ((), tracker.order(digest)[:1]):
+        try:
+            async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
+                return list(await tracker.holders(digest, near, silent))
+        except TimeoutError:
+            log.debug("%s: a tracker has not named its holders in time", digest)
+        except Unavailable as error:
+            log.debug("%s: its holders are unknown: %s", digest, error)
+            break
+    return []
 
 
 async def follow_plan(

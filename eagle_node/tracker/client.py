@@ -248,13 +248,17 @@ class TrackerClient:
         """The peers with which this node should measure its bandwidth."""
         return list({peer: None for r in self._replies().values() for peer in r.probe_targets})
 
-    async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
+    async def holders(
+        self, digest: Digest, node: NodeInfo, silent: Collection[str] = ()
+    ) -> tuple[Holder, ...]:
         """The holders of a blob that are nearest to ``node``, without itself.
 
-        Trackers in back-off are not asked. Raises `Unavailable` if no tracker answers.
+        Trackers that are ``silent`` or in back-off are not asked. Raises `Unavailable` if no
+        tracker answers.
         """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
-        found = await self._ask_first(path, list[Holder], key=digest, skips_failed=True)
+        failed = {*silent, *filter(self._is_backing_off, self._urls())}
+        found = await self._ask_first(path, list[Holder], key=digest, failed=failed)
         return tuple(each for each in found if node.may_dial(each.peer))
 
     async def nodes(self) -> list[NodeInfo]:
@@ -305,12 +309,17 @@ class TrackerClient:
         return await self._call(order[0], path, kind, body, backs_off=False)
 
     async def _ask_first(
-        self, path: str, kind: type[T], body: bytes = b"", key: str = "", skips_failed: bool = False
+        self,
+        path: str,
+        kind: type[T],
+        body: bytes = b"",
+        key: str = "",
+        failed: Collection[str] = (),
     ) -> T:
         """The answer of the first tracker that gives one, in the order for ``key``."""
         errors: list[object] = []
         for url in self.order(key or path):
-            if skips_failed and self._is_backing_off(url):
+            if url in failed:
                 errors.append(f"tracker {url} has just failed")
                 continue
             try:

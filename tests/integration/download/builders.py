@@ -259,7 +259,9 @@ class ScriptedTracker(TrackerClient):
         await once(self.changed, lambda: self._plan.revision != request.known_revision)
         return self._plan
 
-    async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
+    async def holders(
+        self, digest: Digest, node: NodeInfo, silent: Collection[str] = ()
+    ) -> tuple[Holder, ...]:
         return tuple(self.known_holders)
 
     async def announce(self, announcement: Announcement) -> bool:

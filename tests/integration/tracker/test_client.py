@@ -14,6 +14,7 @@ import pytest
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, rendezvous
+from eagle_node.download.peers import find_holders
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_BODY, Announcement
 from tests.integration.tracker.support import RunningTracker, tracker
@@ -242,3 +243,13 @@ async def test_a_long_poll_ends_when_its_node_has_the_blob(first: RunningTracker
     assert poll.done()
     assert not poll.result().stripes
     assert not (await first.client.plan(asked)).stripes
+
+
+async def test_the_next_tracker_names_the_holders_for_a_frozen_one(first: RunningTracker) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        frozen = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        digest = digest_of(frozen, first.url)
+        await first.client.announce(holds(node(1), digest))
+        first.client.trackers = [first.url, frozen]
+        found = await find_holders(first.client, digest, node(2))
+    assert [each.peer.node_id for each in found] == [node_id(1)]
