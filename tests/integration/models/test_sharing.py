@@ -19,7 +19,7 @@ from tests.integration.models.builders import (
     mirrors,
 )
 from tests.support import MIB, http
-from tests.support.hub import TOKEN
+from tests.support.hub import TOKEN, Access
 from tests.support.layers import random_bytes
 from tests.support.model_clients import HubError, files_in
 from tests.support.node import cluster_key
@@ -169,3 +169,22 @@ async def test_hosts_share_a_model_that_is_larger_than_their_caches(tmp_path: Pa
         for found in await asyncio.gather(*(each.snapshot("Team/large") for each in clients)):
             assert files_in(found) == shards
         assert here.hub.sent < 1.3 * 12 * 24 * MIB
+
+
+@pytest.mark.parametrize("access", ["private", "gated"])
+async def test_a_former_reader_gets_no_file_of_a_later_commit_while_the_hub_is_down(
+    tmp_path: Path, access: Access
+) -> None:
+    """The private model was public. The gated one has lost a reader. The weights are the same."""
+    former = {"Authorization": "Bearer hf_former"} if access == "gated" else {}
+    async with mirrors(tmp_path, 1, "--tag-ttl=0", "--authorization-ttl=0.001") as here:
+        hub = here.hub
+        node = here.nodes[0]
+        hub.repositories[MODEL].access = "gated" if former else "public"
+        hub.readers.update(former.values())
+        assert (await ask(node, "main/config.json", headers=former)).status == 200
+        hub.readers.difference_update(former.values())
+        hub.commit(MODEL, {"config.json": b"secret"}, access=access)
+        assert (await ask(node, "main/config.json", headers=READER)).body == b"secret"
+        hub.status = 503
+        assert (await ask(node, "main/config.json", headers=former)).body != b"secret"
