@@ -266,8 +266,11 @@ class AuthorizationCache:
         """
         self._logins[self.salted(registry, credentials=token).digest()] = login
         for name in repositories:
-            scope = self.salted(registry, name, credentials=token).digest()
+            scope = self._token_scope(Repository(registry, name), token)
             self._token_scopes.set(scope, None, ttl_s=lifetime_s)
+
+    def _token_scope(self, repository: Repository, token: Credentials) -> bytes:
+        return self.salted(*repository.permission_key, credentials=token).digest()
 
     def _login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
         if not self._logins or blob.url_path:
@@ -344,10 +347,10 @@ class AuthorizationCache:
         credentials.
         """
         identities = dict.fromkeys((credentials, ANONYMOUS))
-        if (login := self._login_of(blob, credentials)) is not None:
-            scope = self.salted(blob.registry, blob.repository.name, credentials=credentials)
-            if scope.digest() in self._token_scopes:
-                identities[login] = None
+        login = self._login_of(blob, credentials)
+        scope = self._token_scope(blob.repository, credentials)
+        if login is not None and scope in self._token_scopes:
+            identities[login] = None
         for identity in identities:
             decision = self._last(self.key(blob, identity))
             if decision is None or decision.denial is not None:
@@ -386,6 +389,8 @@ class AuthorizationCache:
         is_expired = 'error="invalid_token"' in (denial.challenge or "")  # RFC 6750 section 3.1
         if not is_expired and (login := self._login_of(blob, credentials)) is not None:
             self.revoke(blob, login, denial)
+        if is_expired:
+            self._token_scopes.pop(self._token_scope(blob.repository, credentials), None)
         is_of_repository = denial.status in _REPOSITORY_DENIALS or denial.code == _HIDDEN_REPOSITORY
         if self._store is not None:
             self._store.revoke(blob, credentials, with_repository=is_of_repository)

@@ -326,3 +326,23 @@ async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:
         store.allowed(SIBLING, PASSWORD)
         assert await store.get(SIBLING, PASSWORD) is not None
         assert await store.get(BLOB, PASSWORD) is None
+
+
+async def test_a_token_has_the_stale_permissions_of_its_login_until_it_expires(env: Setup) -> None:
+    await env.check(PASSWORD)
+    env.cache.token_issued(BLOB.registry, TOKEN, PASSWORD, [BLOB.repository.name], 60)
+    for pause_s, expected in ((59, "stale"), (1, "down")):
+        env.fail(DOWN, after_s=pause_s)
+        assert await env.check(TOKEN) == expected
+
+
+@pytest.mark.parametrize("refused", [PASSWORD, TOKEN], ids=["login", "token"])
+async def test_a_refusal_ends_the_stale_permissions_that_a_token_has_from_its_login(
+    env: Setup, refused: Credentials
+) -> None:
+    await env.check(PASSWORD)
+    env.cache.token_issued(BLOB.registry, TOKEN, PASSWORD, [BLOB.repository.name], 60)
+    env.fail(Denied("no", status=401, code="", challenge='Bearer error="invalid_token"'))
+    assert await env.check(refused, SIBLING) == 401
+    env.fail(DOWN)
+    assert await env.check(TOKEN) == "down"
