@@ -207,6 +207,7 @@ class AuthorizationCache:
         self.source = source
         self.wait = wait
         self.imports = imports
+        self.max_stale_s = config.stale_if_error
         self._repository_of = repository_of
         self._config = config
         self._store = store

@@ -22,7 +22,7 @@ from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
 from eagle_node.registry.documents import DocumentQuery
-from eagle_node.registry.names import Repository
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
@@ -290,8 +290,7 @@ class ManifestCache:
 
     async def _immutable(self, query: Query) -> Manifest | None:
         """The stored answer, if it never changes and the client's permission is cached."""
-        is_immutable = query.is_digest if isinstance(query, ManifestQuery) else query.is_immutable
-        if not is_immutable or query.no_cache:
+        if not _is_immutable(query) or query.no_cache:
             return None
         for digest in await self._last_digests(query):
             permission = self.authorizations.get(query.permission(digest), query.credentials)
@@ -344,8 +343,16 @@ class ManifestCache:
             name = query.permission(digest)
             permission = await self.authorizations.get_stale(name, query.credentials)
             if found := await self._stored(query, digest, permission):
-                return replace(found, stale=True)
+                age_s = max(found.age_s, await self._tag_age_s(query, digest))
+                return replace(found, stale=True, age_s=age_s)
         return None
+
+    async def _tag_age_s(self, query: Query, digest: Digest) -> float:
+        """The time since a tag or branch has led to ``digest``; the longest if that is unknown."""
+        if _is_immutable(query):
+            return 0.0
+        last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
+        return self.authorizations.max_stale_s if last is None else last.age_s
 
     async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.
@@ -421,6 +428,9 @@ class ManifestCache:
             await self._store.put(result, query.registry)
         name = query.permission(digest)
         self.authorizations.put_allowed(name, query.credentials, age_s=result.age_s)
+        if not _is_immutable(query):
+            confirmation = _confirmation(query, digest)
+            self.authorizations.put_allowed(confirmation, query.credentials, age_s=result.age_s)
         response = TagResponse(digest, result.media_type, _accepts(query))
         for reference in references:
             await self._store.tag(query.repository, reference, response)
@@ -435,6 +445,19 @@ class ManifestCache:
             raise Unverifiable(outcome)
         age_s = self._tag_ttl_s - self._recent.left_s(key)
         return outcome and replace(outcome, age_s=outcome.age_s + age_s)
+
+
+def _is_immutable(query: Query) -> bool:
+    return query.is_digest if isinstance(query, ManifestQuery) else query.is_immutable
+
+
+def _confirmation(query: Query, digest: Digest) -> BlobRef:
+    """The name of a permission that opens nothing, and only dates the answer for a tag or branch.
+
+    That of the digest cannot, because pulls by other names renew it.
+    """
+    name = f"{query.reference}@{digest}".encode("utf-8", "surrogateescape")
+    return BlobRef(query.repository, digest_of(name), is_manifest=True)
 
 
 def _is_head(query: Query) -> bool:

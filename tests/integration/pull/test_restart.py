@@ -12,10 +12,18 @@ import pytest
 
 from eagle_node.common.values import rendezvous
 from tests.support import MIB, http
-from tests.support.images import push, random_image
+from tests.support.images import MANIFEST_TYPE, push, random_image
 from tests.support.node import PATIENT, Node, eagle_node, problems
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, refusal, traffic
+from tests.support.pulls import (
+    REPOSITORY,
+    blob_url,
+    manifest_url,
+    pull_blob,
+    pull_image,
+    refusal,
+    traffic,
+)
 from tests.support.registry import free_port
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until, until_value
@@ -202,3 +210,25 @@ async def test_a_failed_upload_is_repeated_when_the_store_works_again(
         (store / "sha256").unlink()
         await pull_blob(node, here.registry.add_random(STORED, seed=1))
         await _until_stored(store, missed)
+
+
+@pytest.mark.parametrize("is_seeder", [False, True], ids=["host", "second seeder"])
+async def test_a_pull_of_the_former_image_moves_no_tag_back_in_an_outage(
+    tmp_path: Path, is_seeder: bool
+) -> None:
+    """Its node has missed the push, and has the newest permission of all."""
+    old, new = (random_image(tmp_path / seed, [MIB], seed=seed) for seed in ("old", "new"))
+    async with site(tmp_path, "--tag-ttl=0.001", image=old) as here:
+        await push(old, here.registry, REPOSITORY, "v1")
+        seeders = [await here.node(name) for name in ("s0", "s1")]
+        pins = [flag for each in seeders for flag in each.pins]
+        owner, second = rendezvous(f"{NAME}/{REPOSITORY}", seeders, name=lambda s: s.seeder_address)
+        host = await here.node("a", *pins)
+        behind = await here.node("b", *second.pins) if is_seeder else host
+        await pull_image(behind, old)
+        await push(new, here.registry, REPOSITORY)
+        await pull_image(host if is_seeder else owner, new)
+        await pull_image(behind, old, tag="v1")
+        await here.registry.process.kill()
+        url = manifest_url(host, "latest")
+        await http.download(url, digest=new.digest, headers={"Accept": MANIFEST_TYPE})
