@@ -46,7 +46,7 @@ class BlobStore:
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
-        """Cached blobs whose upload has failed."""
+        """Cached blobs whose upload has failed. Each gets one retry: a store may never take it."""
         cache.on_drop.append(self._failed.discard)
 
     async def aclose(self) -> None:
@@ -117,6 +117,7 @@ class BlobStore:
         self._failed.clear()
         for each in failed:
             await self._upload(each)
+            self._failed.discard(each)
 
     async def _has(self, name: str, size: int) -> bool:
         """Whether the store has the object already: the blob may have come from there."""

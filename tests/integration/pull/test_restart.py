@@ -10,8 +10,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from eagle_node.common.values import rendezvous
-from tests.support import MIB, http
+from eagle_node.common.values import Digest, rendezvous
+from eagle_node.download.blob_store import object_name
+from tests.support import MIB, http, write
 from tests.support.images import MANIFEST_TYPE, push, random_image
 from tests.support.node import PATIENT, Node, eagle_node, problems
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
@@ -232,3 +233,18 @@ async def test_a_pull_of_the_former_image_moves_no_tag_back_in_an_outage(
         await here.registry.process.kill()
         url = manifest_url(host, "latest")
         await http.download(url, digest=new.digest, headers={"Accept": MANIFEST_TYPE})
+
+
+async def test_a_blob_that_the_store_keeps_refusing_is_sent_twice(
+    tmp_path: Path, store: Path
+) -> None:
+    async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
+        node = await here.node("a")
+        refused, *others = (here.registry.add_random(STORED, seed=seed) for seed in range(4))
+        write((store / object_name(Digest(refused))).parent, "a file in the place of the directory")
+        await pull_blob(node, refused)
+        await node.until_logged("cannot keep")
+        for digest in others:
+            await pull_blob(node, digest)
+            await _until_stored(store, digest)
+        assert node.log().count("cannot keep") == 2
