@@ -125,11 +125,16 @@ class FileSender(Struct, frozen=True):
         return blob, fetched
 
     async def _record(self, found: ModelFile, blob: BlobDescriptor) -> None:
-        """Clients do not ask again for the files that a new commit has not changed."""
+        """Clients do not ask again for the files that a new commit has not changed.
+
+        ``blob`` is recorded first, so that only one request looks for those.
+        """
         model = self.models.name_of(found.commit)
         commit = found.commit.revision
-        unchanged = await self.models.in_commit(found, self.former_files(model, commit))
-        self.on_file(model, commit, [*unchanged, blob])
+        former = self.former_files(model, commit)
+        self.on_file(model, commit, [blob])
+        if unchanged := await self.models.in_commit(found, former):
+            self.on_file(model, commit, unchanged)
 
     async def get(
         self, request: web.BaseRequest, found: ModelFile, headers: dict[str, str]

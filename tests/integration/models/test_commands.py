@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -138,3 +139,16 @@ async def test_only_the_second_download_of_a_model_is_a_cache_hit(tmp_path: Path
         for source in ("registry", "cache"):
             printed = await command(here.nodes[0], "get", NAME, "--format=cache", "--json")
             assert json.loads(printed)["from"][source] == SIZE
+
+
+async def test_a_new_commit_of_thousands_of_files_makes_no_client_time_out(tmp_path: Path) -> None:
+    """huggingface_hub waits 10 s."""
+    async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
+        node = here.nodes[0]
+        here.hub.commit(MODEL, {f"{number}": b"%04d" % number for number in range(4000)})
+        await ask(node, "main/0")
+        commit = here.hub.commit(MODEL, {"README.md": b"new"})
+        await ask(node, "main/0", "HEAD")
+        async with asyncio.timeout(10):
+            found = await asyncio.gather(*(ask(node, f"{commit}/{number}") for number in range(64)))
+        assert {each.status for each in found} == {200}
