@@ -403,12 +403,19 @@ async def resolve_image(
     imports = manifests.authorizations.imports if manifests else NO_IMPORTS
     repository = image.repository
     registry_client.endpoints.require_served(repository)
+    mirrors = registry_client.endpoints.mirrors_of(repository.registry)
+    has_tag_mirror = any(each.config.resolves_tags for each in mirrors)
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
-        query = replace(query, no_cache=not query.is_digest)
-        if manifests is not None and not (found := await manifests.get(query)).stale:
-            return found
+        no_cache = not (query.is_digest or has_tag_mirror)  # it bypasses mirrors too
+        try:
+            found = manifests and await manifests.get(replace(query, no_cache=no_cache))
+            if found and not found.stale:
+                return found
+        except Denied as error:
+            if no_cache or not just_pushed or error.status != 404:  # a seeder caches a 404
+                raise
         return await registry_client.manifest(query)
 
     async def read_config(manifest: Manifest) -> bytes:

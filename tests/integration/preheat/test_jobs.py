@@ -19,11 +19,11 @@ from tests.integration.cluster.hosts import Hosts
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.fleet import fleet, until_converged
-from tests.support.images import Image, many_layers_image, push, random_image
+from tests.support.images import MANIFEST_TYPE, Image, many_layers_image, push, random_image
 from tests.support.node import DEFAULT_PORT, EAGLE_NODE, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
-from tests.support.pulls import REPOSITORY, pull_blob, pull_image
+from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image
 from tests.support.registry import USER, Registry, free_port
 from tests.support.site import Site, site
 from tests.support.waiting import until, until_value
@@ -121,6 +121,12 @@ async def test_preheat_and_get_use_the_callers_login(tmp_path: Path, image: Imag
                 await run(argv)
             await run(argv, env=logged_in)
         assert USER.password not in node.log() + json.dumps(await node.api("/v1/preheat"))
+        await here.registry.process.kill()
+        for reference in ("latest", image.digest):
+            url = manifest_url(node, reference)
+            accept = {"Accept": MANIFEST_TYPE}
+            assert (await http.get(url, headers=accept)).status in (401, 502)
+            await http.download(url, headers=accept | {"Authorization": USER.header})
 
 
 async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], image: Image) -> None:
@@ -336,3 +342,13 @@ async def test_a_preheat_after_a_push_does_not_join_the_job_for_the_former_image
         await api.change("download-limit", "0")
         job = await until_value(read, lambda now: now.state == "succeeded")
     assert job.digest == new.digest
+
+
+async def test_a_job_resolves_its_tag_at_a_site_that_reaches_only_a_mirror(
+    here: Site[Registry],
+) -> None:
+    registry = f'[[registry]]\nname = "{NAME}"\nurl = "http://127.0.0.1:{free_port()}"\n'
+    mirror = f'[[registry.mirror]]\nurl = "{here.registry.url}"\n'
+    config = write(here.directory / "config.toml", registry + mirror)
+    async with eagle_node(here.directory / "a", f"--config={config}") as node:
+        await run(command(node, IMAGE))

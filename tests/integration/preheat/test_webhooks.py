@@ -118,3 +118,16 @@ async def test_a_flood_without_the_token_does_not_block_senders(tmp_path: Path, 
             assert set(re.findall(rb"HTTP/1\.1 (\d+)", await reader.read())) <= {b"401", b"429"}
             writer.close()
         assert (await http.request("POST", base + JOBS, json={}, headers=HEADERS)).status == 400
+
+
+async def test_a_cached_404_fails_no_job_whose_webhook_was_early(
+    tmp_path: Path, image: Image, base: str
+) -> None:
+    async with site(tmp_path, "--tag-ttl=60") as here:
+        node = await here.node("a", *flags(tmp_path, base))
+        request = preheat_request(f"{here.registry.url}/v2/{REPOSITORY}/manifests/{image.digest}")
+        job = (await http.request("POST", base + JOBS, json=request, headers=HEADERS)).json()
+        await push(image, here.registry, REPOSITORY)
+        read = partial(node.api, f"/v1/preheat/{job['id']}")
+        job = await until_value(read, lambda now: now["state"] in ("succeeded", "failed"))
+        assert job["state"] == "succeeded"
