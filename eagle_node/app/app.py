@@ -347,6 +347,8 @@ async def start_preheating(parts: Parts, shared: SettingsSync | None) -> Preheat
         tracker=parts.tracker,
         trust=parts.trust,
         manager=parts.manager,
+        manifests=ManifestCache(parts.authorizations, parts.manifests),
+        models=parts.models,
         cached_bytes=parts.cached_bytes,
         on_image=parts.images.record_manifest,
         on_model=parts.images.record_model,

@@ -21,13 +21,12 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import TaskSet, monotonic
-from eagle_node.common.values import Digest, digest_of
+from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import KeepEntry
 from eagle_node.download.manager import DownloadManager
 from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import HubReference, full_name, is_model, parse_model
-from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     ClientCredentials,
@@ -38,14 +37,11 @@ from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,
-    ManifestSelector,
-    all_image_blobs,
     parse_image,
-    parse_platform,
+    resolve_as_runtime,
 )
 from eagle_node.registry.manifests import ManifestCache
-from eagle_node.registry.names import BadName, BlobRef, Reference, Repository
-from eagle_node.registry.responses import MANIFESTS, Manifest
+from eagle_node.registry.names import BadName, BlobRef, Repository
 
 log = logging.getLogger(__name__)
 _TICK_S = 2.0
@@ -238,26 +234,12 @@ class Keeper:
         self._endpoints.require_served(image.repository)
         paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
         credentials = await asyncio.to_thread(credentials_in, paths, image.registry)
-
-        async def read(reference: Reference) -> Manifest:
-            query = ManifestQuery(image.repository, reference, "GET", MANIFESTS, credentials)
-            return await self._manifests.get(query)
-
-        async def no_config(_: Manifest) -> bytes:
-            """Runtimes choose by the platforms in the index, and so does this."""
-            return b""
-
-        top = await read(image.reference)
-        selector = ManifestSelector(image=str(image), read=read, read_config=no_config)
-        blobs = [
-            blob
-            for manifest in await selector.select(top, parse_platform(""), strict=False)
-            for blob in all_image_blobs(manifest.body, image=str(image))
-        ]
+        resolved = await resolve_as_runtime(self._manifests, image, credentials)
+        blobs = resolved.blobs
         if not blobs:
             raise Unavailable("its manifest names no blobs")
         content = ManifestContent(blobs=blobs)
-        self._on_image(image.repository, image.reference, digest_of(top.body), content)
+        self._on_image(image.repository, image.reference, resolved.digest, content)
         named = {BlobRef(image.repository, blob.digest): blob for blob in blobs}
         return _Resolved(named, credentials)
 

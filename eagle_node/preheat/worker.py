@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct, field
 
+from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, NoSpace, Unavailable
 from eagle_node.common.tasks import TaskSet, wait_for_event
-from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
+from eagle_node.common.values import BoundedDict, Digest, NodeId, digest_hex, parse_digest
 from eagle_node.download.manager import DownloadManager
+from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import (
     HubReference,
     hub_blob,
@@ -19,12 +21,20 @@ from eagle_node.hub.names import (
     parse_model,
     repository_of_file,
 )
-from eagle_node.registry.credentials import ANONYMOUS, Credentials, client_credentials
+from eagle_node.registry.credentials import (
+    ANONYMOUS,
+    Credentials,
+    authorization_of,
+    client_credentials,
+    forwarded_credentials,
+)
 from eagle_node.registry.files import FileRef, GitBlob
-from eagle_node.registry.images import BlobDescriptor, ManifestContent
+from eagle_node.registry.images import BlobDescriptor, ManifestContent, resolve_as_runtime
+from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import (
     BadName,
     BlobRef,
+    ImageReference,
     Repository,
     parse_reference,
     parse_registry,
@@ -66,6 +76,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     tracker: TrackerClient
     trust: Trust
     manager: DownloadManager
+    manifests: ManifestCache
+    models: Models
     cached_bytes: Callable[[Digest], int]
     on_image: Callable[[Repository, str, Digest, ManifestContent], None]
     """Called for each image with repository, reference, digest and descriptors."""
@@ -196,13 +208,34 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         async with asyncio.TaskGroup() as group:
             for _ in range(MAX_PARALLEL):
                 group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
+            if task.reference and owner_of(task.id) != self.node_id:
+                group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
         if not all(digest in cache for digest in sizes):
             raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
 
+    async def _resolve(self, task: PreheatTask, credentials: Credentials) -> None:
+        """Cache what leads from the name to the blobs. In an outage a new seeder has none of it."""
+        try:
+            if is_model(task.repository):
+                await self._resolve_model(task, credentials)
+            else:
+                image = ImageReference(_repository_of(task), parse_reference(task.reference))
+                await resolve_as_runtime(self.manifests, image, credentials)
+        except EagleError as error:
+            log.info("preheat task for %s: only its blobs are cached: %s", task.repository, error)
+
+    async def _resolve_model(self, task: PreheatTask, credentials: Credentials) -> None:
+        token = forwarded_credentials(authorization_of(credentials))
+        client = HubClient(token, NamedBy.ANOTHER_HOST)
+        if (snapshot := await self.models.snapshot(parse_model(task.repository), client)) is None:
+            return
+        etags = {blob.git_oid or digest_hex(blob.digest) for blob in task.blobs}
+        for file in filter(None, snapshot.tree.files.values()):
+            if file.etag in etags:
+                await self.models.blob(await self.models.find(snapshot.commit, file.path, client))
+
     def _layers_of(self, task: PreheatTask) -> list[BlobRef]:
-        repository = Repository(
-            parse_registry(task.registry), parse_repository_name(task.repository)
-        )
+        repository = _repository_of(task)
         if task.reference:
             reference = parse_reference(task.reference)
             content = ManifestContent(blobs=list(map(_descriptor, task.blobs)))
@@ -221,6 +254,10 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         files = list(map(_descriptor, task.blobs))
         self.on_model(parse_model(task.repository), task.reference, files)
         return names
+
+
+def _repository_of(task: PreheatTask) -> Repository:
+    return Repository(parse_registry(task.registry), parse_repository_name(task.repository))
 
 
 def _descriptor(blob: TaskBlob) -> BlobDescriptor:

@@ -384,6 +384,29 @@ class ResolvedImage(Struct, frozen=True, kw_only=True):
     blobs: tuple[BlobDescriptor, ...]
 
 
+async def resolve_as_runtime(
+    manifests: ManifestCache, image: ImageReference, credentials: Credentials
+) -> ResolvedImage:
+    """Read the manifests that a pull on this host reads. Raises as `ManifestCache.get` does."""
+
+    async def read(reference: Reference) -> Manifest:
+        query = ManifestQuery(image.repository, reference, "GET", MANIFESTS, credentials)
+        return await manifests.get(query)
+
+    async def no_config(_: Manifest) -> bytes:
+        """Runtimes choose by the platforms in the index, and so does this."""
+        return b""
+
+    top = await read(image.reference)
+    selector = ManifestSelector(image=str(image), read=read, read_config=no_config)
+    blobs = [
+        blob
+        for manifest in await selector.select(top, parse_platform(""), strict=False)
+        for blob in all_image_blobs(manifest.body, image=str(image))
+    ]
+    return ResolvedImage(digest=digest_of(top.body), blobs=tuple(blobs))
+
+
 async def resolve_image(
     registry_client: RegistryClient,
     image: ImageReference,

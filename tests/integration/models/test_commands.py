@@ -152,3 +152,23 @@ async def test_a_new_commit_of_thousands_of_files_makes_no_client_time_out(tmp_p
         async with asyncio.timeout(10):
             found = await asyncio.gather(*(ask(node, f"{commit}/{number}") for number in range(64)))
         assert {each.status for each in found} == {200}
+
+
+@pytest.mark.parametrize("is_gated", [False, True])
+async def test_a_preheated_host_needs_no_seeder_in_an_outage(
+    tmp_path: Path, is_gated: bool
+) -> None:
+    flags = ("--announce-interval=5", *cluster_key(tmp_path / "key"))
+    async with mirrors(tmp_path, 2, *flags) as here:
+        seeder, host = here.nodes
+        if is_gated:
+            here.hub.repositories[MODEL].access = "gated"
+        await until_value(lambda: seeder.tracker("/v1/nodes"), lambda known: len(known) == 2)
+        await command(seeder, "preheat", NAME)
+        await seeder.terminate()
+        here.hub.status = 503
+        await host.restart()
+        for path in filter(FILES.get, FILES):
+            assert (await ask(host, f"main/{path}", headers=READER)).body == FILES[path]
+        if is_gated:
+            assert (await ask(host, f"main/{WEIGHTS}")).status == 502

@@ -352,3 +352,14 @@ async def test_a_job_resolves_its_tag_at_a_site_that_reaches_only_a_mirror(
     config = write(here.directory / "config.toml", registry + mirror)
     async with eagle_node(here.directory / "a", f"--config={config}") as node:
         await run(command(node, IMAGE))
+
+
+async def test_a_preheated_host_needs_no_seeder_in_an_outage(
+    here: Site[Registry], image: Image
+) -> None:
+    seeder, host = await here.nodes("a", "b", flags=cluster_key(here.directory / "key"))
+    await until_value(partial(seeder.tracker, "/v1/nodes"), lambda known: len(known) == 2)
+    await run(command(seeder, IMAGE))
+    await seeder.terminate()
+    await here.registry.process.kill()
+    await pull_image(host, image)
