@@ -229,6 +229,18 @@ class Fetcher:
         _verify(source, digest.hexdigest())
         return size
 
+    async def download_mutable(self, source: Source, out: Destination, advance: Advance) -> int:
+        """As `download`, but it starts again if the partial file is of an earlier version.
+
+        Raises `DigestMismatch` only for bytes that have all come now.
+        """
+        if isinstance(out, Path) and await asyncio.to_thread(os.path.exists, partial_path(out)):
+            try:
+                return await self.download(source, out, advance)
+            except DigestMismatch:
+                advance(-(source.size or 0))
+        return await self.download(source, out, advance)
+
     async def _to_file(self, source: Source, path: Path, advance: Advance) -> int:
         """The file is ``.NAME.part`` until it is verified. A later call resumes that."""
         part = partial_path(path)

@@ -19,10 +19,9 @@ from eagle_node.cli.download_image import (
     ProgressBars,
     Source,
     gather_or_cancel,
-    partial_path,
     writing,
 )
-from eagle_node.common.errors import DigestMismatch, EagleError, UsageError
+from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
@@ -80,14 +79,7 @@ class Model(Struct, frozen=True):
                     if out is not None and await asyncio.to_thread(_prepare, out, source):
                         advance(file.size)
                         return
-                    is_resumed = out is not None and partial_path(out).exists()
-                    try:
-                        await self.fetcher.download(source, out, advance)
-                    except DigestMismatch:
-                        if not is_resumed:
-                            raise
-                        advance(-file.size)  # the discarded bytes may be of another commit
-                        await self.fetcher.download(source, out, advance)
+                    await self.fetcher.download_mutable(source, out, advance)
 
         await gather_or_cancel(map(download_file, self.files))
 

@@ -185,9 +185,10 @@ class _GetCommand:
     async def _get_blob(self, fetcher: Fetcher, blob: Source) -> int:
         if blob.size is not None:
             await self._check_room({blob.digest: blob.size})
+        download = fetcher.download if self._arguments.blob else fetcher.download_mutable
         async with self._progress(blob.size) as bars:
             with bars.bar(blob.digest, blob.size) as advance, self._destination() as out:
-                size = await fetcher.download(blob, out, advance)
+                size = await download(blob, out, advance)
         if blob.size is None:
             await self._check_room({blob.digest: size})
         return size

@@ -205,6 +205,18 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path, server: File
     assert b"Signature" not in recorded
 
 
+async def test_a_partial_file_of_the_former_content_is_replaced(
+    tmp_path: Path, server: FileServer
+) -> None:
+    out = tmp_path / "x"
+    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
+        await get(node, server.url, out)
+        (tmp_path / ".x.part").write_bytes(server.content[:1000])
+        server.content = os.urandom(MIB)
+        await get(node, server.url, out, "--trust-new")
+    assert out.read_bytes() == server.content
+
+
 @pytest.mark.parametrize("status", [503, 429])
 async def test_a_cached_file_outlasts_an_outage_of_its_server(
     tmp_path: Path, server: FileServer, status: int
