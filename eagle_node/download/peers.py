@@ -139,18 +139,23 @@ class BlobRoles(Struct, frozen=True):
 async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
     """The other nodes that have a blob or a part of it, the nearest first; none at a failure.
 
-    If the first tracker is silent, the next one is asked.
+    The next tracker is asked if the first is silent, or if it is new and knows no whole copy.
     """
-    for silent in ((), tracker.order(digest)[:1]):
+    order = tracker.order(digest)
+    is_first_new = len(order) > 1 and tracker.is_new(order[0])
+    found: list[Holder] = []
+    for skipped in ((), order[:1]):
         try:
             async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
-                return list(await tracker.holders(digest, near, silent))
+                found = list(await tracker.holders(digest, near, skipped)) or found
+            if not is_first_new or any(each.segments is None for each in found):
+                break
         except TimeoutError:
             log.debug("%s: a tracker has not named its holders in time", digest)
         except Unavailable as error:
             log.debug("%s: its holders are unknown: %s", digest, error)
             break
-    return []
+    return found
 
 
 async def follow_plan(

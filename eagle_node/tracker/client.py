@@ -159,6 +159,10 @@ class TrackerClient:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
         return sorted(rendezvous(key, self._urls()), key=self._is_backing_off)
 
+    def is_new(self, url: str) -> bool:
+        """Whether other nodes may not know this tracker yet, and so have announced nothing."""
+        return self._clock() - self._status(url).known_since < _MIN_KNOWN_S
+
     async def plan(
         self, request: PlanRequest, *, segments_done: Callable[[], int] | None = None
     ) -> Plan:
@@ -352,14 +356,9 @@ class TrackerClient:
 
     def _planners(self, digest: Digest) -> list[str]:
         """The trackers to ask for a plan, in order."""
-        now = self._clock()
         order = self.order(digest)
         last = self._planned_by.get(digest, "")
-        if (
-            last in order
-            and now - self._status(last).known_since >= _MIN_KNOWN_S
-            and not self._is_backing_off(last)
-        ):
+        if last in order and not self.is_new(last) and not self._is_backing_off(last):
             order.sort(key=lambda url: url != last)
         return order
 

@@ -253,3 +253,13 @@ async def test_the_next_tracker_names_the_holders_for_a_frozen_one(first: Runnin
         first.client.trackers = [first.url, frozen]
         found = await find_holders(first.client, digest, node(2))
     assert [each.peer.node_id for each in found] == [node_id(1)]
+
+
+async def test_the_next_tracker_names_the_holders_that_a_new_one_does_not_know_yet(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    digest = digest_of(second.url, first.url)
+    await first.client.announce(holds(node(1), digest))
+    first.client.trackers = [first.url, second.url]
+    found = await find_holders(first.client, digest, node(2))
+    assert [each.peer.node_id for each in found] == [node_id(1)]
