@@ -317,6 +317,12 @@ class BlobCache:
         if self._store is not None and not self.has_any(digest):
             await self._store.ready(digest)
 
+    async def confirm_external(self, digest: Digest) -> None:
+        """As `wait_for_external`, but a blob whose file has gone since the last scan is removed."""
+        await self.wait_for_external(digest)
+        if digest in self._external and (handle := await self.open(digest)) is not None:
+            handle.close()
+
     def external_blobs(self) -> dict[Digest, ExternalBlob]:
         """Blobs in the external store. They use no cache space and are not evicted."""
         return dict(self._external)

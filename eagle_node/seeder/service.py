@@ -200,7 +200,7 @@ class RootService:
             blob, caller.credentials, is_whole=is_whole, may_use_peers=is_imported
         )
         log.debug("node %s requests %s", call.node_id, blob)
-        await self._cache.wait_for_external(blob.digest)
+        await self._cache.confirm_external(blob.digest)
         if call.only_cached and call.may_wait and not self._manager.has_copy_for(request):
             await self._wait_for_small_blob(blob.digest)
         is_cached = self._manager.has_copy_for(request)

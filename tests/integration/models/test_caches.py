@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from tests.integration.models.builders import (
 from tests.support import MIB
 from tests.support.hub import TOKEN
 from tests.support.model_clients import HuggingFace
-from tests.support.node import cluster_key
+from tests.support.node import cluster_key, eagle_node
 from tests.support.process import CommandFailed
 
 
@@ -62,3 +63,23 @@ async def test_get_needs_no_room_for_the_files_of_a_model_cache(tmp_path: Path) 
         here.hub.commit("Team/other", {WEIGHTS: FILES[WEIGHTS][::-1]})
         with pytest.raises(CommandFailed, match=r"it needs 6\.0 MiB"):
             await command(node, "get", "hf://Team/other", "--format=cache")
+
+
+async def test_a_file_that_a_user_has_just_deleted_comes_from_another_holder(
+    tmp_path: Path,
+) -> None:
+    async with mirrors(tmp_path, 1, *cluster_key(tmp_path / "key")) as here:
+        client = HuggingFace(tmp_path / "hf", here.hub.url, env={"HF_HUB_DISABLE_XET": "1"})
+        weights = await client.snapshot(MODEL) / WEIGHTS
+        shutil.copytree(client.home, tmp_path / "copy", symlinks=True)
+        await here.add("holder", f"--model-cache={tmp_path / 'copy'}")
+        flags = (*here.flags, f"--tracker={here.nodes[0].tracker_url}")
+        seeding = ("--role=seeder,peer", f"--model-cache={client.home}")
+        async with eagle_node(tmp_path / "a", *flags, *seeding) as seeder:
+            pulling = ("--role=proxy,peer", f"--seeder={seeder.seeder_address}")
+            async with eagle_node(tmp_path / "b", *flags, *pulling) as host:
+                await here.nodes[0].until_holders(digest_of(FILES[WEIGHTS]), 2)
+                before = here.hub.sent
+                weights.resolve().unlink()
+                assert (await ask(host, f"main/{WEIGHTS}")).body == FILES[WEIGHTS]
+        assert here.hub.sent - before < MIB
