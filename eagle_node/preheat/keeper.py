@@ -176,9 +176,11 @@ class Keeper:
         )
 
     async def _refresh(self, item: _Item) -> None:
-        """Resolve the name, and download what is missing."""
+        """Resolve the name, download what is missing, and renew the permissions of the rest."""
+        resolve = self._resolve_model if is_model(item.name) else self._resolve_image
         try:
-            await self._download(item)
+            resolved = await resolve(item)
+            await self._download(item, resolved)
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]
             if text != item.error:
@@ -188,6 +190,7 @@ class Keeper:
                 item.has_room = False
             item.due = monotonic() + item.retry_s
             item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
+            return
         else:
             item.error = ""
             item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
@@ -197,10 +200,9 @@ class Keeper:
             if item.former and (item.error or self._is_here(item)):
                 item.former = ()  # they may be what leaves no room
             self._protect()
+        await self._manifests.authorizations.renew(resolved.blobs, resolved.credentials)
 
-    async def _download(self, item: _Item) -> None:
-        resolve = self._resolve_model if is_model(item.name) else self._resolve_image
-        resolved = await resolve(item)
+    async def _download(self, item: _Item, resolved: _Resolved) -> None:
         item.former = item.former or item.blobs
         item.blobs = list(resolved.blobs.values())
         item.has_room = True

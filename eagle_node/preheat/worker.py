@@ -210,6 +210,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
                 group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
             if task.reference and owner_of(task.id) != self.node_id:
                 group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
+        await self.manifests.authorizations.renew(names, credentials)
         if not all(digest in cache for digest in sizes):
             raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
 

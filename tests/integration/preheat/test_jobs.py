@@ -363,3 +363,25 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
     await seeder.terminate()
     await here.registry.process.kill()
     await pull_image(host, image)
+
+
+@pytest.mark.parametrize("way", ["preheat", "keep"])
+async def test_layers_that_were_cached_for_another_image_are_served_in_an_outage(
+    here: Site[Registry], image: Image, way: str
+) -> None:
+    await push(image, here.registry, "team/base")
+    config = write(here.directory / "config.toml", "")
+    node = await here.node("a", f"--config={config}")
+    await run(command(node, f"{NAME}/team/base:latest"))
+    before = len(await here.registry.accesses())
+    if way == "keep":
+        write(config, f'keep = ["{IMAGE}"]')
+        await node.restart()
+    else:
+        await run(command(node, IMAGE))
+    await until_value(
+        here.registry.accesses,
+        lambda seen: sum("/blobs/" in each.path for each in seen[before:]) > len(image.layers),
+    )
+    await here.registry.process.kill()
+    await pull_image(node, image)

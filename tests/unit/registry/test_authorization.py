@@ -346,3 +346,17 @@ async def test_a_refusal_ends_the_stale_permissions_that_a_token_has_from_its_lo
     assert await env.check(refused, SIBLING) == 401
     env.fail(DOWN)
     assert await env.check(TOKEN) == "down"
+
+
+async def test_a_renewal_asks_only_for_old_permissions_and_ends_at_a_failure(env: Setup) -> None:
+    half_s = LIMIT_S / 2
+    for error, pause_s, requests in (
+        (None, 0, 2),
+        (None, half_s - 1, 2),
+        (None, 1, 4),
+        (DOWN, half_s, 5),
+        (DOWN, half_s, 6),
+    ):
+        env.fail(error, after_s=pause_s)
+        await env.cache.renew([BLOB, SIBLING], ALICE)
+        assert len(env.methods) == requests
