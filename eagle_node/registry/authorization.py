@@ -504,7 +504,10 @@ class AuthorizationStore(AnswerStore):
     def allowed(
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
-        """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
+        """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago.
+
+        A newer permission on disk stays, unless it is from the future.
+        """
         self._pending[blob, credentials] = self._clock() - age_s, size
         self._wake.set()
 
@@ -567,8 +570,9 @@ class AuthorizationStore(AnswerStore):
                 else:
                     connection.execute(
                         "INSERT INTO permission VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
-                        " decided_at = excluded.decided_at, size = coalesce(excluded.size, size)",
-                        (name, at, size),
+                        " decided_at = max(excluded.decided_at, iif(decided_at > ?, 0, decided_at))"
+                        ", size = coalesce(excluded.size, size)",
+                        (name, at, size, self._clock()),
                     )
             oldest = max(self._clock() - self._limit_s, self._failed_at)
             connection.execute(

@@ -248,3 +248,17 @@ async def test_a_blob_that_the_store_keeps_refusing_is_sent_twice(
             await pull_blob(node, digest)
             await _until_stored(store, digest)
         assert node.log().count("cannot keep") == 2
+
+
+async def test_a_tag_of_unknown_age_ends_no_permission_in_an_outage(tmp_path: Path) -> None:
+    """Only another client has asked for the tag."""
+    image = random_image(tmp_path / "image", [MIB])
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a")
+        headers = {"Accept": MANIFEST_TYPE, "Authorization": "Bearer other"}
+        await http.download(manifest_url(node, "latest"), headers=headers)
+        await pull_image(node, image, tag=image.digest)
+        await here.registry.process.kill()
+        await node.restart()
+        for reference in ("latest", "latest", image.digest):
+            await http.download(manifest_url(node, reference), headers={"Accept": MANIFEST_TYPE})
