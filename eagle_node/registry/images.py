@@ -435,6 +435,9 @@ async def resolve_image(
         try:
             found = manifests and await manifests.get(replace(query, no_cache=no_cache))
             if found and not found.stale:
+                if found.age_s and not query.is_digest:  # a seeder's answer may predate a push
+                    with suppress(Unavailable):
+                        return await registry_client.manifest(query)
                 return found
         except Denied as error:
             if no_cache or not just_pushed or error.status != 404:  # a seeder caches a 404

@@ -354,6 +354,18 @@ async def test_a_job_resolves_its_tag_at_a_site_that_reaches_only_a_mirror(
         await run(command(node, IMAGE))
 
 
+async def test_a_job_sees_a_push_at_once_if_the_registry_has_a_mirror(here: Site[Registry]) -> None:
+    registry = f'[[registry]]\nname = "{NAME}"\nurl = "http://127.0.0.1:{free_port()}"\n'
+    mirror = f'[[registry.mirror]]\nurl = "{here.registry.url}"\n'
+    config = write(here.directory / "config.toml", registry + mirror)
+    new = random_image(here.directory / "new", [MIB])
+    async with eagle_node(here.directory / "a", f"--config={config}", "--tag-ttl=60") as node:
+        await run(command(node, IMAGE))
+        await push(new, here.registry, REPOSITORY)
+        await run(command(node, IMAGE))
+        assert (await node.api("/v1/preheat/2"))["digest"] == new.digest
+
+
 async def test_a_preheated_host_needs_no_seeder_in_an_outage(
     here: Site[Registry], image: Image
 ) -> None:
