@@ -359,7 +359,7 @@ async def start_preheating(parts: Parts, shared: SettingsSync | None) -> Preheat
         PreheatService(
             store=await parts.open(JobStore(parts.config.data_dir / "preheat.sqlite")),
             registry_client=parts.registry,
-            manifests=ManifestCache(parts.authorizations, parts.manifests),
+            imports=parts.imports,
             models=parts.models,
             tracker=parts.tracker,
             node=parts.own.info,

@@ -29,6 +29,7 @@ from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.preheat.worker import PreheatWorker
+from eagle_node.registry.authorization import Imports
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -42,7 +43,6 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.images import parse_image, parse_platform, resolve_image
-from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
@@ -245,7 +245,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     store: JobStore
     registry_client: RegistryClient
-    manifests: ManifestCache
+    imports: Imports
     models: Models
     tracker: TrackerClient
     node: Callable[[], NodeInfo]
@@ -420,7 +420,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             credentials=options.credentials,
             just_pushed=options.just_pushed,
             strict=options.strict,
-            manifests=self.manifests,
+            imports=self.imports,
         )
         return PreheatTask(
             id=self._task_id(job, resolved.digest),

@@ -208,7 +208,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         async with asyncio.TaskGroup() as group:
             for _ in range(MAX_PARALLEL):
                 group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
-            if task.reference and owner_of(task.id) != self.node_id:
+            if task.reference:
                 group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
         await self.manifests.authorizations.renew(names, credentials)
         if not all(digest in cache for digest in sizes):

@@ -13,15 +13,15 @@ import platform
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import NO_IMPORTS, ManifestQuery
+from eagle_node.registry.authorization import NO_IMPORTS, Imports, ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import ManifestCache
@@ -415,34 +415,19 @@ async def resolve_image(
     credentials: Credentials,
     just_pushed: bool = False,
     strict: bool = False,
-    manifests: ManifestCache | None = None,
+    imports: Imports = NO_IMPORTS,
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
     With ``just_pushed`` a 404 is retried. With ``strict``, the config of an image without an index
-    must match ``platform``. ``manifests`` knows the imports, and keeps the registry's answers for
-    pulls during an outage. A stale answer does not count here.
+    must match ``platform``.
     """
-    imports = manifests.authorizations.imports if manifests else NO_IMPORTS
     repository = image.repository
     registry_client.endpoints.require_served(repository)
-    mirrors = registry_client.endpoints.mirrors_of(repository.registry)
-    has_tag_mirror = any(each.config.resolves_tags for each in mirrors)
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
-        no_cache = not (query.is_digest or has_tag_mirror)  # it bypasses mirrors too
-        try:
-            found = manifests and await manifests.get(replace(query, no_cache=no_cache))
-            if found and not found.stale:
-                if found.age_s and not query.is_digest:  # a seeder's answer may predate a push
-                    with suppress(Unavailable):
-                        return await registry_client.manifest(query)
-                return found
-        except Denied as error:
-            if no_cache or not just_pushed or error.status != 404:  # a seeder caches a 404
-                raise
-        return await registry_client.manifest(query)
+        return await imports.answer(query, partial(registry_client.manifest, query))
 
     async def read_config(manifest: Manifest) -> bytes:
         if (named := image_config(manifest.body)) is None:
