@@ -216,14 +216,17 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
 
     async def _resolve(self, task: PreheatTask, credentials: Credentials) -> None:
         """Cache what leads from the name to the blobs. In an outage a new seeder has none of it."""
+        resolve = self._resolve_model if is_model(task.repository) else self._resolve_image
         try:
-            if is_model(task.repository):
-                await self._resolve_model(task, credentials)
-            else:
-                image = ImageReference(_repository_of(task), parse_reference(task.reference))
-                await resolve_as_runtime(self.manifests, image, credentials)
+            await resolve(task, credentials)
         except EagleError as error:
             log.info("preheat task for %s: only its blobs are cached: %s", task.repository, error)
+
+    async def _resolve_image(self, task: PreheatTask, credentials: Credentials) -> None:
+        image = ImageReference(_repository_of(task), parse_reference(task.reference))
+        found = await resolve_as_runtime(self.manifests, image, credentials)
+        if found.digest != task.manifest:  # the seeder's answer may predate a push
+            await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
 
     async def _resolve_model(self, task: PreheatTask, credentials: Credentials) -> None:
         token = forwarded_credentials(authorization_of(credentials))

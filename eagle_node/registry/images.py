@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
@@ -385,13 +386,17 @@ class ResolvedImage(Struct, frozen=True, kw_only=True):
 
 
 async def resolve_as_runtime(
-    manifests: ManifestCache, image: ImageReference, credentials: Credentials
+    manifests: ManifestCache,
+    image: ImageReference,
+    credentials: Credentials,
+    *,
+    no_cache: bool = False,
 ) -> ResolvedImage:
     """Read the manifests that a pull on this host reads. Raises as `ManifestCache.get` does."""
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(image.repository, reference, "GET", MANIFESTS, credentials)
-        return await manifests.get(query)
+        return await manifests.get(replace(query, no_cache=no_cache))
 
     async def no_config(_: Manifest) -> bytes:
         """Runtimes choose by the platforms in the index, and so does this."""
