@@ -181,6 +181,9 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         except* EagleError as errors:
             running.error = str(errors.exceptions[0])[:_MAX_ERROR]
             log.warning("preheat task for %s failed: %s", task.repository, errors.exceptions[0])
+        except* Exception as errors:
+            running.error = f"it has raised {type(errors.exceptions[0]).__name__}; see its log"
+            log.exception("preheat task for %s failed", task.repository)
         running.ended = True
         self._woken.set()
 
