@@ -253,15 +253,15 @@ class TrackerClient:
         return list({peer: None for r in self._replies().values() for peer in r.probe_targets})
 
     async def holders(
-        self, digest: Digest, node: NodeInfo, silent: Collection[str] = ()
+        self, digest: Digest, node: NodeInfo, skipped: Collection[str] = ()
     ) -> tuple[Holder, ...]:
         """The holders of a blob that are nearest to ``node``, without itself.
 
-        Trackers that are ``silent`` or in back-off are not asked. Raises `Unavailable` if no
+        Trackers that are ``skipped`` or in back-off are not asked. Raises `Unavailable` if no
         tracker answers.
         """
         path = f"/v1/holders/{digest}?{urlencode({'group': node.group, 'near': node.node_id})}"
-        failed = {*silent, *filter(self._is_backing_off, self._urls())}
+        failed = {*skipped, *filter(self._is_backing_off, self._urls())}
         found = await self._ask_first(path, list[Holder], key=digest, failed=failed)
         return tuple(each for each in found if node.may_dial(each.peer))
 

@@ -260,7 +260,7 @@ class ScriptedTracker(TrackerClient):
         return self._plan
 
     async def holders(
-        self, digest: Digest, node: NodeInfo, silent: Collection[str] = ()
+        self, digest: Digest, node: NodeInfo, skipped: Collection[str] = ()
     ) -> tuple[Holder, ...]:
         return tuple(self.known_holders)
 
