@@ -45,6 +45,7 @@ def leave(arguments: argparse.Namespace) -> Exit:
     _end_membership(files, config)
     if not files.has_changes:  # else there is no configuration
         files.plan(INIT_FILE, dict.fromkeys((*_OTHER_NODES, "cluster", "cluster-key-file")))
+        files.plan(SET_FILE, dict.fromkeys(_OTHER_NODES))
         is_set = {name for layer in files.layers() for name in layer.values}
         files.plan(INIT_FILE, {name: () for name in _OTHER_NODES if name in is_set})
         files.write()

@@ -346,6 +346,17 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     assert not (removed.directory / "data" / "cache").exists()
 
 
+async def test_a_host_that_has_left_names_no_former_member(hosts: Hosts) -> None:
+    """The file of ``config set`` would override what the next ``join`` writes."""
+    await hosts.run("a", "init")
+    await hosts.run("a", "config", "set", "join", "127.0.0.9")
+    await hosts.run("a", "config", "set", "zone", "north")
+    await hosts.run("a", "leave")
+    shown = await hosts.run("a", "config", "show")
+    assert "127.0.0.9" not in shown
+    assert "north" in shown
+
+
 async def test_only_the_last_host_leaves_with_the_only_replica(hosts: Hosts) -> None:
     nodes = dict(zip("ab", await hosts.cluster("a", "b"), strict=True))
     name = "hf://acme/rare"
