@@ -515,7 +515,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 reports[own] = report
             progress.update(reports, live, monotonic())
             if (targets := tuple(progress.targets.values())) != self._jobs[number].targets:
-                await self._update(number, targets=targets)
+                self._note_progress(number, targets)
             if progress.has_succeeded(monotonic()):
                 return
             await asyncio.sleep(_POLL_S)
@@ -553,6 +553,11 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             log.debug("preheat task %s: %s", task.id, error)
             return reports, None
 
+    def _note_progress(self, number: int, targets: tuple[PreheatTarget, ...]) -> None:
+        """It is not stored, because the targets report again to a job that resumes."""
+        self._jobs[number] = replace(self._jobs[number], updated_at=wall_clock(), targets=targets)
+        self.on_change(self._jobs[number])
+
     async def _update(self, number: int, **changes: Any) -> None:
         await self._save(replace(self._jobs[number], updated_at=wall_clock(), **changes))
 
@@ -561,7 +566,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         for number in self._jobs.keys() - self._running.keys():
             if number <= job.id - MAX_HISTORY:
                 del self._jobs[number]
-        await self.store.save(job)
+        try:
+            await self.store.save(job)
+        except Unavailable as error:
+            log.warning("preheat job %d: its state is not saved: %s", job.id, error)
         self.on_change(job)
 
     def _task_id(self, job: PreheatJob, manifest: str) -> str:

@@ -6,23 +6,26 @@ import asyncio
 import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
+from eagle_node.preheat.jobs import ENDED
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http
-from tests.support.images import files_image
+from tests.support.images import files_image, random_image
 from tests.support.node import UNMEASURED, problems
-from tests.support.origin import Behaviour, Origin
+from tests.support.origin import NAME, Behaviour, Origin
 from tests.support.process import run
-from tests.support.pulls import blob_url, pull_blob, pull_image
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
 from tests.support.site import Site, scripted_site, site
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 from tests.unit.tracker.builders import blob, holds, node, peers_of, request
 
 DISK = 20 * MIB
@@ -125,6 +128,24 @@ async def test_a_child_with_a_full_disk_serves_without_caching(
     fill(disk)
     await pull_blob(child, digest)
     await pull_blob(parent, digest)
+
+
+async def test_a_preheat_of_other_nodes_outlasts_a_full_disk_on_the_node_of_its_job(
+    disk: Path,
+) -> None:
+    put_data_on(disk, "b")
+    image = random_image(disk.parent / "image", [8 * MIB])
+    async with site(disk.parent, "--announce-interval=5", image=image) as here:
+        target = await here.node("a", "--zone=far", "--download-limit=100KB")
+        owner = await here.node("b", *target.pins)
+        await until_value(partial(target.tracker, "/v1/nodes"), lambda known: len(known) == 2)
+        async with ApiClient(owner.api_url) as api, ApiClient(target.api_url) as target_api:
+            job = await api.preheat(f"{NAME}/{REPOSITORY}", nodes="zone=far")
+            fill(disk)
+            await target_api.change("download-limit", "0")
+            job = await until_value(partial(api.preheat_job, job.id), lambda x: x.state in ENDED)
+        assert (job.state, job.error) == ("succeeded", "")
+        await owner.until_logged("preheat job 1: its state is not saved: the disk is full")
 
 
 @pytest.fixture
