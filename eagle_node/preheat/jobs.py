@@ -262,6 +262,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     on_change: Callable[[PreheatJob], None]
     _jobs: dict[int, PreheatJob] = {}
     _running: dict[int, asyncio.Task[None]] = {}
+    _options: dict[int, _JobOptions] = {}
+    """Those of the running jobs."""
     _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
     _tasks: TaskSet = field(default_factory=TaskSet)
 
@@ -311,10 +313,15 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             credentials = ClientCredentials(f"Bearer {request.token}")
         elif request.login:
             credentials = ClientCredentials(request.login)
+        options = _JobOptions(credentials, just_pushed, strict=bool(request.platform))
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            if same and job.include == request.include and not job.digest:
+            has_same_options = (job.include, self._options.get(job.id)) == (
+                request.include,
+                options,
+            )
+            if same and has_same_options and not job.digest:
                 return job
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(
@@ -338,7 +345,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             include=request.include,
         )
         await self._save(job)
-        self._spawn(job.id, _JobOptions(credentials, just_pushed, strict=bool(request.platform)))
+        self._spawn(job.id, options)
         return job
 
     async def cancel(self, number: int) -> PreheatJob:
@@ -360,7 +367,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     def _spawn(self, number: int, options: _JobOptions) -> None:
         task = self._tasks.spawn(self._run(number, options), name=f"preheat-{number}")
         self._running[number] = task
-        task.add_done_callback(lambda _: self._running.pop(number, None))
+        self._options[number] = options
+        task.add_done_callback(lambda _: self._forget_run(number))
+
+    def _forget_run(self, number: int) -> None:
+        del self._running[number]
+        del self._options[number]
 
     async def _run(self, number: int, options: _JobOptions) -> None:
         try:

@@ -14,7 +14,7 @@ import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
-from eagle_node.preheat.jobs import MAX_HISTORY
+from eagle_node.preheat.jobs import ENDED, MAX_HISTORY
 from tests.integration.cluster.hosts import Hosts
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
@@ -397,3 +397,19 @@ async def test_layers_that_were_cached_for_another_image_are_served_in_an_outage
     )
     await here.registry.process.kill()
     await pull_image(node, image)
+
+
+async def test_a_preheat_with_a_login_does_not_join_a_job_without_one(
+    tmp_path: Path, image: Image
+) -> None:
+    async with site(tmp_path, image=image, auth=USER) as here:
+        node = await here.node("a")
+        async with ApiClient(node.api_url) as api:
+            here.registry.process.signal(signal.SIGSTOP)
+            logins = ("", USER.header, USER.header)
+            jobs = [await api.preheat(IMAGE, login=login) for login in logins]
+            here.registry.process.signal(signal.SIGCONT)
+            assert [job.id for job in jobs] == [1, 2, 2]
+            for number, state in ((1, "failed"), (2, "succeeded")):
+                read = partial(api.preheat_job, number)
+                assert (await until_value(read, lambda now: now.state in ENDED)).state == state
