@@ -421,7 +421,20 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         authorization = (
             authorization_of(options.credentials) if self.config.cluster_key_file else ""
         )
-        return replace(task, targets=tuple(map(NodeId, hosts)), authorization=authorization)
+        return replace(
+            task,
+            targets=tuple(map(NodeId, hosts)),
+            authorization=authorization,
+            is_login_optional=await self._is_login_optional(task, options.credentials),
+        )
+
+    async def _is_login_optional(self, task: PreheatTask, credentials: Credentials) -> bool:
+        """Only this node asks, so private content costs one refused request."""
+        if not task.blobs or not isinstance(credentials, ClientCredentials):
+            return False
+        if has_client_certificate(self.config.registry, task.registry):
+            return False
+        return await self.is_public(_first_blob(task), credentials)
 
     async def _resolve_image(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         image = parse_image(job.image, default_registry=self.config.default_registry)

@@ -214,6 +214,9 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             if task.reference:
                 group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
         await self.manifests.authorizations.renew(names, credentials)
+        if task.is_login_optional:  # in an outage, an anonymous permission counts for every client
+            await self._resolve(task, ANONYMOUS)
+            await self.manifests.authorizations.renew(names, ANONYMOUS)
         if not all(digest in cache for digest in sizes):
             raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
 
@@ -223,7 +226,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         try:
             await resolve(task, credentials)
         except EagleError as error:
-            log.info("preheat task for %s: only its blobs are cached: %s", task.repository, error)
+            log.info("preheat task for %s: pulls may fail in an outage: %s", task.repository, error)
 
     async def _resolve_image(self, task: PreheatTask, credentials: Credentials) -> None:
         image = ImageReference(_repository_of(task), parse_reference(task.reference))

@@ -316,6 +316,8 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     authorization: Annotated[str, Meta(max_length=16 << 10)] = ""
     """The Authorization header for the registry; empty: each node uses its own login. It is never
     logged or stored."""
+    is_login_optional: bool = False
+    """Whether the job has a login, but the origin serves its first blob without one too."""
 
     def __repr__(self) -> str:
         return f"PreheatTask(id={self.id!r}, repository={self.repository!r})"

@@ -170,5 +170,4 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
         await host.restart()
         for path in filter(FILES.get, FILES):
             assert (await ask(host, f"main/{path}", headers=READER)).body == FILES[path]
-        if is_gated:
-            assert (await ask(host, f"main/{WEIGHTS}")).status == 502
+            assert (await ask(host, f"main/{path}")).status == (502 if is_gated else 200)

@@ -413,3 +413,16 @@ async def test_a_preheat_with_a_login_does_not_join_a_job_without_one(
             for number, state in ((1, "failed"), (2, "succeeded")):
                 read = partial(api.preheat_job, number)
                 assert (await until_value(read, lambda now: now.state in ENDED)).state == state
+
+
+async def test_a_public_image_that_was_preheated_with_a_login_needs_none_in_an_outage(
+    here: Site[Registry], image: Image
+) -> None:
+    seeder, host = await here.nodes("a", "b", flags=cluster_key(here.directory / "key"))
+    await until_value(partial(seeder.tracker, "/v1/nodes"), lambda known: len(known) == 2)
+    async with ApiClient(seeder.api_url) as api:
+        await api.preheat(IMAGE, login=USER.header)
+        await until_value(partial(api.preheat_job, 1), lambda job: job.state == "succeeded")
+    await seeder.terminate()
+    await here.registry.process.kill()
+    await pull_image(host, image)
