@@ -388,6 +388,10 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 await self._update(number, state="succeeded")
         except EagleError as error:
             await self._update(number, state="failed", error=str(error))
+        except Exception as error:
+            log.exception("preheat job %d has raised an exception", number)
+            text = f"this node has raised {type(error).__name__}; see its log"
+            await self._update(number, state="failed", error=text)
         job = self._jobs[number]
         why = f": {job.error}" if job.error else ""
         log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
