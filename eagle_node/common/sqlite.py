@@ -163,7 +163,7 @@ class Database:
         return await self._result(queued)
 
     async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Run ``work``, which only reads. It is dropped if the caller is cancelled first."""
+        """Run ``work`` without a transaction. It is dropped if the caller is cancelled first."""
         return await self._result(self._in_thread(partial(self._run, work)))
 
     async def _result(self, queued: asyncio.Future[T]) -> T:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sqlite3
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -69,6 +70,7 @@ _SCHEMA = (
 )
 _CREATE_CHECKSUMS = ("CREATE TABLE checksum (digest TEXT PRIMARY KEY, crc INTEGER) WITHOUT ROWID",)
 """Of each manifest's media type."""
+_NOTE_USE = "UPDATE manifest SET used = (SELECT max(used) + 1 FROM manifest) WHERE digest = ?"
 
 
 class ManifestStore(AnswerStore):
@@ -98,9 +100,9 @@ class ManifestStore(AnswerStore):
 
         def work(connection: sqlite3.Connection) -> Manifest | None:
             row = connection.execute(
-                "UPDATE manifest SET used = (SELECT max(used) + 1 FROM manifest) WHERE digest = ?"
+                "SELECT media_type, body FROM manifest WHERE digest = ?"
                 " AND EXISTS (SELECT 1 FROM came_from WHERE digest = manifest.digest"
-                " AND registry = ?) RETURNING media_type, body",
+                " AND registry = ?)",
                 (digest, registry),
             ).fetchone()
             if row is None:
@@ -112,11 +114,13 @@ class ManifestStore(AnswerStore):
                 log.warning("manifest %s: it is damaged on disk, and fetched again", digest)
                 connection.execute("DELETE FROM manifest WHERE digest = ?", (digest,))
                 return None
+            with suppress(sqlite3.OperationalError):  # a full disk can still be read
+                connection.execute(_NOTE_USE, (digest,))
             return Manifest(
                 digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
             )
 
-        return await self._in_turn(registry, partial(self.write, work))
+        return await self._in_turn(registry, partial(self.read, work))
 
     async def put(self, manifest: Manifest, registry: str) -> None:
         """Store a verified manifest from ``registry``, and evict others above the limit."""

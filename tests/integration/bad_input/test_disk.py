@@ -148,6 +148,18 @@ async def test_a_preheat_of_other_nodes_outlasts_a_full_disk_on_the_node_of_its_
         await owner.until_logged("preheat job 1: its state is not saved: the disk is full")
 
 
+async def test_a_cached_image_is_served_in_an_outage_on_a_full_disk(disk: Path) -> None:
+    put_data_on(disk, "a")
+    image = random_image(disk.parent / "image", [MIB])
+    async with site(disk.parent, "--cache-reserve=0", "--tag-ttl=0", image=image) as here:
+        node = await here.node("a")
+        await pull_image(node, image)
+        await node.until_cached(len(image.blobs))
+        await here.registry.process.kill()
+        fill(disk)
+        await pull_image(node, image)
+
+
 @pytest.fixture
 async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
     """A file system that can be frozen, and that turns read-only at an error."""
