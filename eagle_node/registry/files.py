@@ -152,7 +152,7 @@ class FileStore(AnswerStore):
 
     def __init__(self, path: Path | None) -> None:
         super().__init__(path)
-        self._attempt = OptionalStore("the digests of a hub's files").attempt
+        self._attempt = OptionalStore("the digests of files").attempt
         self._unsaved_git_blobs = WriteBehind[str, FileDigest](self._save_git_blobs)
 
     async def __aexit__(self, *error: object) -> None:
@@ -184,11 +184,11 @@ class FileStore(AnswerStore):
         return FileDigest(digest=digest, size=size) if is_same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
-        """Replace the last fetch of ``name``, and drop the oldest records beyond the limit.
+        """Replace the last fetch of ``name``, if the database works. The oldest records go.
 
         `last_fetch` compares ``validator`` with the server's; an empty one never matches.
         """
-        await self._record([(name, found.digest, found.size, validator)])
+        await self._attempt(self._record([(name, found.digest, found.size, validator)]))
 
     async def _record(self, rows: Sequence[tuple[str, Digest, int, str]]) -> None:
         checksums = [(row_checksum(*row), row[0]) for row in rows]

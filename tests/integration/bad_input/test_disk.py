@@ -11,18 +11,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.tracker.client import TrackerClient
+from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http
 from tests.support.images import files_image, random_image
 from tests.support.node import UNMEASURED, problems
 from tests.support.origin import NAME, Behaviour, Origin
-from tests.support.process import run
+from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
 from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until, until_value
@@ -158,6 +160,19 @@ async def test_a_cached_image_is_served_in_an_outage_on_a_full_disk(disk: Path) 
         await here.registry.process.kill()
         fill(disk)
         await pull_image(node, image)
+
+
+async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[Origin]) -> None:
+    put_data_on(disk, "a")
+    server = FileServer()
+    server.content = b"too small to make room"
+    async with http.web_server(web.get("/a.bin", server.serve)) as url:
+        node = await here.node("a", *allowing(url))
+        await get(node, f"{url}/a.bin", disk.parent / "old")
+        server.content = b"new"
+        fill(disk)
+        with pytest.raises(CommandFailed, match="has changed"):
+            await get(node, f"{url}/a.bin", disk.parent / "new")
 
 
 @pytest.fixture
