@@ -139,18 +139,6 @@ class JobStore(TableStore):
         query = "SELECT CAST(document AS BLOB) FROM job ORDER BY id"
         return await self._parsed_rows(tuple[bytes], query, lambda text: decode(text, PreheatJob))
 
-    async def next_number(self) -> int:
-        """A number that no job has had."""
-
-        def work(connection: sqlite3.Connection) -> int:
-            jobs = tables(connection).table("job")
-            number = jobs.insert({"document": ""}).last_pk
-            assert isinstance(number, int)
-            jobs.delete_where("id = ?", [number])
-            return number
-
-        return await self.write(work)
-
     async def save(self, job: PreheatJob) -> None:
         """Store a job, and delete the oldest ones beyond the limit."""
 
@@ -331,7 +319,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             )
         now = wall_clock()
         job = PreheatJob(
-            id=await self.store.next_number(),
+            id=max(self._jobs, default=0) + 1,
             image=image,
             nodes=nodes,
             platform=platform,
@@ -344,8 +332,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             targets=(),
             include=request.include,
         )
+        self._spawn(job.id, options)  # first, so that an equal request joins it during the write
         await self._save(job)
-        self._spawn(job.id, options)
         return job
 
     async def cancel(self, number: int) -> PreheatJob:

@@ -112,8 +112,7 @@ async def preheat_jobs(directory: Path) -> None:
     texts = ("image", "nodes", "platform", "state", "created_at", "updated_at", "digest")
     fields: dict[str, Any] = dict.fromkeys(texts, "")
     async with JobStore(directory / "preheat.sqlite") as store:
-        await store.load()
-        number = await store.next_number()
+        number = len(await store.load()) + 1
         await store.save(PreheatJob(id=number, blobs=1, size_bytes=1, targets=(), **fields))
 
 

@@ -175,6 +175,21 @@ async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[O
             await get(node, f"{url}/a.bin", disk.parent / "new")
 
 
+async def test_a_node_with_a_full_disk_starts_a_preheat_of_other_nodes(disk: Path) -> None:
+    put_data_on(disk, "b")
+    image = random_image(disk.parent / "image", [MIB])
+    async with site(disk.parent, "--announce-interval=5", image=image) as here:
+        target = await here.node("a", "--zone=far")
+        owner = await here.node("b", *target.pins)
+        await until_value(partial(target.tracker, "/v1/nodes"), lambda known: len(known) == 2)
+        fill(disk)
+        async with ApiClient(owner.api_url) as api:
+            start = partial(api.preheat, f"{NAME}/{REPOSITORY}", nodes="zone=far")
+            assert (await start()).id == 1
+            await until_value(partial(api.preheat_job, 1), lambda job: job.state == "succeeded")
+            assert (await start()).id == 2
+
+
 @pytest.fixture
 async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
     """A file system that can be frozen, and that turns read-only at an error."""
