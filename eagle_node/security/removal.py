@@ -44,6 +44,7 @@ class KeyRemoval:
         self._subscribers: list[Forget] = []
         self._has_changed = asyncio.Event()
         self._is_due = False
+        self._has_write_failed = False
 
     def subscribe(self, forget: Forget) -> None:
         """Call ``forget`` in the event loop after each removal.
@@ -76,7 +77,8 @@ class KeyRemoval:
         """Follow `use` until cancelled. The record names a removed key until all is forgotten."""
         is_repeat_due = False
         while True:
-            await wait_for_event(self._has_changed, REPEAT_S if is_repeat_due else None)
+            has_work = is_repeat_due or self._recorded != self._accepted
+            await wait_for_event(self._has_changed, REPEAT_S if has_work else None)
             self._has_changed.clear()
             accepted = self._accepted
             if self._is_due:
@@ -99,8 +101,11 @@ class KeyRemoval:
         try:
             await asyncio.to_thread(write_atomically, self._path, content, is_durable=True)
         except OSError as error:
-            log.warning("cannot write %s: %s", self._path, error.strerror)
+            if not self._has_write_failed:
+                log.warning("cannot write %s: %s; trying again", self._path, error.strerror)
+            self._has_write_failed = True
             return
+        self._has_write_failed = False
         self._recorded = ids
 
 

@@ -61,6 +61,22 @@ async def test_a_key_that_was_added_while_the_node_ran_is_recorded(tmp_path: Pat
     assert await forgets_at_start(record, NEW)
 
 
+async def test_the_record_is_written_when_the_disk_works_again(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    record = tmp_path / "disk" / "ids"
+    record.parent.mkdir()
+    removal = KeyRemoval(record, NEW)
+    await removal.start()
+    away = record.parent.rename(tmp_path / "away")
+    async with background(removal.run(), name="removal"):
+        removal.use(BOTH)
+        await until(lambda: "cannot write" in caplog.text)
+        away.rename(record.parent)
+        await until(lambda: OLD.key_id() in record.read_text())
+    assert await forgets_at_start(record, NEW)
+
+
 async def test_a_store_that_cannot_forget_hinders_no_other_and_is_told_again(
     tmp_path: Path,
 ) -> None:
