@@ -16,7 +16,6 @@ from aiohttp import web
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
-from eagle_node.preheat.jobs import ENDED
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
@@ -132,24 +131,6 @@ async def test_a_child_with_a_full_disk_serves_without_caching(
     await pull_blob(parent, digest)
 
 
-async def test_a_preheat_of_other_nodes_outlasts_a_full_disk_on_the_node_of_its_job(
-    disk: Path,
-) -> None:
-    put_data_on(disk, "b")
-    image = random_image(disk.parent / "image", [8 * MIB])
-    async with site(disk.parent, "--announce-interval=5", image=image) as here:
-        target = await here.node("a", "--zone=far", "--download-limit=100KB")
-        owner = await here.node("b", *target.pins)
-        await until_value(partial(target.tracker, "/v1/nodes"), lambda known: len(known) == 2)
-        async with ApiClient(owner.api_url) as api, ApiClient(target.api_url) as target_api:
-            job = await api.preheat(f"{NAME}/{REPOSITORY}", nodes="zone=far")
-            fill(disk)
-            await target_api.change("download-limit", "0")
-            job = await until_value(partial(api.preheat_job, job.id), lambda x: x.state in ENDED)
-        assert (job.state, job.error) == ("succeeded", "")
-        await owner.until_logged("preheat job 1: its state is not saved: the disk is full")
-
-
 async def test_a_cached_image_is_served_in_an_outage_on_a_full_disk(disk: Path) -> None:
     put_data_on(disk, "a")
     image = random_image(disk.parent / "image", [MIB])
@@ -175,7 +156,7 @@ async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[O
             await get(node, f"{url}/a.bin", disk.parent / "new")
 
 
-async def test_a_node_with_a_full_disk_starts_a_preheat_of_other_nodes(disk: Path) -> None:
+async def test_a_node_with_a_full_disk_preheats_other_nodes(disk: Path) -> None:
     put_data_on(disk, "b")
     image = random_image(disk.parent / "image", [MIB])
     async with site(disk.parent, "--announce-interval=5", image=image) as here:
@@ -188,6 +169,7 @@ async def test_a_node_with_a_full_disk_starts_a_preheat_of_other_nodes(disk: Pat
             assert (await start()).id == 1
             await until_value(partial(api.preheat_job, 1), lambda job: job.state == "succeeded")
             assert (await start()).id == 2
+        await owner.until_logged("preheat job 1: its state is not saved: the disk is full")
 
 
 @pytest.fixture
