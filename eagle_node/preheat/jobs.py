@@ -397,12 +397,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         """Resolve the image and select the targets. A resumed job keeps its earlier selection."""
         resolve = self._resolve_model if is_model(job.image) else self._resolve_image
         task = await resolve(job, options)
+        await self._update(job.id, digest=task.manifest)  # no request joins it from now on
         hosts = {each.node: each.address for each in job.targets}
         if not hosts:
             hosts = await self._select(job)
         await self._update(
             job.id,
-            digest=task.manifest,
             blobs=len(task.blobs),
             size_bytes=sum(blob.size for blob in task.blobs),
             targets=tuple(

@@ -174,6 +174,7 @@ async def test_a_new_job_waits_for_a_tracker(here: Site[Registry]) -> None:
     async with ApiClient(node.api_url) as api:
         await api.preheat(IMAGE)
         await node.until_logged("preheat job 1: no tracker answers")
+        assert (await api.preheat(IMAGE)).id == 2, "the tag may have moved since job 1 resolved it"
         async with tracker(port=port):
             await until_value(partial(api.preheat_job, 1), lambda job: job.targets)
 
