@@ -483,7 +483,7 @@ class AuthorizationStore(AnswerStore):
         """For a blob: time and size of its permission, or no time to delete it. For a scope:
         the time of its denial."""
         self._failed_at = -math.inf
-        """When a write has last failed. It may have revoked any earlier permission."""
+        """When a revocation was last not written. It may concern any earlier permission."""
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -582,7 +582,11 @@ class AuthorizationStore(AnswerStore):
             )
             return connection.execute("DELETE FROM refusal WHERE decided_at < ?", (oldest,))
 
-        if pending and await self._optional.attempt(self.write(work)) is None:
+        has_failed = bool(pending) and await self._optional.attempt(self.write(work)) is None
+        has_revocation = any(
+            at is None or isinstance(resource, _Scope) for (resource, _), (at, _) in pending.items()
+        )
+        if has_failed and has_revocation:
             self._failed_at = self._clock()
 
     def _row_key(self, resource: BlobRef | _Scope, identity: Credentials) -> bytes:

@@ -313,6 +313,17 @@ async def test_a_denial_counts_even_if_it_cannot_be_written(env: Setup) -> None:
         assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
 
 
+async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:
+    abort = "CREATE TRIGGER full BEFORE INSERT ON permission BEGIN SELECT RAISE(ABORT, ''); END"
+    async with env.store() as store:
+        store.allowed(BLOB, TOKEN, age_s=1)
+        assert await store.get(BLOB, TOKEN) is not None
+        await store.write(lambda connection: connection.execute(abort))
+        store.allowed(SIBLING, TOKEN)
+        assert await store.get(SIBLING, TOKEN) is None
+        assert await store.get(BLOB, TOKEN) is not None
+
+
 async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:
     async with env.store() as store:
         for reader in (PASSWORD, TOKEN):
