@@ -258,21 +258,30 @@ class _GetCommand:
         if self._out is not None or not is_api_of_proxy(self._arguments):
             return
         status = await self._status()
-        if status is None or not 0 < (limit := status.cache.limit_bytes) < sum(blobs.values()):
+        if status is None:
             return
-        size = sum(blobs[each] for each in blobs.keys() - await self._external_blobs())
-        if size > limit:
+        limit = status.cache.limit_bytes
+        if not 0 < limit < status.cache.used_bytes + sum(blobs.values()):
+            return
+        rows = await self._node_blobs()
+        external = {each.digest for each in rows if each.source != "cache"}
+        pinned = {each.digest: each.size for each in rows if each.pinned}
+        size = sum(blobs[each] for each in blobs.keys() - external - pinned.keys())
+        taken = sum(pinned.values())
+        if size > max(0, limit - taken):
             sizes = f"it needs {format_size(size)}, but the node's cache has {format_size(limit)}"
+            if taken:
+                sizes += f", of which pinned blobs hold {format_size(taken)}"
             raise NoSpace(f"{sizes}; raise its --cache-size")
 
-    async def _external_blobs(self) -> set[str]:
-        """Those in containerd's store or a ``--model-cache``, if the caller may list blobs."""
+    async def _node_blobs(self) -> list[BlobStatus]:
+        """With those of containerd and ``--model-cache``; empty if the caller may not list them."""
         rows: list[BlobStatus] = []
         with suppress(Unavailable):
             async with api_client(self._arguments) as api:
                 while page := (await api.blobs(sort="digest", offset=len(rows))).blobs:
                     rows += page
-        return {each.digest for each in rows if each.source != "cache"}
+        return rows
 
     async def _show_sources(self, bars: ProgressBars) -> None:
         while not bars.disable:

@@ -330,3 +330,15 @@ async def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None
         argv = command(await here.node("a"), blob, "--blob", "-o", link, "--json")
         await run(["sh", "-c", '"$@" > "$0"', str(tmp_path / "out"), *argv])
     assert (tmp_path / "out").read_text() == "content"
+
+
+async def test_pinned_blobs_leave_no_room_for_another_image(tmp_path: Path, image: Image) -> None:
+    other = many_layers_image(tmp_path / "other", count=4, size=3 * MIB, seed="other")
+    async with site(tmp_path, image=image) as here:
+        await push(other, here.registry, "team/other")
+        node = await here.node("a", "--cache-size=4MiB")
+        await run(command(node, IMAGE, "--format=cache"))
+        await run([*EAGLE_NODE, "images", IMAGE, "--pin", "--api", node.api_url])
+        await run(command(node, IMAGE, "--format=cache"))
+        with pytest.raises(CommandFailed, match="of which pinned blobs hold"):
+            await run(command(node, f"{NAME}/team/other", "--format=cache"))
