@@ -20,7 +20,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
@@ -397,9 +397,10 @@ class RemoteImage(Struct, frozen=True):
         with writing(directory):
             _create_layout(directory)
             await self.download_blobs(blobs, bars)
-            for each in (*self.indexes, *self.unlisted, *self.manifests):
-                write_atomically(blobs / digest_hex(each.digest), each.body)
-            write_atomically(index, self._index(index))
+            with _locked(directory):
+                for each in (*self.indexes, *self.unlisted, *self.manifests):
+                    write_atomically(blobs / digest_hex(each.digest), each.body)
+                write_atomically(index, self._index(index))
 
     async def to_archive(
         self, out: Path | BinaryIO, bars: ProgressBars, *, is_for_docker: bool = True
@@ -594,11 +595,28 @@ def _annotation(descriptor: object, *keys: str) -> object:
 def _create_layout(directory: Path) -> None:
     """Create a layout unless there is one. Refuses other non-empty directories."""
     marker = directory / "oci-layout"
-    is_used = any(directory.iterdir()) if directory.is_dir() else directory.exists()
-    if is_used and not marker.exists():
-        raise EagleError(f"{directory} exists and is not an OCI layout; choose another -o")
-    (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
-    write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')
+    refusal = f"{directory} exists and is not an OCI layout; choose another -o"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except FileExistsError:
+        raise EagleError(refusal) from None
+    with _locked(directory):
+        if any(directory.iterdir()) and not marker.exists():
+            raise EagleError(refusal)
+        (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
+        write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')
+
+
+@contextmanager
+def _locked(layout: Path) -> Iterator[None]:
+    """Commands that add to one layout take turns at its small files; blocks for that time."""
+    descriptor = os.open(layout, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with suppress(OSError):  # not every network file system locks directories
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def _is_complete(path: Path, blob: BlobDescriptor) -> bool:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import os
+import re
 import signal
 import tarfile
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +19,9 @@ from aiohttp import web
 
 from eagle_node.api.client import ApiClient
 from eagle_node.cli.download_image import FULL_NAME, Fetcher
+from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
-from tests.support import MIB, http
+from tests.support import MIB, http, write
 from tests.support.images import Image, many_layers_image, push
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
@@ -342,3 +345,24 @@ async def test_pinned_blobs_leave_no_room_for_another_image(tmp_path: Path, imag
         await run(command(node, IMAGE, "--format=cache"))
         with pytest.raises(CommandFailed, match="of which pinned blobs hold"):
             await run(command(node, f"{NAME}/team/other", "--format=cache"))
+
+
+async def test_commands_that_add_to_one_layout_take_turns(tmp_path: Path, image: Image) -> None:
+    """The test holds the layout's lock in the place of another command, and adds an entry."""
+    layout = tmp_path / "layout"
+    other = {"digest": digest_of(b""), "annotations": {FULL_NAME: "other"}}
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--download-limit=100KB")
+        async with background(get(node, IMAGE, layout), name="get") as getting:
+            await until((layout / "oci-layout").exists)
+            with ExitStack() as stack:
+                stack.callback(os.close, directory := os.open(layout, os.O_RDONLY))
+                fcntl.flock(directory, fcntl.LOCK_EX)
+                async with ApiClient(node.api_url) as api:
+                    await api.change("download-limit", "0")
+                waiter = rf"-> FLOCK .*:{os.fstat(directory).st_ino} "
+                await until(lambda: re.search(waiter, Path("/proc/locks").read_text()))
+                write(layout / "index.json", json.dumps({"manifests": [other]}))
+            await getting
+    listed = json.loads((layout / "index.json").read_text())["manifests"]
+    assert [each["annotations"][FULL_NAME] for each in listed] == ["other", IMAGE]
