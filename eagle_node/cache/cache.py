@@ -250,9 +250,12 @@ class BlobCache:
         return dict(self._blobs)
 
     def offered(self) -> dict[Digest, int]:
-        """The sizes of the blobs that are whole here, external ones too."""
-        own = {digest: size for digest, size in self._blobs.items() if digest not in self._damaged}
-        return {digest: each.size for digest, each in self._external.items()} | own
+        """The sizes of the blobs that are whole here: external ones, then those of `blobs`."""
+        own = self.blobs()
+        for digest in self._damaged:
+            own.pop(digest, None)
+        external = self._external.items()
+        return {digest: each.size for digest, each in external if digest not in own} | own
 
     def is_whole(self, digest: Digest) -> bool:
         """Whether the blob is here, without known damage."""

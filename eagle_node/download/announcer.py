@@ -6,9 +6,11 @@ Without changes it sends a keepalive in each announce interval, with jitter.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -21,6 +23,7 @@ from eagle_node.common.values import Digest
 from eagle_node.download.downloads import Downloads
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
+    MAX_BLOBS,
     Announcement,
     HeldBlob,
     MeasuredRate,
@@ -32,6 +35,8 @@ from eagle_node.tracker.messages import (
 
 log = logging.getLogger(__name__)
 
+_MAX_WHOLE = MAX_BLOBS - 192
+"""Whole blobs that are announced. The rest of a tracker's limit is for running downloads."""
 _BATCH_S = 1.0
 """Changes are collected for so long, so the layers of an image share few announcements."""
 _PROGRESS_S = 4.0
@@ -180,10 +185,10 @@ class Announcer:
         return any(each.from_registry for each in announcement.blobs)
 
     def _held(self, *, with_progress: bool) -> dict[Digest, HeldBlob]:
-        """All blobs of this node. The rows of whole ones are made again only after a change."""
+        """The blobs to announce. The rows of whole ones are made again only after a change."""
         if self._version != self._cache.version:
             self._version = self._cache.version
-            offered = self._cache.offered().items()
+            offered = _worth_announcing(self._cache.offered()).items()
             self._whole = {digest: HeldBlob(digest=digest, size=size) for digest, size in offered}
         files = (each.file for each in self._downloads.running() if each.file is not None)
         partial = [_partial(file) for file in files if file.digest not in self._whole]
@@ -253,6 +258,18 @@ class Announcer:
             log.info("tracker reachable again")
         self._reachable = True
         return True
+
+
+def _worth_announcing(sizes: dict[Digest, int]) -> dict[Digest, int]:
+    """Up to `_MAX_WHOLE` of the blobs in ``sizes``, which has the most recently used last.
+
+    Half are the largest, which save the origin most. The others are the latest, which waves need.
+    """
+    if len(sizes) <= _MAX_WHOLE:
+        return sizes
+    largest = set(heapq.nlargest(_MAX_WHOLE // 2, sizes, key=sizes.__getitem__))
+    others = (digest for digest in reversed(sizes) if digest not in largest)
+    return {digest: sizes[digest] for digest in (*largest, *islice(others, _MAX_WHOLE // 2))}
 
 
 def _log_failure(report: asyncio.Future[None]) -> None:

@@ -31,6 +31,8 @@ MAX_BODY = 8 << 20
 LONG_POLL_S = 8.0
 """How long a request waits for a plan to change; below the timeouts of HTTP proxies."""
 MAX_INTERVAL_S = 3600.0
+MAX_BLOBS = 8192
+"""Blobs that a tracker stores for one node."""
 MAX_PEERS = 8
 """Peers of a stripe in a plan."""
 MAX_STRIPES = 8

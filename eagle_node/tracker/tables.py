@@ -23,12 +23,10 @@ from msgspec import Meta, Struct
 
 from eagle_node.common.sqlite import BadContent, Database, parsing_rows
 from eagle_node.common.values import Digest, NodeId
-from eagle_node.tracker.messages import Announcement, NodeInfo, decode, encode
+from eagle_node.tracker.messages import MAX_BLOBS, Announcement, NodeInfo, decode, encode
 from eagle_node.tracker.nodes import location_of
 
 T = TypeVar("T")
-MAX_BLOBS = 8192
-"""Blobs that are stored for one node."""
 MAX_NEAR = 32
 """Holders that a look-up reads on each side of a location."""
 UNKNOWN = -1

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from pathlib import Path
 
 import pytest
 
+from eagle_node.cache.external import ExternalBlob, FileIdentity
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
-from eagle_node.common.values import NodeId
+from eagle_node.common.values import NodeId, digest_of
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import RIGHT, LocalNode, MemorySource, Nodes, blob_of, once
 from tests.integration.tracker.support import tracker
@@ -144,3 +146,20 @@ async def test_callers_that_wait_for_one_blob_share_one_announcement(nodes: Node
         await asyncio.gather(*(node.announcer.report_soon(BLOB.digest) for _ in range(10)))
         await replies.get()
         assert replies.empty()
+
+
+async def test_a_node_with_a_huge_data_set_announces_its_largest_and_its_latest_blobs(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    """A list of all would exceed the largest request that a tracker takes."""
+    async with tracker() as server:
+        node = await nodes.start(tracker=server.client)
+        holders = partial(server.client.holders, node=(await nodes.start()).own.info())
+        for number in range(100_000):
+            identity = FileIdentity(0, 0, MIB if number == 50_000 else 1000, 0, 0)
+            digest = digest_of(b"%d" % number)
+            node.cache.add_external(ExternalBlob(digest=digest, path=tmp_path, identity=identity))
+        async with background(node.announcer.run(), name="announcing"):
+            await until(partial(holders, digest_of(b"50000")))
+            await node.add(b"small and new")
+            await until(partial(holders, digest_of(b"small and new")))

@@ -18,7 +18,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.values import Digest
 from eagle_node.tracker import tables
-from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of, pack
+from eagle_node.tracker.messages import MAX_BLOBS, Announcement, HeldBlob, checksum_of, pack
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.state import Holding
 from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
@@ -262,10 +262,10 @@ async def test_a_full_queue_defers_announcements() -> None:
 
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
     """Earlier holdings stay, until a full announcement omits them."""
-    digests = [blob(str(n)) for n in range(tables.MAX_BLOBS + 10)]
+    digests = [blob(str(n)) for n in range(MAX_BLOBS + 10)]
     for some in (digests[:10], digests):
         await table.apply(holds(node(1), *some))
-    assert (await counts(table, engine))[1] == tables.MAX_BLOBS
+    assert (await counts(table, engine))[1] == MAX_BLOBS
     await table.apply(holds(node(1), digests[0], digests[-1], segments=NOTHING))
     assert await holders(table, digests[0]) == {1: NOTHING}
     assert await holders(table, digests[-1]) == {}
