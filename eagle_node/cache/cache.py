@@ -185,6 +185,8 @@ class BlobCache:
         self._unsaved_uses: dict[Digest, int] = {}
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(files.MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
+        self._header_origins: dict[Digest, Origin] = {}
+        """The origin in the header of each verified blob. No number of other blobs displaces it."""
         self._scrub_rate = config.scrub_rate
         self._usage_at = -math.inf
         self._usage_query = SingleFlight[None, None]("free space")
@@ -217,7 +219,7 @@ class BlobCache:
             self._stack = stack.pop_all()
         self._vouched.update(each.digest for each in stored if each.is_vouched)
         known = (each for each in stored if each.is_verified and each.origin)
-        self._origins.update({(each.digest, each.origin): None for each in known})
+        self._header_origins = {each.digest: each.origin for each in known}
         with suppress(DiskFailure):
             await self._refresh_usage()
         self._trim()
@@ -299,8 +301,10 @@ class BlobCache:
         return list(dict.fromkeys([*recorded, *self._stated_origins(digest)]))
 
     def _stated_origins(self, digest: Digest) -> frozenset[Origin]:
-        """Those that an external store or an import names. They are not recorded."""
+        """Those that a header, an external store or an import names, for as long as it exists."""
         stated = self._external[digest].origins if digest in self._external else frozenset()
+        if digest in self._header_origins:
+            stated |= {self._header_origins[digest]}
         return stated | {IMPORTED} if digest in self._imported else stated
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
@@ -457,6 +461,8 @@ class BlobCache:
         if is_new:
             self._inventory.add_verified(digest, file.size)
             self.note_use(digest)
+        if is_new and file.origin:
+            self._header_origins[digest] = file.origin
         if is_new and file.is_vouched:
             self._vouched.add(digest)
         if self.is_kept(file):
@@ -857,6 +863,8 @@ class BlobCache:
         size = self._inventory.remove_verified(digest)
         self._damaged.pop(digest, None)
         self._vouched.discard(digest)
+        if origin := self._header_origins.pop(digest, None):
+            self._origins[digest, origin] = None
         self.version += 1
         _notify(self.on_drop, digest)
         file = self._open.cache_file(digest)

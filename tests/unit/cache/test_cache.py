@@ -12,6 +12,7 @@ import pytest
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.files import MAX_ORIGINS
 from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics, total
@@ -303,6 +304,19 @@ async def test_another_origin_opens_a_blob_only_after_it_has_sent_all_of_it(
     await ingest(cache, DATA, ELSEWHERE)
     assert cache.origins_of(DIGEST) == [ORIGIN, ELSEWHERE]
     assert cache.used == bytes_on_disk(root) == len(DATA)
+
+
+async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: Path) -> None:
+    async with make_cache(root) as cache:
+        await ingest(cache, DATA)
+    async with make_cache(root) as cache:
+        blobs = (DIGEST, await ingest(cache, b"since the start"))
+        for number in range(MAX_ORIGINS):
+            await cache.add_origin(digest_of(b"%d" % number), ELSEWHERE)
+        assert await read_back(cache, DIGEST) == DATA
+        assert [cache.origins_of(each) for each in blobs] == [[ORIGIN], [ORIGIN]]
+        await cache.drop(DIGEST)
+        assert cache.came_from(DIGEST, [ORIGIN]), "containerd may still have it"
 
 
 async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -> None:
