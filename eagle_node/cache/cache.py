@@ -719,7 +719,7 @@ class BlobCache:
                     return False
                 run = ByteRange(start, min(start + step, file.size))
                 await file.run(file.scrub, run)
-                await asyncio.sleep(run.length / rate if rate else 0)
+                await asyncio.sleep(step / rate if rate else 0)  # a short step costs as much
         except EagleError:
             if file.error is None:
                 raise

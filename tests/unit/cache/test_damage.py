@@ -220,3 +220,9 @@ async def test_the_scrub_finds_damage_in_a_blob_that_nobody_reads(root: Path) ->
         assert [await cache.verify(each) for each in blobs] == [False, True]
         assert list(cache.blobs()) == blobs
         assert reports.empty()
+
+
+async def test_the_scrub_pauses_after_a_tiny_blob_as_after_a_mebibyte(cache: BlobCache) -> None:
+    digest = await ingest(cache, b"tiny")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(cache.verify(digest, rate=1000), 0.2)
