@@ -16,11 +16,13 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import errno
+import glob
 import hashlib
 import logging
 import os
 import shutil
 import sqlite3
+import sys
 import tempfile
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -334,11 +336,11 @@ def _open_existing(path: Path) -> Descriptor:
         return _open(path, os.O_RDONLY)
 
 
-def _read_hashes(directory: Path, size: int) -> tuple[Header | None, bytes]:
+def _read_hashes(directory: Path | str, size: int) -> tuple[Header | None, bytes]:
     """The header, unless it is damaged, and the hashes of the first ``size`` bytes."""
     count = slots_of(ByteRange(0, size), piece_size_of(size)).stop
     try:
-        with (directory / _HASHES).open("rb") as file:
+        with open(f"{directory}/{_HASHES}", "rb") as file:
             return Header.decode(file.read(_HEADER_SIZE)), file.read(count)
     except OSError as error:
         if error.errno in PROCESS_LIMITS:
@@ -372,15 +374,16 @@ def recover(root: Path) -> list[StoredBlob]:
     return [blob for _, blob in sorted(found, key=lambda each: each[0])]
 
 
-def _directories(root: Path) -> Iterator[tuple[Path, Digest]]:
-    for directory in root.glob("[0-9a-f][0-9a-f]/*"):
+def _directories(root: Path) -> Iterator[tuple[str, Digest]]:
+    """The paths are strings: `Path` would cost more than the system calls of `_inspect`."""
+    for directory in glob.iglob(f"{glob.escape(str(root))}/[0-9a-f][0-9a-f]/*"):
         with suppress(BadDigest):
-            yield directory, parse_digest(f"sha256:{directory.name}")
+            yield directory, parse_digest(f"sha256:{directory.rpartition('/')[2]}")
 
 
-def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
+def _inspect(directory: str, digest: Digest) -> tuple[int, StoredBlob]:
     """A blob and its last use. Without a header it counts as verified: `load` finds out."""
-    data = (directory / DATA).stat()
+    data = os.stat(f"{directory}/{DATA}")
     header, _ = _read_hashes(directory, 0)
     if header is None:
         if not 0 < data.st_size <= MAX_SIZE:
@@ -390,10 +393,9 @@ def _inspect(directory: Path, digest: Digest) -> tuple[int, StoredBlob]:
     if header.format != FORMAT and not is_verified:
         raise ValueError("a partial blob of another format")
     stored = header.size if is_verified else min(header.size, data.st_blocks * 512)
-    used_ns = (directory / _HASHES).stat().st_mtime_ns
-    return used_ns, StoredBlob(
-        digest, header.size, header.origin, is_verified, stored, header.is_vouched
-    )
+    used_ns = os.stat(f"{directory}/{_HASHES}").st_mtime_ns
+    origin = Origin(sys.intern(header.origin))
+    return used_ns, StoredBlob(digest, header.size, origin, is_verified, stored, header.is_vouched)
 
 
 def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:
