@@ -330,9 +330,9 @@ class BlobCache:
         if digest in self._external and (handle := await self.open(digest)) is not None:
             handle.close()
 
-    def external_blobs(self) -> dict[Digest, ExternalBlob]:
-        """Blobs in the external store. They use no cache space and are not evicted."""
-        return dict(self._external)
+    def external_blobs(self) -> Mapping[Digest, ExternalBlob]:
+        """A view of the blobs in the external store. They use no space and are not evicted."""
+        return self._external
 
     def add_external(self, external: ExternalBlob) -> None:
         """Serve a verified blob from an external file."""
