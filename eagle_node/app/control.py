@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import chain
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -200,22 +199,30 @@ class NodeControl:
 
     async def blobs(self, query: BlobQuery) -> schema.Blobs:
         """Matching blobs, by default in order of last use, with incomplete ones last."""
+        images = self._parts.images
         cached = self._cache.blobs()
-        text = query.q.lower()
-        order = query.sort.removeprefix("-")
-        external = [digest for digest in self._cache.external_blobs() if digest not in cached]
-        rows = [self._blob(digest) for digest in (*external, *cached)]
+        external = self._cache.external_blobs().items()
         files = (each.file for each in self._parts.downloads.running() if each.file is not None)
-        rows += [self._blob(file.digest, file) for file in files if file.digest not in self._cache]
-        rows = [row for row in rows if text in "\n".join((row.digest, *row.images)).lower()]
+        incomplete = {file.digest: file for file in files if file.digest not in self._cache}
+        sizes = {digest: each.size for digest, each in external if digest not in cached} | cached
+        sizes |= {digest: file.size for digest, file in incomplete.items()}
+        found = list(sizes)
+        if text := query.q.lower():
+            found = [x for x in found if text in "\n".join((x, *images.names(x))).lower()]
+        order = query.sort.removeprefix("-")
         if order != "recency":
-            rows.sort(key=attrgetter(order, "digest"))
+            found.sort()
+        if order == "size":
+            found.sort(key=sizes.__getitem__)
+        elif order == "image":
+            found.sort(key=images.name)
         if query.sort.startswith("-"):
-            rows.reverse()
+            found.reverse()
+        page = found[query.offset : query.offset + query.limit]
         return schema.Blobs(
-            blobs=tuple(rows[query.offset : query.offset + query.limit]),
-            total=len(rows),
-            total_bytes=sum(row.size for row in rows),
+            blobs=tuple(self._blob(digest, incomplete.get(digest)) for digest in page),
+            total=len(found),
+            total_bytes=sum(map(sizes.__getitem__, found)),
             offset=query.offset,
         )
 
