@@ -212,6 +212,7 @@ class CacheStatus(Struct, frozen=True, kw_only=True):
     used_bytes: int
     limit_bytes: Annotated[int, about("0: no limit.")]
     blobs: int
+    pinned_bytes: Annotated[int, about("Of pinned blobs, and of the replicas of imports.")] = 0
 
 
 class StoreStatus(Struct, frozen=True, kw_only=True):

@@ -159,7 +159,10 @@ class NodeControl:
             cluster=self._cluster.status(node) if self._cluster else self._static_cluster(node),
             traffic=traffic_status(parts.metrics),
             cache=schema.CacheStatus(
-                used_bytes=cache.used, limit_bytes=cache.limit, blobs=len(cache)
+                used_bytes=cache.used,
+                limit_bytes=cache.limit,
+                blobs=len(cache),
+                pinned_bytes=cache.pinned_bytes,
             ),
             registries=self._registries(),
             containerd=stores.pop(0) if parts.config.containerd_store else None,

@@ -786,6 +786,11 @@ class BlobCache:
 
     # Pins and eviction
 
+    @property
+    def pinned_bytes(self) -> int:
+        """Bytes of the blobs that are never evicted."""
+        return self._inventory.pinned_bytes
+
     def is_pinned(self, digest: Digest) -> bool:
         """Whether a verified blob is never evicted."""
         return self._inventory.is_pinned(digest) and digest in self._blobs
@@ -935,7 +940,7 @@ class BlobCache:
 
         Blobs above the limit are evicted now, or when they are released.
         """
-        pinned = self._inventory.pinned_bytes
+        pinned = self.pinned_bytes
         if 0 < size < pinned:
             raise NoSpace(
                 f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "

@@ -261,7 +261,7 @@ class _GetCommand:
         if status is None:
             return
         limit = status.cache.limit_bytes
-        if not 0 < limit < status.cache.used_bytes + sum(blobs.values()):
+        if not 0 < limit < status.cache.pinned_bytes + sum(blobs.values()):
             return
         rows = await self._node_blobs()
         external = {each.digest for each in rows if each.source != "cache"}
