@@ -333,9 +333,15 @@ class TableStore(Database):
     """
 
     MIGRATIONS: ClassVar[Sequence[Migration]]
+    SET_UP: ClassVar[Sequence[str]] = ()
+    """Statements that each new connection runs after the migrations."""
 
     def __init__(self, path: Path | None) -> None:
-        super().__init__(path, self.MIGRATIONS)
+        super().__init__(path, self.MIGRATIONS, prepare=self._set_up)
+
+    def _set_up(self, connection: sqlite3.Connection) -> None:
+        for statement in self.SET_UP:
+            connection.execute(statement)
 
     async def _rows(self, kind: type[T], query: str, *values: object) -> list[T]:
         return await self.read(lambda connection: select(connection, kind, query, *values))

@@ -82,6 +82,15 @@ class ManifestStore(AnswerStore):
 
     MIGRATIONS = ((), (), (), _SCHEMA, _CREATE_CHECKSUMS)
     """Version 4 drops the tables of all earlier ones: manifests are fetched again."""
+    SET_UP = (
+        "PRAGMA temp_store = MEMORY",
+        "CREATE TEMP TABLE total AS SELECT coalesce(sum(size), 0) AS bytes FROM manifest",
+        "CREATE TEMP TRIGGER add_size AFTER INSERT ON main.manifest"
+        " BEGIN UPDATE total SET bytes = bytes + new.size; END",
+        "CREATE TEMP TRIGGER subtract_size AFTER DELETE ON main.manifest"
+        " BEGIN UPDATE total SET bytes = bytes - old.size; END",
+    )
+    """A running total: the sum of a full store takes 10 ms. ``OR REPLACE`` would not subtract."""
     FORGET = ("DELETE FROM tag_answer", "DELETE FROM manifest", "DELETE FROM checksum")
     """A digest proves the body of a manifest, but neither its media type nor its registry."""
 
@@ -130,8 +139,10 @@ class ManifestStore(AnswerStore):
 
         def work(connection: sqlite3.Connection) -> int:
             connection.execute(
-                "INSERT OR REPLACE INTO manifest (digest, media_type, body, size, used)"
-                " SELECT ?, ?, ?, ?, coalesce(max(used), 0) + 1 FROM manifest",
+                "INSERT INTO manifest (digest, media_type, body, size, used)"
+                " VALUES (?, ?, ?, ?, (SELECT coalesce(max(used), 0) + 1 FROM manifest))"
+                " ON CONFLICT (digest) DO UPDATE SET"
+                " media_type = excluded.media_type, body = excluded.body, used = excluded.used",
                 (manifest.digest, manifest.media_type, manifest.body, len(manifest.body)),
             )
             connection.execute(
@@ -141,7 +152,7 @@ class ManifestStore(AnswerStore):
                 "INSERT OR REPLACE INTO checksum VALUES (?, ?)",
                 (manifest.digest, row_checksum(manifest.media_type)),
             )
-            (total,) = connection.execute("SELECT sum(size) FROM manifest").fetchone()
+            (total,) = connection.execute("SELECT bytes FROM total").fetchone()
             with parsing_rows():
                 while total > max_bytes:
                     digest, size = connection.execute(

@@ -245,6 +245,31 @@ async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: P
     assert path.stat().st_size < 8 * MIB
 
 
+async def test_a_put_takes_no_more_steps_in_a_store_with_many_manifests() -> None:
+    steps: list[None] = []
+    counts = []
+    async with ManifestStore(None) as store:
+        await store.read(lambda db: db.set_progress_handler(lambda: steps.append(None), 1))
+        for body in (b"%d" % number for number in range(200)):
+            steps.clear()
+            await store.put(replace(MANIFEST, digest=digest_of(body), body=body), REGISTRY)
+            counts.append(len(steps))
+    assert counts[-1] <= counts[1]
+
+
+async def test_the_total_size_follows_repeats_restarts_and_withdrawals(tmp_path: Path) -> None:
+    sizes: list[int] = []
+    for body in (b"first", b"second"):
+        manifest = replace(MANIFEST, digest=digest_of(body), body=body)
+        async with ManifestStore(tmp_path / "manifests.sqlite") as store:
+            store.on_size.append(sizes.append)
+            await store.put(manifest, REGISTRY)
+            await store.put(manifest, REGISTRY)
+            await store.forget()
+            await store.put(manifest, REGISTRY)
+    assert sizes == [5, 5, 5, 11, 11, 6]
+
+
 def test_manifests_share_the_limit_of_the_cache() -> None:
     """They get a sixteenth of it, within a minimum and 256 MiB."""
     limits = (0, 10 * MIB, 50 * MIB, 1024 * MIB, 1 << 50)
