@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -360,7 +361,7 @@ class CachedImages(Struct, frozen=True):
         found = [each for each in self._present() if text.lower() in each.name.lower()]
         with suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(_COUNT_TIMEOUT_S):
-                for image in found:
+                for image in sorted(found, key=self._count_expires_at):
                     await self._count(image)
         return schema.Images(images=tuple(map(self._row, found)))
 
@@ -459,12 +460,16 @@ class CachedImages(Struct, frozen=True):
         stay = f"; other images need {shared} of its layers" if shared else ""
         return f"evicted, {freed}{stay}"
 
+    def _count_expires_at(self, image: KnownImage) -> float:
+        _, expires_at = self._holders.get(image.name, (0, -math.inf))
+        return expires_at
+
     async def _count(self, image: KnownImage) -> None:
         """Refresh an expired node count. It asks about at most `MAX_COUNTED` of the blobs."""
         step = len(image.blobs) // MAX_COUNTED + 1
         offered = [blob.digest for blob in image.blobs[::step]]
         now = self.clock()
-        if offered and self._holders.get(image.name, (0, now))[1] <= now:
+        if offered and self._count_expires_at(image) <= now:
             count = await self.count_holders(offered)
             ttl_s = max(_MIN_COUNT_TTL_S, _COUNT_TTL_FACTOR * (self.clock() - now))
             self._holders[image.name] = count, now + ttl_s

@@ -233,3 +233,22 @@ async def test_many_later_pulls_do_not_displace_the_name_of_a_pinned_image(
     restarted = replace(node, images=KnownImages())
     async with saved(restarted.images):
         assert await pins(restarted) == {f"{NGINX}:1": True}
+
+
+async def test_the_next_listing_counts_the_images_that_one_has_left(node: CachedImages) -> None:
+    """Also if the counts of the others have expired by then."""
+    answers: list[int] = []
+    now = 0
+
+    async def count_holders(_: Iterable[Digest]) -> int:
+        if not answers:
+            raise TimeoutError
+        return answers.pop()
+
+    for tag in ("1", "2"):
+        node.images.record_manifest(APP, tag, MANIFEST, manifest(BASE))
+    await store(node, CONFIG)
+    node = replace(node, count_holders=count_holders, clock=lambda: now)
+    for now, holders, shown in ((0, 7, [7, None]), (60, 8, [7, 8]), (120, 9, [9, 8])):
+        answers.append(holders)
+        assert [row.nodes for row in (await node.rows("")).images] == shown, now
