@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 
 from msgspec import Struct
@@ -133,6 +133,13 @@ class _Rollout:
         running = (each for each in self.entries.values() if each.state(now) == "running")
         return min(_LARGEST, sum(each.image.rate for each in running))
 
+    def fetches(self, by_blob: Mapping[str, list[_Fetch]]) -> list[_Fetch]:
+        """The downloads from the origin that count for it."""
+        first = self.started_at - _PREFETCH_S
+        last = self.running_until + _GRACE_S
+        fetches = (each for blob in self.blobs for each in by_blob.get(blob, ()))
+        return [each for each in fetches if first <= each.started_at <= last]
+
     def add_rates(self, now: float, rates: tuple[int, int]) -> None:
         """Fill the history up to ``now``. A full one keeps every second sample."""
         while now - self.started_at > MAX_SAMPLES * self.interval_s:
@@ -186,7 +193,9 @@ class Board:
     def rollouts(self, now: float) -> Rollouts:
         """All roll-outs without their hosts: the running ones, then the latest."""
         self._note_watcher(now)
-        found = [self._summary(each, now) for each in reversed(self._rollouts.values())]
+        by_blob = _by_blob(self._fetches.values())
+        latest_first = reversed(self._rollouts.values())
+        found = [self._summary(each, each.fetches(by_blob), now) for each in latest_first]
         return Rollouts(rollouts=tuple(sorted(found, key=lambda each: each.state != "running")))
 
     def rollout(self, name: str, now: float) -> Rollout | None:
@@ -194,9 +203,10 @@ class Board:
         self._note_watcher(now)
         if (rollout := self._rollouts.get(name)) is None:
             return None
+        fetches = rollout.fetches(_by_blob(self._fetches.values()))
         return replace(
-            self._summary(rollout, now),
-            hosts=tuple(self._hosts(rollout, now))[: 2 * MAX_HOSTS],
+            self._summary(rollout, fetches, now),
+            hosts=tuple(self._hosts(rollout, fetches, now))[: 2 * MAX_HOSTS],
             interval_s=rollout.interval_s,
             rates=tuple(rate for rate, _ in rollout.rates),
             origin_rates=tuple(rate for _, rate in rollout.rates),
@@ -269,9 +279,10 @@ class Board:
             return
         self._swept_at = now
         self._reporting = sum(now <= each.stale_at for each in self._nodes.values())
+        current = _by_blob(each for each in self._fetches.values() if now <= each.stale_at)
         for rollout in list(self._rollouts.values()):
             if rollout.is_running(now):
-                origin_rate = _origin_rate(self._fetches_of(rollout), now)
+                origin_rate = _origin_rate(rollout.fetches(current), now)
                 rollout.add_rates(now, (rollout.rate(now), origin_rate))
             elif now - rollout.last_at > KEEP_S:
                 self._remove(rollout)
@@ -296,18 +307,11 @@ class Board:
 
     # Documents
 
-    def _fetches_of(self, rollout: _Rollout) -> list[_Fetch]:
-        first = rollout.started_at - _PREFETCH_S
-        last = rollout.running_until + _GRACE_S
-        fetches = (each for each in self._fetches.values() if each.report.blob in rollout.blobs)
-        return [each for each in fetches if first <= each.started_at <= last]
-
-    def _summary(self, rollout: _Rollout, now: float) -> Rollout:
+    def _summary(self, rollout: _Rollout, fetches: list[_Fetch], now: float) -> Rollout:
         entries = rollout.entries.values()
         states = Counter(each.state(now) for each in entries)
         state = next((s for s in ("running", "stale", "failed") if states[s]), "done")
         ended_at = now if state == "running" else rollout.last_at
-        fetches = self._fetches_of(rollout)
         last_id, last = max(rollout.entries.items(), key=lambda each: _lateness(each[1], now))
         return Rollout(
             id=rollout.id,
@@ -329,10 +333,10 @@ class Board:
             bottleneck=self._bottleneck(last_id, last, now, {}),
         )
 
-    def _hosts(self, rollout: _Rollout, now: float) -> Iterator[RolloutHost]:
+    def _hosts(self, rollout: _Rollout, fetches: list[_Fetch], now: float) -> Iterator[RolloutHost]:
         """The hosts that want the image, then the nodes that only send it."""
         fetched: dict[str, list[_Fetch]] = {}
-        for fetch in self._fetches_of(rollout):
+        for fetch in fetches:
             fetched.setdefault(fetch.node_id, []).append(fetch)
         causes: dict[tuple[str, Bottleneck], Bottleneck] = {}
         for node_id, entry in rollout.entries.items():
@@ -461,6 +465,13 @@ def _summed(borders: Iterable[Border]) -> tuple[Border, ...]:
         Border(from_zone=from_zone, to_zone=to_zone, bytes=min(_LARGEST, total))
         for (from_zone, to_zone), total in totals.most_common(MAX_BORDERS)
     )
+
+
+def _by_blob(fetches: Iterable[_Fetch]) -> dict[str, list[_Fetch]]:
+    found: dict[str, list[_Fetch]] = {}
+    for each in fetches:
+        found.setdefault(each.report.blob, []).append(each)
+    return found
 
 
 def _origin_rate(fetches: list[_Fetch], now: float) -> int:
