@@ -377,7 +377,10 @@ class CachedImages(Struct, frozen=True):
             why = "is only in containerd's store or a --model-cache, which its own program manages"
             raise ApiError(f"{name} {why}", status=409)
         act = {"pin": self._pin, "unpin": self._unpin, "evict": self._evict}[action]
-        return schema.ImageAction(image=name, action=action, text=await act(image, own))
+        text = await act(image, own)
+        if len(image.blobs) >= MAX_FILES:
+            text += f"; this covers only its first {MAX_FILES:,} files"
+        return schema.ImageAction(image=name, action=action, text=text)
 
     def full_name(self, text: str) -> str:
         """The normalized name; a digest may be short, as in a listing. Raises `UsageError`."""

@@ -15,6 +15,7 @@ from eagle_node.app.images import MAX_IMAGES, MAX_NAMES, CachedImages, KnownImag
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import Digest, NodeId, digest_of, short_digest
+from eagle_node.hub.models import MAX_FILES
 from eagle_node.hub.names import parse_model
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BlobRef, Repository
@@ -252,3 +253,13 @@ async def test_the_next_listing_counts_the_images_that_one_has_left(node: Cached
     for now, holders, shown in ((0, 7, [7, None]), (60, 8, [7, 8]), (120, 9, [9, 8])):
         answers.append(holders)
         assert [row.nodes for row in (await node.rows("")).images] == shown, now
+
+
+async def test_an_action_on_a_model_says_that_it_omits_further_files(node: CachedImages) -> None:
+    model = parse_model("hf://org/model")
+    files = manifest(*(b"%d" % number for number in range(MAX_FILES)), TOP).blobs
+    node.images.record_model(model, "a" * 40, files)
+    await store(node, CONFIG, TOP)
+    for action in ("pin", "unpin", "evict"):
+        assert "only its first 4,096 files" in (await node.act(str(model), action)).text
+    assert set(node.cache.blobs()) == {digest_of(TOP)}
