@@ -66,6 +66,10 @@ _CLOSE_S = 2.0
 _UPLOAD_END_S = 1.0
 """A download that needs space waits so long for uploads to end. Most layers take less, and to end
 an upload costs its receiver a change of source."""
+_MAX_BACKGROUND = 8
+"""Blobs that are deleted at a time. A thread for each of thousands would leave none for pulls."""
+_MAX_LOGGED = 100
+"""More blobs that are evicted at once share a log line. journald drops what follows a flood."""
 
 
 async def _in_thread_soon(work: Callable[[], None]) -> None:
@@ -83,20 +87,26 @@ class _FileWork:
         self._disk = disk
         self._tasks = tasks
         self._last: dict[Digest, asyncio.Future[Any]] = {}
+        self._background: set[asyncio.Task[None]] = set()
+        self._queued: dict[Digest, Callable[[], None]] = {}
+        """Background work that has not started. It is the last work of its blob."""
 
     def __contains__(self, digest: Digest) -> bool:
-        return digest in self._last
-
-    def running(self) -> list[asyncio.Future[Any]]:
-        return list(self._last.values())
+        return digest in self._last or digest in self._queued
 
     @property
     def has_background_work(self) -> bool:
-        return any(isinstance(each, asyncio.Task) for each in self._last.values())
+        return bool(self._background)
+
+    async def wait_for_all(self) -> None:
+        while self._last:
+            await asyncio.wait(self._last.values())
 
     async def wait_until_idle(self, digest: Digest) -> None:
-        """Raises `DiskFailure` at a stall."""
-        while (last := self._last.get(digest)) is not None:
+        """It does not wait for other blobs. Raises `DiskFailure` at a stall."""
+        while digest in self:
+            self._start_queued(digest)
+            last = self._last[digest]
             await self._disk.wait(last)
             self._forget(digest, last)
 
@@ -111,6 +121,17 @@ class _FileWork:
 
     def in_background(self, digest: Digest, work: Callable[[], None]) -> None:
         """Run ``work`` in a thread, after the earlier work."""
+        self._start_queued(digest)
+        if len(self._background) < _MAX_BACKGROUND:
+            self._spawn(digest, work)
+        else:
+            self._queued[digest] = work
+
+    def _start_queued(self, digest: Digest) -> None:
+        if digest in self._queued:
+            self._spawn(digest, self._queued.pop(digest))
+
+    def _spawn(self, digest: Digest, work: Callable[[], None]) -> None:
         before = self._last.get(digest)
 
         async def run() -> None:
@@ -119,7 +140,15 @@ class _FileWork:
             with suppress(DiskFailure):
                 await _in_thread_soon(work)
 
-        self._append(digest, self._tasks.spawn(run(), name=f"files-{short_digest(digest)}"))
+        task = self._tasks.spawn(run(), name=f"files-{short_digest(digest)}")
+        self._background.add(task)
+        task.add_done_callback(self._start_next)
+        self._append(digest, task)
+
+    def _start_next(self, ended: asyncio.Task[None]) -> None:
+        self._background.remove(ended)
+        if self._queued and len(self._background) < _MAX_BACKGROUND and not ended.cancelled():
+            self._spawn(*self._queued.popitem())
 
     def _append(self, digest: Digest, work: asyncio.Future[Any]) -> None:
         self._last[digest] = work
@@ -236,7 +265,8 @@ class BlobCache:
         async with self._stack:
             used_ns = dict(self._unsaved_uses)
             saving = start_thread(files.save_uses, self._disk, self._root, used_ns)
-            await asyncio.wait([saving, *self._file_work.running()], timeout=_CLOSE_S)
+            working = self._tasks.spawn(self._file_work.wait_for_all(), name="cache files")
+            await asyncio.wait([saving, working], timeout=_CLOSE_S)
             await self._tasks.cancel()
 
     # What is here
@@ -852,9 +882,10 @@ class BlobCache:
             self._inventory.remove_suspended(stored.digest)
             self._delete(stored.digest, stored.stored_bytes)
 
-    def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
+    def _evict(self, digest: Digest, *, is_duplicate: bool = False, is_logged: bool = True) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"
-        log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
+        if is_logged:
+            log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
         if digest in self._inventory.pins:
             self._inventory.set_pin(digest, is_pinned=False)
             unpinning = self._try_index(self._index.pin(digest, pinned=False))
@@ -888,7 +919,7 @@ class BlobCache:
 
     def _delete(self, digest: Digest, size: int) -> None:
         self._inventory.free(0, blobs=1)
-        self._free(digest, size, partial(files.remove, self._disk, self.directory(digest)))
+        self._free(digest, size, lambda: files.remove(self._disk, self.directory(digest)))
 
     def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
         """Start ``work``, which gives ``size`` bytes back to the disk."""
@@ -1032,8 +1063,12 @@ class BlobCache:
         chosen = self._inventory.evictable(
             needed, with_uploads=with_uploads, with_protected=with_protected
         )
+        are_few = len(chosen) <= _MAX_LOGGED
+        if not are_few:
+            size = sum(self._blobs[digest] for digest in chosen)
+            log.info("evicted %d blobs (%s)", len(chosen), format_size(size))
         for digest in chosen:
-            self._evict(digest)
+            self._evict(digest, is_logged=are_few)
         if with_uploads:
             self._end_uploads(needed)
 

@@ -62,6 +62,23 @@ async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None
     assert bytes_on_disk(root) == 2 * MIB
 
 
+async def test_many_blobs_are_evicted_with_few_tasks_and_one_log_line(
+    cache: BlobCache, root: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A blob that returns before its turn is not deleted."""
+    for number in range(200):
+        await ingest(cache, b"%03d" % number)
+    tasks = len(asyncio.all_tasks())
+    with caplog.at_level("INFO"):
+        cache.resize(1)
+    assert len(asyncio.all_tasks()) - tasks < 20
+    assert caplog.messages == ["evicted 200 blobs (600 B)"]
+    cache.resize(0)
+    returned = await ingest(cache, b"100")
+    await until(lambda: list(root.glob("??/*")) == [cache.directory(returned)])
+    assert await read_back(cache, returned) == b"100"
+
+
 async def test_eviction_skips_pinned_blobs_and_takes_no_more_than_needed(cache: BlobCache) -> None:
     cache.resize(5 * MIB)
     pinned, _, _, *newer = await add(cache, 1, 2, 3, 4, 5)
