@@ -848,7 +848,7 @@ class BlobCache:
         Unlike pinned blobs they are evicted for ``--cache-reserve``, and for a limit that is
         lowered. A restart forgets the set.
         """
-        self._inventory.protected = frozenset(digests)
+        self._inventory.set_protected(digests)
         self._trim()
 
     def set_imported(self, digests: Set[Digest], *, replicas: Iterable[Digest]) -> None:
@@ -857,7 +857,7 @@ class BlobCache:
         ``replicas`` count as pinned. Call it before entering too, because a restart forgets both.
         """
         self._imported = digests
-        self._inventory.replicas = frozenset(replicas)
+        self._inventory.set_replicas(replicas)
 
     async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
         """Remove a verified blob. Returns False if it is in use or not cached.

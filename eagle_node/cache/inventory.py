@@ -39,9 +39,10 @@ class Inventory:
         """So much stays free on the disk."""
         self.manifest_bytes = 0
         """They count against the limit."""
-        self.protected: frozenset[Digest] = frozenset()
-        self.replicas: frozenset[Digest] = frozenset()
-        """They stay like pinned blobs: the cluster may have no origin for them."""
+        self._protected: frozenset[Digest] = frozenset()
+        self._replicas: frozenset[Digest] = frozenset()
+        self._staying_bytes: int | None = None
+        """None if they must be counted again. Each new blob asks for them."""
         self._verified: dict[Digest, int] = {}
         self._verified_bytes = 0
         self._suspended: dict[Digest, StoredBlob] = {}
@@ -68,9 +69,25 @@ class Inventory:
         """The pin of a missing blob applies once the blob is verified."""
         return self._pins
 
+    @property
+    def replicas(self) -> Set[Digest]:
+        """They stay like pinned blobs: the cluster may have no origin for them."""
+        return self._replicas
+
+    def set_replicas(self, digests: Iterable[Digest]) -> None:
+        """Replace the `replicas`."""
+        self._replicas = frozenset(digests)
+        self._staying_bytes = None
+
+    def set_protected(self, digests: Iterable[Digest]) -> None:
+        """Replace the protected blobs."""
+        self._protected = frozenset(digests)
+        self._staying_bytes = None
+
     def restore(self, stored: Iterable[StoredBlob], pins: Iterable[Digest]) -> None:
         """Take over what an earlier run has left, least recently used first."""
         self._pins.update(pins)
+        self._staying_bytes = None
         for each in stored:
             if each.is_verified:
                 self.add_verified(each.digest, each.size)
@@ -81,9 +98,13 @@ class Inventory:
         """Record a new verified blob."""
         self._verified[digest] = size
         self._verified_bytes += size
+        if self._staying_bytes is not None and self.is_staying(digest):
+            self._staying_bytes += size
 
     def remove_verified(self, digest: Digest) -> int:
         """Forget a verified blob, and return its size."""
+        if self.is_staying(digest):
+            self._staying_bytes = None
         size = self._verified.pop(digest)
         self._verified_bytes -= size
         return size
@@ -102,6 +123,7 @@ class Inventory:
 
     def set_pin(self, digest: Digest, *, is_pinned: bool) -> None:
         """Pin or unpin a blob."""
+        self._staying_bytes = None
         if is_pinned:
             self._pins.add(digest)
         else:
@@ -109,11 +131,11 @@ class Inventory:
 
     def is_pinned(self, digest: Digest) -> bool:
         """Whether a blob is never evicted."""
-        return digest in self._pins or digest in self.replicas
+        return digest in self._pins or digest in self._replicas
 
     def is_staying(self, digest: Digest) -> bool:
         """Whether a blob is verified, and no other one can displace it."""
-        return digest in self._verified and (self.is_pinned(digest) or digest in self.protected)
+        return digest in self._verified and (self.is_pinned(digest) or digest in self._protected)
 
     def downloads(self) -> list[BlobFile]:
         """The open files on the cache's disk that are not verified blobs."""
@@ -132,13 +154,15 @@ class Inventory:
     @property
     def pinned_bytes(self) -> int:
         """Bytes of the pinned blobs and the replicas."""
-        return sum(self._verified.get(digest, 0) for digest in self._pins | self.replicas)
+        return sum(self._verified.get(digest, 0) for digest in self._pins | self._replicas)
 
     @property
     def staying_bytes(self) -> int:
         """Bytes of the pinned and the protected blobs, and of the replicas."""
-        staying = self._pins | self.protected | self.replicas
-        return sum(self._verified.get(digest, 0) for digest in staying)
+        if self._staying_bytes is None:
+            staying = self._pins | self._protected | self._replicas
+            self._staying_bytes = sum(self._verified.get(digest, 0) for digest in staying)
+        return self._staying_bytes
 
     @property
     def is_short_of_inodes(self) -> bool:
@@ -219,7 +243,7 @@ class Inventory:
         for digest, size in self._verified.items():
             if needed <= 0:
                 break
-            stays = self.is_pinned(digest) or (digest in self.protected and not with_protected)
+            stays = self.is_pinned(digest) or (digest in self._protected and not with_protected)
             is_open = digest in self._open_files
             is_busy = self._open_files.has_users(digest) if with_uploads else is_open
             if not stays and not is_busy:
