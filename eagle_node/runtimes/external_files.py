@@ -522,10 +522,14 @@ class ExternalFiles:
     async def _deduplicate(self) -> None:
         """Drop idle cached blobs that a store also has, until cancelled."""
         idle_since: dict[Digest, float] = {}
+        copies: list[Digest] = []
+        version = None
         while True:
             await asyncio.sleep(_DEDUPE_INTERVAL_S)
             now = monotonic()
-            copies = filter(self._is_duplicate, self._cache.external_blobs())
+            if version != self._cache.version:
+                version = self._cache.version
+                copies = list(filter(self._is_duplicate, self._cache.external_blobs()))
             idle_since = {d: now if self._is_used(d) else idle_since.get(d, now) for d in copies}
             for digest in [d for d, since in idle_since.items() if now - since >= self._idle_s]:
                 if digest in self._cache.external_blobs() and not self._is_used(digest):
