@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -24,7 +25,6 @@ from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.exchange import Exchange, Members, Node, add_document, ask_each
 from eagle_node.catalog.messages import Holdings, HoldRequest, ReplicaState
 from eagle_node.common.errors import EagleError, Finding, Unavailable, warning
-from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet, monotonic, wait_for_event
 from eagle_node.common.text import printable
@@ -43,7 +43,6 @@ _RETRY_S = 10.0
 _CHECK_S = 300.0
 """Without any change, a holder asks the other replicas at this interval."""
 _MAX_ERROR = 300
-_MAX_FAILURES = 1024
 _HELD = ReplicaState("held")
 _COPYING = ReplicaState("copying")
 
@@ -96,6 +95,14 @@ class Progress(Struct, frozen=True):
     """Why each skipped node cannot hold it."""
 
 
+class _Failure(Struct):
+    """Why the last copy of a content has failed."""
+
+    error: str
+    retry_at: float = math.inf
+    """It is set when a holder is told. One with many contents asks less often than `_RETRY_S`."""
+
+
 class Replicas:
     """This node's replicas. `run` makes and repairs them."""
 
@@ -116,7 +123,7 @@ class Replicas:
         self._copies: dict[Digest, asyncio.Task[None]] = {}
         self._due: dict[Digest, float] = {}
         """When each held content is looked after again. One that is missing is due."""
-        self._failures = ExpiringDict[Digest, str](_MAX_FAILURES, _RETRY_S)
+        self._failures: dict[Digest, _Failure] = {}
         self._staged: list[Iterable[Digest]] = []
         self._shortages: dict[Digest, str] = {}
         catalog.on_change.append(self._follow_catalog)
@@ -270,8 +277,9 @@ class Replicas:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
         if content in self._catalog.held and self._is_whole(content):
             return _HELD
-        if (error := self._failures.get(content)) is not None:
-            return ReplicaState("failed", error)
+        if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
+            failure.retry_at = min(failure.retry_at, monotonic() + _RETRY_S)
+            return ReplicaState("failed", failure.error)
         if source is not None:
             self.finder.sources[content] = source
         if content not in self._copies:
@@ -295,9 +303,12 @@ class Replicas:
                     await self._catalog.set_held(imported.id, is_held=True)
                     self.wake()
         except EagleError as error:
-            log.warning("import %s: this node cannot be a replica now: %s", imported.name, error)
-            self._failures[imported.id] = str(error)[:_MAX_ERROR]
+            text = str(error)[:_MAX_ERROR]
+            if (before := self._failures.get(imported.id)) is None or before.error != text:
+                log.warning("import %s: this node cannot be a replica now: %s", imported.name, text)
+            self._failures[imported.id] = _Failure(text)
         else:
+            self._failures.pop(imported.id, None)
             log.info("import %s: this node is a replica", imported.name)
 
     def _copy_ended(self, content: Digest) -> None:
@@ -309,6 +320,8 @@ class Replicas:
         self._wanted = {each.id: each for each in by_replicas}
         for content in self._copies.keys() - self._wanted.keys():
             self._copies[content].cancel()
+        for content in self._failures.keys() - self._wanted.keys():
+            del self._failures[content]
         self._tell_cache()
         self.wake()
 
