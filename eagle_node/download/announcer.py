@@ -132,7 +132,15 @@ class Announcer:
         """All nodes of a wave ask for a blob at once. One announcement serves them all."""
         async with self._lock:
             if not self._is_announced(digest):
+                self._select(digest)
                 await self._report(str, soon=True)
+
+    def _select(self, digest: Digest) -> None:
+        """Make a cached blob the latest, if `_worth_announcing` has left it out."""
+        cache = self._cache
+        if digest not in self._whole and cache.has_own_copy(digest) and cache.is_whole(digest):
+            cache.note_use(digest)
+            self._version = None
 
     def _is_announced(self, digest: Digest) -> bool:
         return digest in self._sent and not self._wants_full

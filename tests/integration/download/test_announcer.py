@@ -163,3 +163,19 @@ async def test_a_node_with_a_huge_data_set_announces_its_largest_and_its_latest_
             await until(partial(holders, digest_of(b"50000")))
             await node.add(b"small and new")
             await until(partial(holders, digest_of(b"small and new")))
+
+
+async def test_an_old_blob_of_a_huge_cache_is_announced_when_a_wave_needs_it(
+    node: LocalNode, tmp_path: Path
+) -> None:
+    """It is neither among the largest blobs nor among the latest."""
+    old = await ingest(node.cache, b"old")
+    identity = FileIdentity(0, 0, MIB, 0, 0)
+    for number in range(4000):
+        digest = digest_of(b"large %d" % number)
+        node.cache.add_external(ExternalBlob(digest=digest, path=tmp_path, identity=identity))
+        latest = await ingest(node.cache, b"%d" % number)
+    await node.announcer.report_soon(latest)
+    await node.announcer.report_soon(old)
+    sent = node.tracker.announcements
+    await until(lambda: any(row.digest == old for each in sent for row in each.blobs))
