@@ -39,7 +39,7 @@ _DNS_TIMEOUT_S = 2.0
 _MIN_INTERVAL_S = 5.0
 """Minimum interval between lookups of a name. It also applies after an error."""
 _MAX_INTERVAL_S = 60.0
-"""Maximum interval, whatever the TTL: a new node should be found within a minute."""
+"""Maximum interval. Until a longer TTL ends, c-ares or a DNS server may answer from its cache."""
 MDNS_SERVICE = "_eagle-node._udp.local."
 _MDNS_TTL_S = 120
 """The TTL of all records (RFC 6762 section 10). A killed node is forgotten after it."""
