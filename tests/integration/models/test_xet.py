@@ -70,7 +70,7 @@ async def test_a_file_above_50_gb_begins(tmp_path: Path, version: str, has_xet: 
         last = slice(599 * MIB, 600 * MIB)
 
         def has_arrived() -> bool:
-            for path in client.home.rglob("*.incomplete"):
+            for path in client.home.rglob(f"{huge.stated_sha256}*.incomplete"):
                 with path.open("rb") as file:
                     file.seek(last.start)
                     if file.read(MIB) == huge[last]:
