@@ -69,7 +69,7 @@ an upload costs its receiver a change of source."""
 _MAX_BACKGROUND = 8
 """Blobs that are deleted at a time. A thread for each of thousands would leave none for pulls."""
 _MAX_LOGGED = 100
-"""More blobs that are evicted at once share a log line. journald drops what follows a flood."""
+"""Blobs of one eviction that are logged singly. A larger one gets a summary instead."""
 
 
 async def _in_thread_soon(work: Callable[[], None]) -> None:
@@ -749,7 +749,8 @@ class BlobCache:
                     return False
                 run = ByteRange(start, min(start + step, file.size))
                 await file.run(file.scrub, run)
-                await asyncio.sleep(step / rate if rate else 0)  # a short step costs as much
+                # Tiny blobs get the full pause too, or hundreds would be opened each second.
+                await asyncio.sleep(step / rate if rate else 0)
         except EagleError:
             if file.error is None:
                 raise

@@ -305,11 +305,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            has_same_options = (job.include, self._options.get(job.id)) == (
-                request.include,
-                options,
-            )
-            if same and has_same_options and not job.digest:
+            has_same_options = self._options.get(job.id) == options
+            if same and has_same_options and job.include == request.include and not job.digest:
                 return job
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(
