@@ -3,6 +3,9 @@
 Readers have **cursors**, which say what is wanted. The **window** is the space of the blob. Mostly
 it grows to the blob's size. If it stays smaller, sources keep a little ahead of the cursors, and
 the pieces behind them are punched out of the file.
+
+Readers of a sliding window may be far apart, but a fetch from other nodes has one position. So the
+fetch of the whole blob stays with the digest, and what a reader lacks behind that is a range.
 """
 
 from __future__ import annotations
@@ -198,17 +201,16 @@ class Window:
             return bool(self._whole_from())
 
     def wanted_of_whole(self) -> list[ByteRange]:
-        """What is missing of a blob that is wanted whole, in order."""
+        """What is missing of a blob that is wanted whole, in order, apart from `wanted_ranges`."""
         with self._lock:
-            starts = self._whole_from()
-            return self._pieces.missing(ByteRange(starts[0], self._size)) if starts else []
+            if not (starts := self._whole_from()):
+                return []
+            return self._pieces.missing(ByteRange(max(starts[0], self._passed), self._size))
 
     def wanted_ranges(self) -> list[ByteRange]:
-        """The next missing run of each cursor that wants a range, or a repair."""
+        """The next missing run of each cursor that wants a range, or bytes that were here."""
         with self._lock:
-            is_verified = self._pieces.is_verified
-            cursors = [each for each in self._fetching() if is_verified or not each.is_whole]
-            return self._next_runs([cursor.unread for cursor in cursors])
+            return self._next_runs(self._ranges())
 
     def wanted(self) -> list[ByteRange]:
         """The next missing run of each cursor and of the whole; ranges first."""
@@ -221,6 +223,24 @@ class Window:
         with self._lock:
             wanted = self._wanted_bytes().within(run)
             return next((gap for each in wanted for gap in self._pieces.missing(each)), None)
+
+    def next_of_range(self, run: ByteRange) -> ByteRange | None:
+        """As `next_wanted`. While it slides, that is for the first reader that has reached ``run``.
+
+        A reader before ``run`` wants these bytes too, but has no space for them yet.
+        """
+        if not self.is_sliding:
+            return self.next_wanted(run)
+        reached = IntervalSet(each for each in self.wanted_ranges() if each.start >= run.start)
+        return next(iter(reached.within(run)), None)
+
+    def needed_from(self, run: ByteRange) -> list[ByteRange]:
+        """As `needed`, for a source that cannot leap from the start of ``run`` to other readers."""
+        with self._lock:
+            if not self.is_sliding:
+                return self.needed(run)
+            stop = min(run.stop, self._read_ahead().end_of(run.start))
+            return self._pieces.unclaimed(ByteRange(run.start, stop))
 
     def needed(self, run: ByteRange) -> list[ByteRange]:
         """The pieces of ``run`` that a source should claim now."""
@@ -235,18 +255,23 @@ class Window:
             return self._wanted_bytes().covers(byte) and bool(self._pieces.unclaimed(byte))
 
     def is_coming(self, run: ByteRange) -> bool:
-        """Whether all of ``run`` is here, or is being fetched."""
+        """Whether all of ``run`` is here, or is being fetched for a cursor that is near."""
         with self._lock:
-            fetched = [*self._wanted_bytes(), *self._pieces.claimed()] if self._downloads else []
+            fetched = [*self._wanted_soon(), *self._pieces.claimed()] if self._downloads else []
             missing = self._pieces.missing(self._layout.aligned(run))
             return all(map(IntervalSet(fetched).covers, missing))
 
     def is_in_ranges(self, run: ByteRange) -> bool:
-        """Whether all that is missing of ``run`` is wanted by cursors that read only a range."""
+        """Whether all that is missing of ``run`` is fetched as ranges, and so along no plan."""
         with self._lock:
-            unread = (each.unread for each in self._fetching() if not each.is_whole)
-            ranges = IntervalSet(self._layout.aligned(each) for each in unread if each.length)
+            ranges = IntervalSet(map(self._layout.aligned, self._ranges()))
             return all(map(ranges.covers, self._pieces.missing(self._layout.aligned(run))))
+
+    def is_paused_at(self, offset: int) -> bool:
+        """Whether the first missing byte from ``offset`` on is not fetched until a cursor moves."""
+        with self._lock:
+            gap = self._pieces.end_of(offset)
+            return self.is_sliding and self._read_ahead().end_of(gap) == gap
 
     @property
     def is_waited_for(self) -> bool:
@@ -286,10 +311,37 @@ class Window:
                 cursors.append(Cursor(self, Reading.CLIENT, ByteRange(gap, self._size), True))
         return cursors
 
+    @property
+    def _passed(self) -> int:
+        """The fetch of the whole blob does not return to the bytes before this offset."""
+        if self._pieces.is_verified:
+            return self._size
+        return self._pieces.digested if self.is_sliding else 0
+
+    def _ranges(self) -> list[ByteRange]:
+        """The unread bytes of each cursor that the fetch of the whole blob is not for."""
+        ranges = []
+        for cursor in self._fetching():
+            stop = min(cursor.stop, self._passed) if cursor.is_whole else cursor.stop
+            if cursor.offset < stop:
+                ranges.append(ByteRange(cursor.offset, stop))
+        return ranges
+
     def _wanted_bytes(self) -> IntervalSet:
         unread = (each.unread for each in self._fetching() if each.unread.length)
         whole = (ByteRange(start, self._size) for start in self._whole_from())
         return IntervalSet([*map(self._layout.aligned, unread), *whole])
+
+    def _wanted_soon(self) -> IntervalSet:
+        """A sliding window moves at the pace of its readers, which may have stopped."""
+        wanted = self._wanted_bytes()
+        if not self.is_sliding:
+            return wanted
+        reach = self._max_bytes + self.segments_size
+        near = (ByteRange(each.offset, each.offset + reach) for each in self._fetching())
+        return IntervalSet(
+            part for each in near for part in wanted.within(self._layout.aligned(each))
+        )
 
     def _whole_from(self) -> list[int]:
         """The offsets from which all of the blob is wanted, ascending."""
@@ -479,10 +531,7 @@ class Window:
             cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
         uploads = [c.offset for c in self._cursors if c.kind is Reading.UPLOAD and c.unread.length]
         for offset in uploads:
-            if (
-                self._pieces.end_of(offset) == offset
-                and self._read_ahead().end_of(offset) == offset
-            ):
+            if self._pieces.end_of(offset) == offset and self.is_paused_at(offset):
                 self._skip_to(offset, fetches, uploads)
 
     def _skip_to(self, offset: int, fetches: list[Cursor], uploads: list[int]) -> None:

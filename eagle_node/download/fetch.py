@@ -20,12 +20,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from eagle_node.cache.blob_file import BlobFile, WrongPiece
+from eagle_node.cache.window import Window
 from eagle_node.common import clock
 from eagle_node.common.errors import (
     Denied,
@@ -181,34 +182,53 @@ class _Fetches:
                     self._start(tasks, None)
                 if file is None:
                     continue
-                for run in file.window.wanted_ranges():
-                    if self._needs_fetch(file, run):
-                        self._start(tasks, run)
+                self._start_ranges(tasks, file.window)
                 if not (self._running or file.window.wanted()):
                     return
 
-    def _needs_fetch(self, file: BlobFile, run: ByteRange) -> bool:
-        ranges = [each for each in self._running.values() if each is not None]
-        if len(ranges) >= _MAX_RANGES or not file.window.is_needed(run.start):
-            return False
-        if run.length > _MAX_URGENT and file.window.wants_all and not file.window.is_sliding:
-            return False
-        heads = filter(None, map(file.window.next_wanted, ranges))
-        return not any(
-            each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads
-        )
+    def _start_ranges(self, tasks: Subtasks, window: Window) -> None:
+        running = self._running.items()
+        heads = {task: window.next_of_range(run) for task, run in running if run is not None}
+        for run in window.wanted_ranges():
+            if not _needs_fetch(window, run, filter(None, heads.values())):
+                continue
+            if len(heads) >= _MAX_RANGES:
+                if window.is_sliding:
+                    _cancel_one_idle(window, heads)
+                return
+            heads[self._start(tasks, run)] = run
 
-    def _start(self, tasks: Subtasks, run: ByteRange | None) -> None:
+    def _start(self, tasks: Subtasks, run: ByteRange | None) -> asyncio.Task[None]:
         task = tasks.start(self._fetch(run), name="whole blob" if run is None else "range")
         self._running[task] = run
         task.add_done_callback(self._running.pop)
         task.add_done_callback(self._download.changed.notify)
+        return task
 
     async def _fetch(self, run: ByteRange | None) -> None:
         file = self._download.file
         holders = None if run is None or file is None else await self._swarm.holders_of(file, run)
         async with Subtasks() as tasks:
             await _Fetch(self._swarm, tasks, run, holders).run()
+
+
+def _needs_fetch(window: Window, run: ByteRange, heads: Iterable[ByteRange]) -> bool:
+    """``heads`` are the next missing pieces of the ranges that are being fetched."""
+    if any(each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads):
+        return False
+    if run.length > _MAX_URGENT and not window.is_sliding and window.wants_all:
+        return False
+    return bool(window.needed(ByteRange(run.start, run.start + 1)))
+
+
+def _cancel_one_idle(window: Window, heads: Mapping[asyncio.Task[None], ByteRange | None]) -> None:
+    """End one fetch whose reader has stopped, or is served by another fetch too."""
+    starts = set()
+    for task, head in heads.items():
+        if head is None or head.start in starts or window.is_paused_at(head.start):
+            task.cancel()
+            return
+        starts.add(head.start)
 
 
 class _Fetch:

@@ -75,7 +75,7 @@ def _needed(swarm: Swarm, file: BlobFile, run: ByteRange | None) -> list[ByteRan
     """The pieces of ``run``, or of the whole blob, that are wanted and that nobody has claimed."""
     if (first := swarm.next_wanted(run)) is None:
         return []
-    return file.window.needed(run or ByteRange(first.start, file.size))
+    return file.window.needed_from(ByteRange(first.start, (run or file.range).stop))
 
 
 def _spans(

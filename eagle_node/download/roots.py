@@ -92,6 +92,9 @@ class Roots:
                     elif isinstance(reply, Header) and not has_header:
                         has_header = True
                         await self._begin(call, request, reply)
+                    elif isinstance(reply, Heartbeat) and self._has_overtaken(request, reply):
+                        self._choice.call_again()
+                        return
                     else:
                         self._note(call, reply, has_header=has_header)
         if call is not self._choice.call:
@@ -99,6 +102,13 @@ class Roots:
         if not has_header or not self.is_next_at_seeder():
             raise Unavailable("it has not sent all roots")
         self._choice.call_ended()
+
+    def _has_overtaken(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
+        """Whether the called node's window waits for requests of bytes that this fetch has passed.
+
+        They have come from another source. Only a call from the new position moves that window.
+        """
+        return heartbeat.is_paused and request.start < heartbeat.available <= self._start()
 
     def _note(self, call: Call, reply: protocol.Reply, *, has_header: bool) -> None:
         file = self._download.file if has_header else None

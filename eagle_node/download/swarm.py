@@ -72,7 +72,7 @@ class Swarm:
         if (file := self.download.file) is None:
             return None
         if run is not None:
-            return file.window.next_wanted(run)
+            return file.window.next_of_range(run)
         return next(iter(file.window.wanted_of_whole()), None)
 
     # Holders

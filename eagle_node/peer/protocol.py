@@ -269,7 +269,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A line of a response. Its field ``type`` has the name of its class."""
 
 
-@from_anybody("received", "is_queued", "is_overloaded")
+@from_anybody("received", "is_queued", "is_overloaded", "available", "is_paused")
 class Heartbeat(Reply, frozen=True, kw_only=True):
     """The seeder is alive."""
 
@@ -281,6 +281,8 @@ class Heartbeat(Reply, frozen=True, kw_only=True):
     """The seeder is short of CPU, so all that it does takes longer."""
     available: Size = 0
     """In place of roots: the seeder has had the wanted bytes before this offset."""
+    is_paused: bool = False
+    """Its window is waiting for requests of earlier bytes, so ``available`` does not grow."""
 
 
 @from_anybody("size", "node", "grpc_port", "peers", "body")

@@ -402,9 +402,12 @@ class _RootStream:
                 return
             if monotonic() >= heartbeat_at:
                 heartbeat_at = _next_heartbeat()
-                is_queued = download in self._scheduler.queued
-                available = self._rest.start
-                yield Heartbeat(received=file.progress, is_queued=is_queued, available=available)
+                yield Heartbeat(
+                    received=file.progress,
+                    is_queued=download in self._scheduler.queued,
+                    available=self._rest.start,
+                    is_paused=file.window.is_paused_at(cursor.offset),
+                )
             await file.changed.wait(seen, heartbeat_at - monotonic())
 
     def _may_share(self, file: BlobFile) -> bool:
