@@ -105,11 +105,12 @@ async def hosts(
     trial: Trial,
     *images: Image,
     names: Sequence[str] = PAIR,
+    flags: Sequence[str] = (),
     connection_rate: int = 0,
     registry_rtt_ms: float = 0.0,
     is_on_disk: bool = False,
 ) -> AsyncIterator[Hosts]:
-    """Hosts without nodes, and a `layout_registry` that has the images."""
+    """Hosts without nodes, and a `layout_registry` that has the images. Nodes get ``flags``."""
     by_tag = {f"v{number}": image for number, image in enumerate(images)}
     log = trial.directory / "registry.log"
     async with (
@@ -120,4 +121,4 @@ async def hosts(
         AsyncExitStack() as stack,
     ):
         directory = trial.disk if is_on_disk else trial.directory
-        yield Hosts(trial, Site(directory, registry, (), stack, net), images)
+        yield Hosts(trial, Site(directory, registry, flags, stack, net), images)

@@ -46,6 +46,15 @@ async def cold(trial: Trial) -> list[Figure]:
         return await _through_reader(here, sender="seeder", min_to_other=2)
 
 
+async def window(trial: Trial) -> list[Figure]:
+    """As `cold`, but 4 GiB pass through caches of a quarter of that."""
+    image = await trial.one_layer(4096)
+    async with hosts(trial, image, flags=[f"--cache-size={image.size // 4}B"]) as here:
+        await here.start()
+        await here.prepare_memory(0)
+        return await _through_reader(here, sender="seeder", min_to_other=1)
+
+
 async def small(trial: Trial) -> list[Figure]:
     """containerd pulls and unpacks cold images of 5 MiB, in turns directly and through a node.
 
