@@ -566,7 +566,7 @@ class TransferRequest(Struct, frozen=True, kw_only=True):
     child: Child | None = None
     """As in `StreamRequest`, like ``accepts_unverified``. None has 0 stripes on the wire."""
     batch_size: int = 0
-    """A frame has at most so many bytes of pieces, or one piece; 0: the sender chooses."""
+    """As in `StreamRequest`. Without records, a fast link gets no larger frames."""
     accepts_unverified: bool = False
     only_cached: bool = False
     """The node is asked as a holder, and waits for no piece: it may be waiting for the receiver."""

@@ -153,7 +153,7 @@ class _Upload:
         self._traffic = traffic
         self._began_at = 0.0
         self._sent = 0
-        """Bytes of pieces since the latest stream began, at ``_began_at``."""
+        """Bytes of pieces since the latest transfer began, at ``_began_at``."""
 
     def send_stream(
         self, request: StreamRequest, files: Sequence[BlobFile], file: BlobFile | None
@@ -176,6 +176,8 @@ class _Upload:
 
     def send_spans(self, first: TransferRequest, files: Sequence[BlobFile]) -> Request | None:
         """Answer requests while they follow each other. Returns one for another blob or stripe."""
+        self._began_at = monotonic()
+        self._sent = 0
         try:
             return self._send_spans(first, files)
         except OSError:
@@ -244,9 +246,9 @@ class _Upload:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
 
     def _batch_size(self, request: Request) -> int:
-        """Release 0.2.0 asks for spans, and takes no frames as large as those of a stream."""
+        """Release 0.2.0 has no records, and takes no larger frames than it has asked for."""
         planned = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
-        if isinstance(request, TransferRequest):
+        if not self._connection.codec.has_records:
             return planned
         return stream_batch_size(planned, self._sent, monotonic() - self._began_at)
 
