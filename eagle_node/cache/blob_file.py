@@ -326,7 +326,7 @@ class BlobFile:
                     continue  # a thread has given up its claim meanwhile
                 if self.window.max_growth:
                     await self._grow(shortfall)
-                elif not await self._punch(shortfall):
+                elif not await self._punch(max(shortfall, self.window.step)):
                     break
         return writer
 

@@ -30,6 +30,8 @@ _FOLIO = 2 << 20
 given it, and a hole in a part of such a unit is filled with zeros, also for that socket."""
 _MAX_UNDIGESTED = 256 << 20
 """A window gives no space to other blobs if it would have to hash more bytes first."""
+_STEPS = 16
+"""The read-ahead of a cursor is refilled in about so many steps. Each costs a claim and a hole."""
 _MAX_CHILDREN = 64
 _MAX_GROWTH = 256 << 20
 """Bytes that a window takes at most before they arrive."""
@@ -131,8 +133,14 @@ class Window:
             if cursor.kind is Reading.UPLOAD and (self.is_sliding or not self._pieces.is_verified):
                 self._uploaded.add(passed)
                 self._follow_uploads()
-        if self.is_sliding:
+        if self.is_sliding and (passed.stop == cursor.stop or self._needs_refill(passed)):
             self._on_change()
+
+    def _needs_refill(self, passed: ByteRange) -> bool:
+        """Whether a cursor has ended a step with these bytes, or no source brings its next one."""
+        if passed.start // self.step != passed.stop // self.step:
+            return True
+        return bool(self._pieces.unclaimed(ByteRange(passed.stop, passed.stop + 1)))
 
     def note_child(self, child: Hashable, offset: int | None) -> None:
         """``child`` will request the bytes from ``offset`` on; None: it has left.
@@ -364,6 +372,11 @@ class Window:
         return self._max_bytes < self._size
 
     @property
+    def step(self) -> int:
+        """Bytes by which it slides at a time."""
+        return _step_of(self._max_bytes // 2)
+
+    @property
     def is_idle(self) -> bool:
         """Whether it slides, and nobody reads."""
         return self.is_sliding and not self._cursors
@@ -490,7 +503,8 @@ class Window:
             ahead //= 2
 
     def _read_ahead_of(self, cursor: Cursor, ahead: int) -> ByteRange:
-        stop = cursor.offset + ahead
+        step = _step_of(ahead)
+        stop = (cursor.offset // step + ahead // step) * step
         if cursor.kind is Reading.FETCH:  # its root needs the whole segment
             stop = max(stop, self._layout.at(cursor.offset).stop)
         return self._layout.aligned(ByteRange(cursor.offset, min(stop, cursor.stop)))
@@ -545,3 +559,8 @@ class Window:
         is_uploading = any(cursor.offset <= each < offset for each in uploads)
         if not is_uploading and self._pieces.has_hashes(ByteRange(cursor.offset, offset)):
             cursor.offset = offset
+
+
+def _step_of(ahead: int) -> int:
+    """A power of two, so that steps end where segments do."""
+    return 1 << (ahead // (2 * _STEPS)).bit_length()
