@@ -288,3 +288,17 @@ def test_no_hole_ends_within_a_folio_that_a_socket_may_refer_to(offset: int, cou
     assert not pieces.missing(fresh)
     assert window.shortfall() <= 0
     window.check()
+
+
+def test_a_window_tells_its_sources_of_each_step_and_not_of_each_read() -> None:
+    pieces, _ = window_with(1024 * MIB, 128 * MIB, allotted=256 * MIB)
+    changes: list[None] = []
+    window = Window(
+        pieces, allotted=256 * MIB, max_bytes=256 * MIB, on_change=lambda: changes.append(None)
+    )
+    cursor = window.cursor(Reading.CLIENT, ByteRange(0, 1024 * MIB), is_whole=True)
+    changes.clear()
+    for _read in range(20):
+        window.advance(cursor, MIB)
+    assert len(changes) == 2
+    assert window.needed(cursor.unread) == [ByteRange(128 * MIB, 144 * MIB)]

@@ -1,0 +1,113 @@
+"""A blob that fits into no cache comes through its seeder, wherever its readers are."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from eagle_node.cache.window import Reading
+from eagle_node.common.ranges import ByteRange
+from tests.integration.download.builders import LocalNode, Nodes, blob_of
+from tests.support import KIB, MIB
+from tests.support.layers import random_bytes
+from tests.support.waiting import until
+
+SIZE = 24 * MIB + 9
+DATA = random_bytes(SIZE)
+BLOB = blob_of(DATA)
+WINDOW = 4 * MIB
+PATIENCE_S = 25
+"""Less than any timeout of the nodes, so none of them ends a stall."""
+
+
+@pytest.fixture(params=["spans", "streams"])
+def transfers(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+async def seeder(nodes: Nodes) -> LocalNode:
+    node = await nodes.start(cache_size=2 * WINDOW)
+    node.origins.add(DATA)
+    return node
+
+
+@pytest.fixture
+async def host(nodes: Nodes, seeder: LocalNode) -> LocalNode:
+    """Its own origin has only the size, so a fallback fails the test."""
+    node = await nodes.start(seeder, cache_size=2 * WINDOW)
+    node.origins.add(DATA, hold_at=0)
+    return node
+
+
+@asynccontextmanager
+async def stopped_client(node: LocalNode, offset: int, *, is_whole: bool) -> AsyncIterator[None]:
+    """A client that wants all from ``offset`` on, and reads nothing. Its first piece is here."""
+    with await node.open(BLOB, is_whole=is_whole) as opened:
+        file = opened.file
+        with file.window.cursor(Reading.CLIENT, ByteRange(offset, SIZE), is_whole=is_whole):
+            opened.download()
+            await until(lambda: file.pieces.end_of(offset) > offset, timeout=PATIENCE_S)
+            yield
+
+
+async def assert_arrives(node: LocalNode, wanted: ByteRange | None = None) -> None:
+    async with asyncio.timeout(PATIENCE_S):
+        is_right = await node.read(BLOB, wanted) == (
+            DATA[wanted.start : wanted.stop] if wanted else DATA
+        )
+    assert is_right
+
+
+async def test_a_client_that_has_stopped_holds_up_no_other(
+    seeder: LocalNode, host: LocalNode
+) -> None:
+    async with stopped_client(host, 0, is_whole=True):
+        await assert_arrives(host)
+    assert seeder.origins.sources[BLOB].sent <= SIZE + WINDOW
+
+
+async def test_a_client_overtakes_one_that_has_stopped_far_ahead(host: LocalNode) -> None:
+    """The first one stays where hf_xet's session does: at a part that is requested late."""
+    async with (
+        stopped_client(host, WINDOW + 100 * KIB, is_whole=True),
+        stopped_client(host, 4 * WINDOW, is_whole=True),
+    ):
+        await assert_arrives(host)
+
+
+async def test_more_stopped_clients_than_fetches_hold_up_no_other(host: LocalNode) -> None:
+    async with AsyncExitStack() as clients:
+        for offset in range(20 * MIB, 0, -2 * MIB):
+            await clients.enter_async_context(stopped_client(host, offset, is_whole=False))
+        await assert_arrives(host, ByteRange(0, MIB))
+
+
+@pytest.mark.parametrize(
+    "cached", [ByteRange(0, MIB + 64 * KIB), ByteRange(MIB, 3 * WINDOW)], ids=["start", "middle"]
+)
+async def test_the_seeders_window_passes_bytes_that_the_host_has_from_elsewhere(
+    nodes: Nodes, seeder: LocalNode, cached: ByteRange
+) -> None:
+    """So it is after a change of the seeder."""
+    host = await nodes.start(linger_s=0.0)
+    host.origins.add(DATA)
+    await assert_arrives(host, cached)
+    await host.until_idle()
+    host.origins.add(DATA, hold_at=0)
+    host.use_seeders(seeder)
+    await assert_arrives(host)
+
+
+async def test_a_child_does_not_wait_for_a_parent_whose_window_is_far_behind(
+    nodes: Nodes, seeder: LocalNode, host: LocalNode
+) -> None:
+    child = await nodes.start(seeder)
+    child.origins.add(DATA, hold_at=0)
+    child.tracker.set_plan([host])
+    await assert_arrives(child, ByteRange(0, 3 * WINDOW))
+    async with stopped_client(host, 0, is_whole=True):
+        await assert_arrives(child)
