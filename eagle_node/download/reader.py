@@ -28,6 +28,7 @@ from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import background
 from eagle_node.common.threads import start_thread
 from eagle_node.download.download import BlobRequest
 from eagle_node.download.manager import DownloadManager, OpenBlob
@@ -38,6 +39,8 @@ KEEPALIVE_S = 20.0
 """A waiting client gets a byte so often. Runtimes give up after a minute or more without one."""
 _KEEPALIVE_BYTES = 4096
 """Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
+FIRST_BYTES = 8 << 10
+"""Bytes of a resumed blob that do not wait for its start. They can fill the pause that follows."""
 _COLLECT_S = 0.5
 """A client that has got all pieces waits up to so long for more, so that one write has many. The
 end of a blob does not wait."""
@@ -160,6 +163,23 @@ class BlobReader:
         Raises `EagleError`, or what ``write`` raises.
         """
         client = _Client(write, send_file)
+        is_rest = wanted.start > 0 and wanted.stop == self.size
+        if is_rest and self._blob.request.is_whole:
+            async with background(self._fetch_first_bytes(wanted), name="first bytes"):
+                await self._send(wanted, client)
+        else:
+            await self._send(wanted, client)
+
+    async def _fetch_first_bytes(self, rest: ByteRange) -> None:
+        """A whole blob arrives in order. If that is slow, its ``rest`` begins as a range."""
+        await asyncio.sleep(self._keepalive_s)
+        file = self._blob.file
+        first = ByteRange(rest.start, min(rest.stop, rest.start + FIRST_BYTES))
+        if file.pieces.is_trusted and not file.window.seen().covers(first):
+            with file.window.cursor(Reading.FETCH, first), suppress(EagleError):
+                await self._wait_for(file, first)  # the client's own cursor gets any error too
+
+    async def _send(self, wanted: ByteRange, client: _Client) -> None:
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file

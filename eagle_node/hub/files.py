@@ -29,7 +29,7 @@ from eagle_node.common.threads import start_thread
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.reader import BlobReader
+from eagle_node.download.reader import FIRST_BYTES, BlobReader
 from eagle_node.hub.models import ModelFile, Models
 from eagle_node.hub.names import HubReference, repository_of_file
 from eagle_node.hub.ranges import RangeResponse, SentRanges, VerifiedFile, Write
@@ -41,7 +41,7 @@ from eagle_node.registry.names import BlobRef
 
 _PAUSE_S = 2.0
 """A client gets a byte after one or two of these intervals without any. It waits for 10 s."""
-_HELD_BYTES = 8 << 10
+_HELD_BYTES = FIRST_BYTES
 """Bytes that are held back to fill pauses. At one for each `_PAUSE_S` they last for four hours."""
 _RESUMED = re.compile(r"\s*bytes=[0-9]+-\s*", re.IGNORECASE)
 _REFUSE_S = 30.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import math
 import re
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
@@ -129,6 +130,8 @@ class Hub:
         self.answering.set()
         self.pause_at: int | None = None
         """Storage sends nothing from this offset on, for as long as it is set."""
+        self.pause_stop = math.inf
+        """Bytes from this offset on are sent in spite of ``pause_at``."""
         self.page_size: int | None = None
         """Entries of a tree's page. By default a large tree has two pages."""
         self.latency_s = 0.0
@@ -335,10 +338,13 @@ class Hub:
                 response.force_close()
         return response
 
+    def _is_paused(self, offset: int) -> bool:
+        return self.pause_at is not None and self.pause_at <= offset < self.pause_stop
+
     async def _write(self, response: web.StreamResponse, file: File, first: int, stop: int) -> None:
         step = MIB if isinstance(file.content, Repeated) else _CHUNK
         for start in range(first, stop, step):
-            while file.is_lfs and self.pause_at is not None and start >= self.pause_at:  # noqa: ASYNC110
+            while file.is_lfs and self._is_paused(start):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             chunk = file.content[start : min(stop, start + step)]
             if start == 0 and self.wrong.get(file.path):

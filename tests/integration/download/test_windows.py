@@ -10,7 +10,10 @@ import pytest
 
 from eagle_node.cache.window import Reading
 from eagle_node.common.ranges import ByteRange
-from tests.integration.download.builders import LocalNode, Nodes, blob_of
+from eagle_node.common.tasks import background
+from eagle_node.download.reader import FIRST_BYTES, BlobReader
+from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of
+from tests.integration.download.peers import silent
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until
@@ -55,11 +58,9 @@ async def stopped_client(node: LocalNode, offset: int, *, is_whole: bool) -> Asy
 
 
 async def assert_arrives(node: LocalNode, wanted: ByteRange | None = None) -> None:
+    expected = DATA[wanted.start : wanted.stop] if wanted else DATA
     async with asyncio.timeout(PATIENCE_S):
-        is_right = await node.read(BLOB, wanted) == (
-            DATA[wanted.start : wanted.stop] if wanted else DATA
-        )
-    assert is_right
+        assert await node.read(BLOB, wanted) == expected
 
 
 async def test_a_client_that_has_stopped_holds_up_no_other(
@@ -111,3 +112,25 @@ async def test_a_child_does_not_wait_for_a_parent_whose_window_is_far_behind(
     await assert_arrives(child, ByteRange(0, 3 * WINDOW))
     async with stopped_client(host, 0, is_whole=True):
         await assert_arrives(child)
+
+
+@pytest.mark.parametrize("cache_size", [2 * WINDOW, 2 * SIZE])
+async def test_a_client_that_resumes_gets_its_first_bytes_before_the_digest_has_reached_them(
+    nodes: Nodes, cache_size: int
+) -> None:
+    seeder = await nodes.start()
+    await seeder.add(DATA)
+    parent = await nodes.start()
+    parent.serve_transfer = silent
+    host = await nodes.start(seeder, cache_size=cache_size)
+    host.tracker.set_plan([parent])
+    rest = ByteRange(20 * MIB - 1, SIZE)
+    body = bytearray()
+    request = await host.manager.request(BLOB, RIGHT)
+    with await BlobReader.open(host.manager, request, keepalive_s=0.1, is_strict=True) as reader:
+        sending = reader.send(rest, lambda data, _: body.extend(data))
+        async with background(sending, name="client") as client:
+            await until(lambda: len(body) >= FIRST_BYTES, timeout=PATIENCE_S)
+            host.tracker.set_plan([seeder])
+            await client
+    assert body == DATA[rest.start :]

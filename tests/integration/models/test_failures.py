@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import signal
 from pathlib import Path
 
@@ -80,6 +81,29 @@ async def test_a_resumed_file_ends_only_after_its_digest(tmp_path: Path, cache: 
         assert (right.status, right.body == LARGE[30 * MIB + 1 :]) == (206, True)
         with pytest.raises(aiohttp.ClientPayloadError):
             await ask(here.nodes[0], f"main/{WEIGHTS}", headers=rest)
+
+
+@pytest.mark.parametrize("cache", ["1GiB", "16MiB"])
+@pytest.mark.parametrize("version", [OLD])
+async def test_a_client_that_resumes_gets_bytes_while_the_node_lacks_the_start(
+    tmp_path: Path, version: str, cache: str
+) -> None:
+    """The start may take minutes. 0.36 resumes the file of an earlier process."""
+    async with mirrors(tmp_path, 2, f"--cache-size={cache}") as here:
+        hub, (_, node) = here.hub, here.nodes
+        hub.commit(MODEL, {WEIGHTS: LARGE})
+        hub.pause_at = MIB
+        hub.pause_stop = 20 * MIB
+        client = here.client(node, version)
+        blobs = client.home / "hub" / f"models--{MODEL.replace('/', '--')}" / "blobs"
+        blobs.mkdir(parents=True)
+        (blobs / f"{hashlib.sha256(LARGE).hexdigest()}.incomplete").write_bytes(LARGE[: 30 * MIB])
+        async with background(client.content(MODEL, WEIGHTS), name="client") as content:
+            await until_served(node, 1)
+            hub.pause_at = None
+            assert await content == LARGE
+        moved = await traffic(node)
+        assert (moved["served_bytes"], moved["registry_bytes"]) == (6 * MIB, 0)
 
 
 @pytest.mark.parametrize("version", [SLOW, OLD])
