@@ -40,7 +40,8 @@ KEEPALIVE_S = 20.0
 _KEEPALIVE_BYTES = 4096
 """Bytes fetched from the origin for a waiting client, which gets one every `KEEPALIVE_S`."""
 FIRST_BYTES = 8 << 10
-"""Bytes of a resumed blob that do not wait for its start. They can fill the pause that follows."""
+"""Bytes of a response that do not wait until the download of the whole blob has reached them. A hub
+client gets them one by one during that wait."""
 _COLLECT_S = 0.5
 """A client that has got all pieces waits up to so long for more, so that one write has many. The
 end of a blob does not wait."""
@@ -163,18 +164,18 @@ class BlobReader:
         Raises `EagleError`, or what ``write`` raises.
         """
         client = _Client(write, send_file)
-        is_rest = wanted.start > 0 and wanted.stop == self.size
-        if is_rest and self._blob.request.is_whole:
+        is_one_of_many = self._blob.request.is_whole and wanted.stop < self.size  # as Xet's terms
+        if self._is_strict and wanted.start and not (is_one_of_many or self._is_hit):
             async with background(self._fetch_first_bytes(wanted), name="first bytes"):
                 await self._send(wanted, client)
         else:
             await self._send(wanted, client)
 
-    async def _fetch_first_bytes(self, rest: ByteRange) -> None:
-        """A whole blob arrives in order. If that is slow, its ``rest`` begins as a range."""
+    async def _fetch_first_bytes(self, wanted: ByteRange) -> None:
+        """A whole blob arrives in order. A client far ahead of that would give up meanwhile."""
         await asyncio.sleep(self._keepalive_s)
         file = self._blob.file
-        first = ByteRange(rest.start, min(rest.stop, rest.start + FIRST_BYTES))
+        first = ByteRange(wanted.start, min(wanted.stop, wanted.start + FIRST_BYTES))
         if file.pieces.is_trusted and not file.window.seen().covers(first):
             with file.window.cursor(Reading.FETCH, first), suppress(EagleError):
                 await self._wait_for(file, first)  # the client's own cursor gets any error too

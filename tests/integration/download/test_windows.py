@@ -13,7 +13,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
 from eagle_node.download.reader import FIRST_BYTES, BlobReader
 from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of
-from tests.integration.download.peers import silent
+from tests.integration.download.peers import silent, until_called
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
 from tests.support.waiting import until
@@ -114,9 +114,10 @@ async def test_a_child_does_not_wait_for_a_parent_whose_window_is_far_behind(
         await assert_arrives(child)
 
 
+@pytest.mark.parametrize("is_whole", [True, False], ids=["resumed", "range"])
 @pytest.mark.parametrize("cache_size", [2 * WINDOW, 2 * SIZE])
-async def test_a_client_that_resumes_gets_its_first_bytes_before_the_digest_has_reached_them(
-    nodes: Nodes, cache_size: int
+async def test_a_hub_client_far_ahead_of_the_download_gets_its_first_bytes_early(
+    nodes: Nodes, cache_size: int, is_whole: bool
 ) -> None:
     seeder = await nodes.start()
     await seeder.add(DATA)
@@ -124,9 +125,12 @@ async def test_a_client_that_resumes_gets_its_first_bytes_before_the_digest_has_
     parent.serve_transfer = silent
     host = await nodes.start(seeder, cache_size=cache_size)
     host.tracker.set_plan([parent])
+    host.origins.add(DATA, hold_at=0)
+    nodes.start_reading(host, BLOB)
+    await until_called(parent, transfers=1)
     rest = ByteRange(20 * MIB - 1, SIZE)
     body = bytearray()
-    request = await host.manager.request(BLOB, RIGHT)
+    request = await host.manager.request(BLOB, RIGHT, is_whole=is_whole)
     with await BlobReader.open(host.manager, request, keepalive_s=0.1, is_strict=True) as reader:
         sending = reader.send(rest, lambda data, _: body.extend(data))
         async with background(sending, name="client") as client:
