@@ -214,7 +214,8 @@ class _Fetches:
 
 def _needs_fetch(window: Window, run: ByteRange, heads: Iterable[ByteRange]) -> bool:
     """``heads`` are the next missing pieces of the ranges that are being fetched."""
-    if any(each.start <= run.start < min(each.stop, each.start + _SOON) for each in heads):
+    near = (each for each in heads if each.start <= run.start < min(each.stop, each.start + _SOON))
+    if any(each.start == run.start or not window.is_paused_at(each.start) for each in near):
         return False
     if run.length > _MAX_URGENT and not window.is_sliding and window.wants_all:
         return False

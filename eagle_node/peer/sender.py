@@ -343,10 +343,13 @@ def _may_wait(file: BlobFile, request: Request, run: ByteRange) -> bool:
     """Whether ``run`` is on its way here, and does not depend on the receiver.
 
     Only a child waits for what comes along a plan. Any other node may be an ancestor in it.
+    Nor does another node wait for a window to slide: its own call gets the bytes sooner.
     """
     if not file.window.is_coming(run):
         return False
     is_for_range = isinstance(request, TransferRequest) and request.child is None
+    if is_for_range and file.window.is_paused_at(run.start):
+        return False
     may_have_plan = not file.is_verified and len(file.layout.segments) > 1
     return not (is_for_range and may_have_plan) or file.window.is_in_ranges(run)
 

@@ -256,7 +256,9 @@ class ScriptedTracker(TrackerClient):
         self.requests.append(request)
         self.changed.notify()
         await self.may_answer.wait()
-        await once(self.changed, lambda: self._plan.revision != request.known_revision)
+        async for _ in self.changed.changes():
+            if self._plan.revision != request.known_revision:
+                break
         return self._plan
 
     async def holders(

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 
 import pytest
 
-from eagle_node.cache.window import Reading
+from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
+from eagle_node.download.manager import OpenBlob
 from eagle_node.download.reader import FIRST_BYTES, BlobReader
 from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of
 from tests.integration.download.peers import silent, until_called
@@ -138,3 +140,41 @@ async def test_a_hub_client_far_ahead_of_the_download_gets_its_first_bytes_early
             host.tracker.set_plan([seeder])
             await client
     assert body == DATA[rest.start :]
+
+
+async def read_on(opened: OpenBlob, cursor: Cursor, count: int) -> None:
+    """Move ``cursor`` over about ``count`` bytes, which must be the right ones."""
+    file = opened.file
+    buffer = memoryview(bytearray(MIB))
+    stop = min(cursor.stop, cursor.offset + count)
+    async with asyncio.timeout(PATIENCE_S):
+        while cursor.offset < stop:
+            opened.download()
+            data = await file.run(file.read, cursor, buffer, 1.0)
+            assert DATA.startswith(data, cursor.offset)
+            file.window.advance(cursor, len(data))
+            file.window.check()
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
+)
+async def test_clients_read_in_any_order_while_the_seeder_changes(
+    nodes: Nodes, seeder: LocalNode, host: LocalNode, seed: int
+) -> None:
+    """One client reads at a time, so the others never help it out of a stall."""
+    chance = random.Random(seed)
+    successor = await nodes.start(cache_size=chance.choice([2, 4]) * WINDOW)
+    successor.origins.add(DATA)
+    host.use_seeders(seeder, successor)
+    with await host.open(BLOB) as opened, ExitStack() as clients:
+        cursors = []
+        for start in (0, 0, chance.randrange(SIZE), chance.randrange(SIZE)):
+            is_whole = start == 0 or chance.random() < 0.5
+            wanted = ByteRange(start, SIZE)
+            cursor = opened.file.window.cursor(Reading.CLIENT, wanted, is_whole=is_whole)
+            cursors.append(clients.enter_context(cursor))
+        while unfinished := [each for each in cursors if each.unread.length]:
+            await read_on(opened, chance.choice(unfinished), chance.randrange(2 * WINDOW))
+            if chance.random() < 0.1:
+                await seeder.close_port()
