@@ -144,6 +144,20 @@ async def test_pieces_far_ahead_of_an_upload_make_room_for_those_that_it_waits_f
         assert await read(file, ByteRange(0, MIB)) == DATA[:MIB]
 
 
+async def test_a_source_may_claim_the_last_space_while_another_makes_room(root: Path) -> None:
+    cache = make_cache(root, limit=LIMIT, peer_wait_s=0.0)
+    async with cache, creating(cache, DATA) as file:
+        last = ByteRange(WINDOW - file.layout.piece_size, WINDOW)
+        async with feeding(file, DATA):
+            await read(file, ByteRange(0, last.start))
+        with file.window.cursor(Reading.CLIENT, ByteRange(last.start, file.size)):
+            making_room = asyncio.create_task(file.claim(ByteRange(WINDOW, file.size)))
+            await asyncio.sleep(0)  # it runs until it waits for the disk
+            for writer in (file.claim_now(last), await making_room):
+                assert writer is not None
+                writer.close()
+
+
 async def test_uploads_advance_the_window_of_a_seeder_without_clients(file: BlobFile) -> None:
     with (
         file.window.cursor(Reading.FETCH, file.range, is_whole=True),
