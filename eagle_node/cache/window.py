@@ -6,6 +6,7 @@ the pieces behind them are punched out of the file.
 
 Readers of a sliding window may be far apart, but a fetch from other nodes has one position. So the
 fetch of the whole blob stays with the digest, and what a reader lacks behind that is a range.
+It returns only for a sole reader, as for a client that starts again: ranges have no plan.
 """
 
 from __future__ import annotations
@@ -324,7 +325,8 @@ class Window:
         """The fetch of the whole blob does not return to the bytes before this offset."""
         if self._pieces.is_verified:
             return self._size
-        return self._pieces.digested if self.is_sliding else 0
+        has_several_readers = sum(each.is_whole for each in self._cursors) > 1
+        return self._pieces.digested if self.is_sliding and has_several_readers else 0
 
     def _ranges(self) -> list[ByteRange]:
         """The unread bytes of each cursor that the fetch of the whole blob is not for."""

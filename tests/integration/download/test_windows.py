@@ -105,6 +105,24 @@ async def test_the_seeders_window_passes_bytes_that_the_host_has_from_elsewhere(
     await assert_arrives(host)
 
 
+async def test_a_client_that_starts_again_gets_the_blob_along_the_plan(
+    nodes: Nodes, host: LocalNode
+) -> None:
+    """Otherwise the seeder would send a copy to each host of a wave."""
+    seeder = await nodes.start()
+    parent = await nodes.start()
+    await seeder.add(DATA)
+    await parent.add(DATA)
+    host.use_seeders(seeder)
+    host.tracker.set_plan([parent])
+    async with stopped_client(host, 3 * WINDOW, is_whole=True):
+        opened = await host.open(BLOB)
+    with opened:
+        before = seeder.uploaded
+        await assert_arrives(host)
+    assert seeder.uploaded - before < WINDOW
+
+
 async def test_a_child_does_not_wait_for_a_parent_whose_window_is_far_behind(
     nodes: Nodes, seeder: LocalNode, host: LocalNode
 ) -> None:
