@@ -156,6 +156,8 @@ class _Failure(Struct, frozen=True):
     is_excused: bool = False
     excuses: frozenset[type[EagleError]] = frozenset()
     """The kinds of errors for which a parent has had its second attempt."""
+    is_about_range: bool = False
+    """The parent has lacked a range. It may still have the next pieces of the whole blob."""
 
     @property
     def is_complaint(self) -> bool:
@@ -186,7 +188,9 @@ class Sources:
 
     # Parents
 
-    def parent_failed(self, now: float, parent: PeerAddress, error: EagleError) -> bool:
+    def parent_failed(
+        self, now: float, parent: PeerAddress, error: EagleError, *, is_range: bool = False
+    ) -> bool:
         """Skip ``parent`` for `COMPLAINT_TTL_S`. False if it gets a second attempt instead.
 
         It does after a connection has ended, which may have been idle; and after a wrong piece that
@@ -199,15 +203,18 @@ class Sources:
         is_excused = isinstance(error, Disconnected | DamagedPiece) and type(error) not in excuses
         if is_excused:
             excuses |= {type(error)}
-        failure = _Failure(now, error, parent.node_id, is_excused, excuses)
+        is_about_range = is_range and isinstance(error, Missing)
+        failure = _Failure(now, error, parent.node_id, is_excused, excuses, is_about_range)
         self._add(Source(Kind.PARENT, parent.address), failure)
         return not is_excused
 
-    def first_usable(self, now: float, parents: Iterable[PeerAddress]) -> PeerAddress | None:
-        """The first of ``parents`` that is not skipped."""
+    def first_usable(
+        self, now: float, parents: Iterable[PeerAddress], *, is_range: bool
+    ) -> PeerAddress | None:
+        """The first of ``parents`` that is not skipped for a range, or else for the whole blob."""
         for parent in parents:
             failure = self._parent_failure(now, parent.address)
-            if failure is None or failure.is_excused:
+            if failure is None or failure.is_excused or (failure.is_about_range and not is_range):
                 return parent
         return None
 
@@ -483,7 +490,9 @@ class Choice:
     def parents(self, now: float) -> list[PeerAddress | None]:
         """The parent of each stripe, if it has one; no stripe while the plan is waited for."""
         stripes = self._stripes if self._holders is None else [self._unplanned(self._holders)]
-        return [self._sources.first_usable(now, peers) or self.called_node for peers in stripes]
+        is_range = self._holders is not None
+        usable = (self._sources.first_usable(now, peers, is_range=is_range) for peers in stripes)
+        return [each or self.called_node for each in usable]
 
     def is_holder(self, parent: PeerAddress) -> bool:
         """Whether ``parent`` is used only because a tracker says that it has the range."""
@@ -573,7 +582,7 @@ class Choice:
         self, now: float, parent: PeerAddress, error: EagleError, received: int
     ) -> bool:
         """As `Sources.parent_failed`. If ``parent`` is the called node, a new call follows."""
-        if not self._sources.parent_failed(now, parent, error):
+        if not self._sources.parent_failed(now, parent, error, is_range=self._holders is not None):
             return False
         if self._starved is not None and received - self._starved.received >= MIN_PROGRESS:
             self._starved = None

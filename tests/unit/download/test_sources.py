@@ -324,6 +324,18 @@ def test_a_seeder_that_fails_as_the_last_parent_is_called_again_or_replaced(
     assert fetch.parents() == [1, 1, 1]
 
 
+@pytest.mark.parametrize(("error", "parent"), [(Missing(), 4), (DEAD, 0)])
+def test_a_parent_that_only_lacks_a_range_goes_on_sending_the_whole_blob(
+    error: EagleError, parent: int
+) -> None:
+    """A tracker names a node as a holder of all that has passed through its window."""
+    fetch = planned([4])
+    of_range = Choice(fetch.sources, [PEERS[4], PEERS[5]])
+    of_range.parent_failed(fetch.now, PEERS[4], error, 0)
+    assert of_range.parents(fetch.now) == [PEERS[5]]
+    assert fetch.parents() == [parent]
+
+
 def test_a_seeder_that_loses_pieces_is_kept_while_it_sends_others() -> None:
     fetch = planned([])
     for fetch.received in range(10):
