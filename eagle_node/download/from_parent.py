@@ -12,7 +12,7 @@ from eagle_node.common.ranges import ByteRange, joined
 from eagle_node.download.download import WINDOW_POLL_S
 from eagle_node.download.roots import Roots
 from eagle_node.download.swarm import Swarm
-from eagle_node.peer.protocol import MAX_RUNS
+from eagle_node.peer.protocol import MAX_RUNS, Root
 from eagle_node.peer.receiver import NeedsRoots, Transfer
 from eagle_node.tracker.messages import PeerAddress
 
@@ -66,9 +66,20 @@ async def _request_spans(
             return
         writer = await file.claim(ByteRange(span.start, min(span.stop, root.stop)))
         if writer is not None:
-            transfer.request(writer, root)
+            transfer.request(writer, _root_of_part(file, root, writer.run))
         if file.window.is_sliding and (writer is None or writer.run.stop < span.stop):
             return
+
+
+def _root_of_part(file: BlobFile, root: Root, part: ByteRange) -> Root:
+    """The root of only ``part``, if the hashes of ``root`` are here; else ``root``.
+
+    A seeder that is called for a range fetches no more, and another one may have sent ``root``.
+    """
+    if part == root.span or file.pieces.root(root.span) != root.hash:
+        return root
+    known = file.pieces.root(part)
+    return root if known is None else Root(part.start, part.stop, known)
 
 
 def _needed(swarm: Swarm, file: BlobFile, run: ByteRange | None) -> list[ByteRange]:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 
 import pytest
 
 from eagle_node.cache.window import Cursor, Reading
+from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
 from eagle_node.download.manager import OpenBlob
 from eagle_node.download.reader import FIRST_BYTES, BlobReader
+from eagle_node.peer.protocol import FetchCall, Roots
+from eagle_node.peer.server import Caller, Replies
 from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of
 from tests.integration.download.peers import silent, until_called
 from tests.support import KIB, MIB
@@ -121,6 +124,29 @@ async def test_a_client_that_starts_again_gets_the_blob_along_the_plan(
         before = seeder.uploaded
         await assert_arrives(host)
     assert seeder.uploaded - before < WINDOW
+
+
+async def test_the_next_seeder_sends_a_part_of_a_segment_whose_root_the_former_has_sent(
+    nodes: Nodes, seeder: LocalNode, host: LocalNode
+) -> None:
+    """It fetches only that part, so it never has the root of the segment."""
+    successor = await nodes.start()
+    successor.origins.add(DATA)
+
+    async def without_roots(call: FetchCall, caller: Caller) -> Replies:
+        """So it is while its origin sends the first bytes."""
+        async with aclosing(successor.roots.fetch(call, caller)) as replies:
+            async for reply in replies:
+                if call.stop is None or not isinstance(reply, Roots):
+                    yield reply
+
+    successor.answer = without_roots
+    host.use_seeders(seeder, successor)
+    layout = layout_of(SIZE)
+    segment = layout.at(WINDOW)
+    async with stopped_client(host, 3 * WINDOW, is_whole=True):
+        await seeder.close_port()
+        await assert_arrives(host, ByteRange(segment.start + layout.piece_size, segment.stop))
 
 
 async def test_a_child_does_not_wait_for_a_parent_whose_window_is_far_behind(
