@@ -349,17 +349,20 @@ class BlobFile:
 
         It feeds the digest, unless another thread does or a verdict will come. A sliding window
         always feeds it, because it could not read the bytes again if the verdict failed to come.
+        Its last write also finishes the digest: the download goes on while any reader lacks bytes.
         """
         is_deferred = self._expects_verdict and not is_from_origin and not self.window.is_sliding
         if is_deferred or self.is_verified or not self._digesting.acquire(blocking=False):
             self._write_right_pieces(writer, data, expected, is_from_origin)
-            return
-        try:
-            with self._digest_beside(data, writer.offset):
-                self._write_right_pieces(writer, data, expected, is_from_origin)
-            self._catch_up(_CATCH_UP * len(data))
-        finally:
-            self._digesting.release()
+        else:
+            try:
+                with self._digest_beside(data, writer.offset):
+                    self._write_right_pieces(writer, data, expected, is_from_origin)
+                self._catch_up(_CATCH_UP * len(data))
+            finally:
+                self._digesting.release()
+        if self.window.is_sliding and self.pieces.end_of(self.pieces.digested) == self.size:
+            self.verify()
 
     def release(self, writer: Writer) -> None:
         """Implements `Writer.close`."""

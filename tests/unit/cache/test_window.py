@@ -316,3 +316,16 @@ def test_a_window_tells_its_sources_of_each_step_and_not_of_each_read() -> None:
         window.advance(cursor, MIB)
     assert len(changes) == 2
     assert window.needed(cursor.unread) == [ByteRange(128 * MIB, 144 * MIB)]
+
+
+async def test_the_write_that_closes_the_last_gap_finishes_the_digest(cache: BlobCache) -> None:
+    """The download does not: it goes on for as long as a client that has stopped lacks bytes."""
+    cache.resize(11 * MIB)
+    async with creating(cache, DATA) as file:
+        gap = file.layout.aligned(ByteRange(10 * MIB, 10 * MIB + 1))
+        async with feeding(file, DATA):
+            await read(file, ByteRange(0, gap.start))
+            await read(file, ByteRange(gap.stop, file.size))
+        with file.window.cursor(Reading.CLIENT, gap):
+            await fill(file, DATA, gap)
+        assert file.is_verified
