@@ -111,6 +111,9 @@ class Window:
         with self._lock:
             self._cursors.append(cursor)
             self._is_all_wanted |= is_whole and not self._pieces.is_verified
+            if kind is Reading.FETCH:  # pieces may be dropped or punched during their upload
+                for run in self._pieces.missing(wanted):
+                    self._uploaded.discard(run)
             self._follow_uploads()
         if kind is not Reading.UPLOAD or self.is_sliding:
             self._on_change()

@@ -329,3 +329,14 @@ async def test_the_write_that_closes_the_last_gap_finishes_the_digest(cache: Blo
         with file.window.cursor(Reading.CLIENT, gap):
             await fill(file, DATA, gap)
         assert file.is_verified
+
+
+def test_a_piece_that_was_uploaded_with_damage_is_fetched_for_the_next_call() -> None:
+    pieces, window = window_with(64 * MIB, 2 * MIB, allotted=4 * MIB)
+    window.limit(4 * MIB)
+    with window.cursor(Reading.UPLOAD, ByteRange(0, 2 * MIB)) as upload:
+        window.advance(upload, 2 * MIB)
+    damaged = pieces.layout.aligned(ByteRange(MIB, MIB + 1))
+    pieces.drop([damaged])
+    with window.cursor(Reading.FETCH, ByteRange(0, 64 * MIB)):
+        assert window.needed(damaged) == [damaged]
