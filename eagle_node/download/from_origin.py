@@ -241,9 +241,7 @@ class OriginFetch:
 
     async def _claim(self, file: BlobFile, stream: ResumingStream) -> Writer | None:
         """A writer at the stream's position; None if its next bytes are not needed."""
-        if not stream.has_ranges and (
-            run := file.window.next_wanted(ByteRange(stream.offset, file.size))
-        ):
+        if not stream.has_ranges and (run := _next_without_ranges(file, stream.offset)):
             while stream.offset < run.start:
                 await stream.copy(run.start - stream.offset, self._download.note_progress)
         blocked_until = monotonic() + _MAX_BLOCKED_S
@@ -297,6 +295,19 @@ class OriginFetch:
             return rest.start
         free = window.claimable(rest)
         return free.stop if free is not None and window.shortfall(free.length) <= 0 else rest.start
+
+
+def _next_without_ranges(file: BlobFile, offset: int) -> ByteRange | None:
+    """The pieces to which the only stream skips from ``offset``.
+
+    In a window it stays with its reader. Without one, it passes the readers that have stopped.
+    """
+    window = file.window
+    rest = ByteRange(offset, file.size)
+    may_pass = window.is_sliding and all(each.start != offset for each in window.wanted())
+    if may_pass and (needed := window.needed(rest)):
+        return needed[0]
+    return window.next_wanted(rest)
 
 
 def _claim_stop(file: BlobFile, offset: int, limit: int) -> int:

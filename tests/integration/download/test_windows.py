@@ -222,3 +222,14 @@ async def test_clients_read_in_any_order_while_the_seeder_changes(
             await read_on(opened, chance.choice(unfinished), chance.randrange(2 * WINDOW))
             if chance.random() < 0.1:
                 await seeder.close_port()
+
+
+async def test_an_origin_without_ranges_is_read_past_a_client_that_has_stopped(
+    seeder: LocalNode,
+) -> None:
+    source = seeder.origins.sources[BLOB]
+    source.has_ranges = False
+    await assert_arrives(seeder, ByteRange(0, WINDOW // 2))
+    await until(lambda: not source.live)
+    async with stopped_client(seeder, 0, is_whole=True):
+        await assert_arrives(seeder, ByteRange(3 * WINDOW, 4 * WINDOW))
