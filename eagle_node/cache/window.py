@@ -285,6 +285,11 @@ class Window:
             gap = self._pieces.end_of(offset)
             return self.is_sliding and self._read_ahead().end_of(gap) == gap
 
+    def has_reader_in(self, run: ByteRange) -> bool:
+        """Whether a cursor whose bytes are fetched is within ``run``."""
+        with self._lock:
+            return any(run.start <= each.offset < run.stop for each in self._fetching())
+
     @property
     def is_waited_for(self) -> bool:
         """Whether readers wait for its sources. False while a full window waits for its readers."""

@@ -87,9 +87,7 @@ class OriginFetch:
             async for _ in download.changed.changes(_PARALLEL_TICK_S if is_large else None):
                 if is_large and self._whole is None:
                     self._add_connections(tasks, file)
-                for run in file.window.wanted():
-                    if self._needs_connection(file, run.start):
-                        self._connect(tasks, self._stream_from(file, run.start), age_s)
+                self._connect_readers(tasks, file, age_s)
                 if not self._connections and not file.window.wanted():
                     return
 
@@ -101,10 +99,28 @@ class OriginFetch:
 
     # Which connections there are
 
+    def _connect_readers(self, tasks: Subtasks, file: BlobFile, age_s: float) -> None:
+        limit = _MAX_FOR_READERS if self._whole is None else 1
+        for run in file.window.wanted():
+            if not self._needs_connection(file, run.start):
+                continue
+            if len(self._connections) - len(self._added) < limit:
+                self._connect(tasks, self._stream_from(file, run.start), age_s)
+            elif self._whole is not None or not file.window.is_sliding:
+                return
+            elif file.window.has_reader_in(file.layout.at(run.start).range):
+                self._cancel_one_paused(file)
+                return
+
+    def _cancel_one_paused(self, file: BlobFile) -> None:
+        """End one connection that waits for its reader, so that a reader without bytes gets one."""
+        for task, stream in self._connections.items():
+            if stream.offset < stream.stop and file.window.is_paused_at(stream.offset):
+                task.cancel()
+                return
+
     def _needs_connection(self, file: BlobFile, offset: int) -> bool:
         streams = self._connections.values()
-        if len(streams) - len(self._added) >= (_MAX_FOR_READERS if self._whole is None else 1):
-            return False
         is_reached = any(
             each.offset <= offset < min(each.stop, each.offset + _SOON) for each in streams
         )

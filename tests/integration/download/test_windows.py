@@ -233,3 +233,18 @@ async def test_an_origin_without_ranges_is_read_past_a_client_that_has_stopped(
     await until(lambda: not source.live)
     async with stopped_client(seeder, 0, is_whole=True):
         await assert_arrives(seeder, ByteRange(3 * WINDOW, 4 * WINDOW))
+
+
+async def test_more_stopped_clients_than_connections_to_the_origin_hold_up_no_other(
+    nodes: Nodes, seeder: LocalNode
+) -> None:
+    """The host gives its seeder up before a blocked connection ends by itself."""
+    host = await nodes.start(seeder, timeout_s=2.0)
+    host.origins.add(DATA, hold_at=0)
+    with await seeder.open(BLOB, is_whole=False) as opened, ExitStack() as clients:
+        for offset in range(0, 16 * MIB, 2 * MIB):
+            wanted = ByteRange(offset, SIZE)
+            clients.enter_context(opened.file.window.cursor(Reading.CLIENT, wanted))
+        opened.download()
+        await seeder.origins.sources[BLOB].until(opened=8)
+        await assert_arrives(host, ByteRange(20 * MIB, 21 * MIB))
