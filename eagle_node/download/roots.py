@@ -92,16 +92,26 @@ class Roots:
                     elif isinstance(reply, Header) and not has_header:
                         has_header = True
                         await self._begin(call, request, reply)
-                    elif isinstance(reply, Heartbeat) and self._has_overtaken(request, reply):
+                    elif isinstance(reply, Heartbeat) and self._needs_new_call(request, reply):
                         self._choice.call_again()
                         return
                     else:
                         self._note(call, reply, has_header=has_header)
         if call is not self._choice.call:
             return
-        if not has_header or not self.is_next_at_seeder():
+        if has_header and self._lacks_earlier_root(request):
+            self._choice.call_again()
+        elif has_header and self.is_next_at_seeder():
+            self._choice.call_ended()
+        else:
             raise Unavailable("it has not sent all roots")
-        self._choice.call_ended()
+
+    def _needs_new_call(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
+        return self._lacks_earlier_root(request) or self._has_overtaken(request, heartbeat)
+
+    def _lacks_earlier_root(self, request: FetchCall) -> bool:
+        """Whether a piece before the call's start was lost meanwhile, and has no root."""
+        return self._start() < request.start and not self.is_next_at_seeder()
 
     def _has_overtaken(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
         """Whether the called node's window waits for requests of bytes that this fetch has passed.

@@ -248,3 +248,25 @@ async def test_more_stopped_clients_than_connections_to_the_origin_hold_up_no_ot
         opened.download()
         await seeder.origins.sources[BLOB].until(opened=8)
         await assert_arrives(host, ByteRange(20 * MIB, 21 * MIB))
+
+
+@pytest.mark.parametrize("transfers", ["spans"])
+@pytest.mark.parametrize("cache_size", [0, 2 * WINDOW], ids=["the call ends", "the call pauses"])
+async def test_the_seeder_repairs_a_piece_before_the_start_of_the_call(
+    nodes: Nodes, cache_size: int
+) -> None:
+    seeder = await nodes.start(cache_size=cache_size)
+    source = seeder.origins.add(DATA, hold_at=0)
+    host = await nodes.start(linger_s=0.0)
+    host.origins.add(DATA)
+    await assert_arrives(host, ByteRange(0, 2 * MIB))
+    await host.until_idle()
+    host.damage(BLOB, MIB)
+    host.origins.add(DATA, hold_at=0)
+    host.use_seeders(seeder)
+    async with stopped_client(host, 0, is_whole=True):
+        await source.until(opened=1)
+        file = await host.file(BLOB)
+        await file.run(file.scrub, file.range)
+        source.may_send.set()
+        await assert_arrives(host)
