@@ -267,6 +267,8 @@ class OriginFetch:
             wanted = ByteRange(stream.offset, _claim_stop(file, stream.offset, stream.stop))
             if (writer := await file.claim(wanted)) is not None:
                 return writer
+            if not stream.has_ranges and _is_without_reader(file, stream.offset):
+                break  # readers behind it need a new one
             if monotonic() > blocked_until and file.window.is_waited_for:
                 break
         return None
@@ -320,10 +322,14 @@ def _next_without_ranges(file: BlobFile, offset: int) -> ByteRange | None:
     """
     window = file.window
     rest = ByteRange(offset, file.size)
-    may_pass = window.is_sliding and all(each.start != offset for each in window.wanted())
-    if may_pass and (needed := window.needed(rest)):
+    if _is_without_reader(file, offset) and (needed := window.needed(rest)):
         return needed[0]
     return window.next_wanted(rest)
+
+
+def _is_without_reader(file: BlobFile, offset: int) -> bool:
+    """Whether the window slides, and ``offset`` is the next missing byte of none of its readers."""
+    return file.window.is_sliding and all(each.start != offset for each in file.window.wanted())
 
 
 def _claim_stop(file: BlobFile, offset: int, limit: int) -> int:

@@ -270,3 +270,16 @@ async def test_the_seeder_repairs_a_piece_before_the_start_of_the_call(
         await file.run(file.scrub, file.range)
         source.may_send.set()
         await assert_arrives(host)
+
+
+async def test_an_origin_without_ranges_is_read_again_once_the_client_ahead_has_left(
+    seeder: LocalNode,
+) -> None:
+    source = seeder.origins.sources[BLOB]
+    source.has_ranges = False
+    with ExitStack() as behind:
+        async with stopped_client(seeder, 3 * WINDOW, is_whole=False):
+            file = await seeder.file(BLOB)
+            behind.enter_context(file.window.cursor(Reading.CLIENT, file.range, is_whole=True))
+        async with asyncio.timeout(8):  # a blocked connection ends by itself after 10 s
+            await source.until(opened=2)
