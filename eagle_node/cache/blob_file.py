@@ -470,8 +470,9 @@ class BlobFile:
         now = clock.now()
         if now - self._opened_at < min(PEER_WAIT_S, self._peer_wait_s):
             return False
-        self._blocked_at = self._blocked_at or now
-        waits_for_uploads = now - self._blocked_at < self._peer_wait_s
+        blocked_at = self._blocked_at or now
+        self._blocked_at = blocked_at  # a claim in any thread resets it
+        waits_for_uploads = now - blocked_at < self._peer_wait_s
         await self.run(self.verify)
         run = self.window.claim_to_punch(count, waits_for_uploads=waits_for_uploads)
         if run is None:
