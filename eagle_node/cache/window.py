@@ -4,9 +4,9 @@ Readers have **cursors**, which say what is wanted. The **window** is the space 
 it grows to the blob's size. If it stays smaller, sources keep a little ahead of the cursors, and
 the pieces behind them are punched out of the file.
 
-Readers of a sliding window may be far apart, but a fetch from other nodes has one position. So the
-fetch of the whole blob stays with the digest, and what a reader lacks behind that is a range.
-It returns only for a sole reader, as for a client that starts again: ranges have no plan.
+Readers of a sliding window may be far apart, but a fetch from other nodes has one position. That of
+the whole blob serves the rearmost reader, so it catches up and shares the rest. If it is **slow**,
+it would hold up the others: it then gets ranges for what it lacks behind the digest.
 """
 
 from __future__ import annotations
@@ -62,6 +62,8 @@ class Cursor:
         self.is_open = True
         self.sendfile_stop = wanted.start
         """The end of the bytes that ``sendfile`` may be reading for it."""
+        self.is_slow = False
+        """Whether it has left its read-ahead unread, far behind another reader."""
         self.wants_roots = False
         """Whether a task waits for the root of each of its segments."""
 
@@ -158,6 +160,20 @@ class Window:
             else:
                 self._children[child] = offset
 
+    def mark_slow_cursors(self) -> None:
+        """Set `Cursor.is_slow` where that is due. It is never reset."""
+        if not self.is_sliding:
+            return
+        with self._lock:
+            whole = [each for each in self._cursors if each.is_whole]
+            foremost = max((each.offset for each in whole), default=0)
+            for cursor in whole:
+                gap = self._pieces.end_of(cursor.offset)
+                is_behind = gap < self._pieces.digested and gap <= foremost
+                if is_behind and not cursor.is_slow and self.is_paused_at(gap):
+                    cursor.is_slow = True
+                    self._on_change()
+
     def readable_end(self, cursor: Cursor) -> int:
         """Up to where ``cursor`` may read now."""
         pieces = self._pieces
@@ -215,9 +231,12 @@ class Window:
     def wanted_of_whole(self) -> list[ByteRange]:
         """What is missing of a blob that is wanted whole, in order, apart from `wanted_ranges`."""
         with self._lock:
-            if not (starts := self._whole_from()):
-                return []
-            return self._pieces.missing(ByteRange(max(starts[0], self._passed), self._size))
+            starts = self._whole_from()
+            if starts and self.is_sliding:
+                whole = (each for each in self._fetching() if each.is_whole)
+                starts = [max(each.offset, self._ranges_stop(each)) for each in whole]
+            rest = ByteRange(min(starts, default=self._size), self._size)
+            return self._pieces.missing(self._layout.aligned(rest)) if rest.length else []
 
     def wanted_ranges(self) -> list[ByteRange]:
         """The next missing run of each cursor that wants a range, or bytes that were here."""
@@ -328,19 +347,18 @@ class Window:
                 cursors.append(Cursor(self, Reading.CLIENT, ByteRange(gap, self._size), True))
         return cursors
 
-    @property
-    def _passed(self) -> int:
-        """The fetch of the whole blob does not return to the bytes before this offset."""
-        if self._pieces.is_verified:
-            return self._size
-        has_several_readers = sum(each.is_whole for each in self._cursors) > 1
-        return self._pieces.digested if self.is_sliding and has_several_readers else 0
+    def _ranges_stop(self, cursor: Cursor) -> int:
+        """``cursor`` gets the bytes before this offset as ranges, and the others with the whole."""
+        if not cursor.is_whole or self._pieces.is_verified:
+            return cursor.stop
+        can_catch_up = cursor.stop == self._size and not cursor.is_slow
+        return self._pieces.digested if self.is_sliding and not can_catch_up else 0
 
     def _ranges(self) -> list[ByteRange]:
         """The unread bytes of each cursor that the fetch of the whole blob is not for."""
         ranges = []
         for cursor in self._fetching():
-            stop = min(cursor.stop, self._passed) if cursor.is_whole else cursor.stop
+            stop = min(cursor.stop, self._ranges_stop(cursor))
             if cursor.offset < stop:
                 ranges.append(ByteRange(cursor.offset, stop))
         return ranges

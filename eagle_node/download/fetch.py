@@ -182,6 +182,7 @@ class _Fetches:
                     self._start(tasks, None)
                 if file is None:
                     continue
+                file.window.mark_slow_cursors()
                 self._start_ranges(tasks, file.window)
                 if not (self._running or file.window.wanted()):
                     return

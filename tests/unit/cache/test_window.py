@@ -340,3 +340,18 @@ def test_a_piece_that_was_uploaded_with_damage_is_fetched_for_the_next_call() ->
     pieces.drop([damaged])
     with window.cursor(Reading.FETCH, ByteRange(0, 64 * MIB)):
         assert window.needed(damaged) == [damaged]
+
+
+def test_a_late_reader_catches_up_with_the_whole_blob_unless_it_is_slow() -> None:
+    pieces, window = window_with(64 * MIB, 32 * MIB, allotted=8 * MIB)
+    window.limit(8 * MIB)
+    pieces.drop([ByteRange(4 * MIB, 32 * MIB)])
+    window.cursor(Reading.CLIENT, ByteRange(32 * MIB, 64 * MIB), is_whole=True)
+    with window.cursor(Reading.CLIENT, ByteRange(4 * MIB, 64 * MIB), is_whole=True):
+        window.mark_slow_cursors()
+        assert window.wanted_of_whole() == [ByteRange(4 * MIB, 64 * MIB)]
+        assert window.wanted_ranges() == []
+    with window.cursor(Reading.CLIENT, ByteRange(0, 64 * MIB), is_whole=True):
+        window.mark_slow_cursors()
+        assert window.wanted_of_whole() == [ByteRange(32 * MIB, 64 * MIB)]
+        assert window.wanted_ranges() == [ByteRange(4 * MIB, 32 * MIB)]
