@@ -348,7 +348,10 @@ class Window:
         return cursors
 
     def _ranges_stop(self, cursor: Cursor) -> int:
-        """``cursor`` gets the bytes before this offset as ranges, and the others with the whole."""
+        """``cursor`` gets the bytes before this offset as ranges, and the others with the whole.
+
+        One that reads only a part of the whole, as Xet's terms do, would never catch up.
+        """
         if not cursor.is_whole or self._pieces.is_verified:
             return cursor.stop
         can_catch_up = cursor.stop == self._size and not cursor.is_slow

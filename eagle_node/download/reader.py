@@ -16,7 +16,13 @@ import asyncio
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from typing import Self
 
 from msgspec import Struct
@@ -164,23 +170,6 @@ class BlobReader:
         Raises `EagleError`, or what ``write`` raises.
         """
         client = _Client(write, send_file)
-        is_one_of_many = self._blob.request.is_whole and wanted.stop < self.size  # as Xet's terms
-        if self._is_strict and wanted.start and not (is_one_of_many or self._is_hit):
-            async with background(self._fetch_first_bytes(wanted), name="first bytes"):
-                await self._send(wanted, client)
-        else:
-            await self._send(wanted, client)
-
-    async def _fetch_first_bytes(self, wanted: ByteRange) -> None:
-        """A whole blob arrives in order. A client far ahead of that would give up meanwhile."""
-        await asyncio.sleep(self._keepalive_s)
-        file = self._blob.file
-        first = ByteRange(wanted.start, min(wanted.stop, wanted.start + FIRST_BYTES))
-        if file.pieces.is_trusted and not file.window.seen().covers(first):
-            with file.window.cursor(Reading.FETCH, first), suppress(EagleError):
-                await self._wait_for(file, first)  # the client's own cursor gets any error too
-
-    async def _send(self, wanted: ByteRange, client: _Client) -> None:
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file
@@ -193,13 +182,30 @@ class BlobReader:
             )
             try:
                 with cursor:
-                    await self._send_from(file, cursor, client)
+                    async with self._first_bytes_early(file, cursor):
+                        await self._send_from(file, cursor, client)
                 return
             except EagleError as error:
                 offset = await start_thread(self._final_offset, cursor)
                 has_served = offset > (0 if self._is_strict else wanted.start)
                 await self._blob.reopen(error, has_served=has_served)
                 self._is_hit = False
+
+    def _first_bytes_early(
+        self, file: BlobFile, cursor: Cursor
+    ) -> AbstractAsyncContextManager[object]:
+        """A whole blob arrives in order. A hub client far ahead of that would give up meanwhile."""
+        is_xet_term = cursor.is_whole and cursor.stop < self.size  # many of them wait at a time
+        if not self._is_strict or not cursor.offset or is_xet_term or self._is_hit:
+            return nullcontext()
+        first = ByteRange(cursor.offset, min(cursor.stop, cursor.offset + FIRST_BYTES))
+        return background(self._fetch_if_overdue(file, cursor, first), name="first bytes")
+
+    async def _fetch_if_overdue(self, file: BlobFile, cursor: Cursor, first: ByteRange) -> None:
+        await asyncio.sleep(self._keepalive_s)
+        if cursor.offset < first.stop and file.missing(first) and file.pieces.is_trusted:
+            with file.window.cursor(Reading.FETCH, first), suppress(EagleError):
+                await self._wait_for(file, first)  # the client's own cursor gets any error too
 
     async def _send_from(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         fruitless = 0
