@@ -440,6 +440,7 @@ class _Fetch:
         return not running and (self._torrent is None or self._torrent.done())
 
     async def _receive(self, file: BlobFile, stripe: Stripe) -> None:
+        began_at = clock.now()
         parent = stripe.parent
         is_alive = partial(self._choice.is_living_seeder, parent, self._peers.client.health)
         transfer = self._peers.receiver.transfer(
@@ -450,7 +451,7 @@ class _Fetch:
                 async with transfer:
                     await receive_stripe(self._swarm, self._roots, file, transfer, stripe)
         except (Unavailable, WrongPiece) as error:
-            self._parent_failed(file, parent, error)
+            self._parent_failed(file, began_at, parent, error)
 
     def _terms(self, stripe: Stripe) -> TransferTerms:
         accepts_unverified = not self._swarm.sources.must_verify(clock.now(), stripe.parent)
@@ -463,9 +464,13 @@ class _Fetch:
             accepts_unverified=accepts_unverified,
         )
 
-    def _parent_failed(self, file: BlobFile, parent: PeerAddress, error: EagleError) -> None:
+    def _parent_failed(
+        self, file: BlobFile, began_at: float, parent: PeerAddress, error: EagleError
+    ) -> None:
         peers = self._peers
-        is_given_up = self._choice.parent_failed(clock.now(), parent, error, file.received)
+        is_given_up = self._choice.parent_failed(
+            clock.now(), parent, error, file.received, began_at=began_at
+        )
         is_wrong = isinstance(error, WrongPiece)
         if is_wrong:
             peers.metrics.piece_hash_failures.inc()
@@ -492,7 +497,7 @@ class _Fetch:
         if (source := self._choice.called_source) is None or root is None:
             return
         credentials = await self._swarm.credentials_for(source.address)
-        parents = TorrentParents(self._choice, partial(self._parent_failed, file))
+        parents = TorrentParents(self._choice, partial(self._parent_failed, file, clock.now()))
         trace = self._download.trace
         trace.parent = header.node
         trace.uses_torrent = True

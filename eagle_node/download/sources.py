@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Protocol
 
@@ -154,8 +154,8 @@ class _Failure(Struct, frozen=True):
     node_id: NodeId | None = None
     """That of a parent."""
     is_excused: bool = False
-    excuses: frozenset[type[EagleError]] = frozenset()
-    """The kinds of errors for which a parent has had its second attempt."""
+    excuses: Mapping[type[EagleError], float] = {}
+    """The kinds of errors after which a parent has got a second attempt, and when."""
     is_about_range: bool = False
     """The parent has lacked a range. It may still have the next pieces of the whole blob."""
 
@@ -189,20 +189,29 @@ class Sources:
     # Parents
 
     def parent_failed(
-        self, now: float, parent: PeerAddress, error: EagleError, *, is_range: bool = False
+        self,
+        now: float,
+        parent: PeerAddress,
+        error: EagleError,
+        *,
+        began_at: float,
+        is_range: bool = False,
     ) -> bool:
         """Skip ``parent`` for `COMPLAINT_TTL_S`. False if it gets a second attempt instead.
 
         It does after a connection has ended, which may have been idle; and after a wrong piece that
-        it had not verified, which its disk may have changed.
+        it had not verified, which its disk may have changed. Stripes and ranges fail together, so
+        only a transfer that ``began_at`` a later time is that second attempt.
         """
         earlier = self._parent_failure(now, parent.address)
         if earlier is not None and earlier.is_complaint and isinstance(error, Missing):
             return True
-        excuses = earlier.excuses if earlier is not None else frozenset()
+        excuses = earlier.excuses if earlier is not None else {}
+        if began_at < excuses.get(type(error), -math.inf):
+            return False
         is_excused = isinstance(error, Disconnected | DamagedPiece) and type(error) not in excuses
         if is_excused:
-            excuses |= {type(error)}
+            excuses = {**excuses, type(error): now}
         is_about_range = is_range and isinstance(error, Missing)
         failure = _Failure(now, error, parent.node_id, is_excused, excuses, is_about_range)
         self._add(Source(Kind.PARENT, parent.address), failure)
@@ -579,10 +588,13 @@ class Choice:
         self.batch_size = batch_size or self.batch_size
 
     def parent_failed(
-        self, now: float, parent: PeerAddress, error: EagleError, received: int
+        self, now: float, parent: PeerAddress, error: EagleError, received: int, *, began_at: float
     ) -> bool:
         """As `Sources.parent_failed`. If ``parent`` is the called node, a new call follows."""
-        if not self._sources.parent_failed(now, parent, error, is_range=self._holders is not None):
+        is_range = self._holders is not None
+        if not self._sources.parent_failed(
+            now, parent, error, began_at=began_at, is_range=is_range
+        ):
             return False
         if self._starved is not None and received - self._starved.received >= MIN_PROGRESS:
             self._starved = None
@@ -591,7 +603,7 @@ class Choice:
                 self._attempts = 0
                 self._starved = None
                 reason = error if isinstance(error, Unreachable) else Stalled(str(error))
-                self._sources.parent_failed(now, parent, reason)
+                self._sources.parent_failed(now, parent, reason, began_at=began_at)
                 self._sources.call_failed(now, self._answer.source, reason)
             self._answer = None
             self.call_again()

@@ -197,6 +197,7 @@ class _Transfer:
     """A stream of ``segments``."""
 
     def __init__(self, parent: Node, segments: int, *, must_verify: bool) -> None:
+        self.began_at = parent.now
         self.parent = parent
         self.segments = segments
         self.must_verify = must_verify
@@ -570,7 +571,10 @@ class Node:
                 self._read_frames(choice, transfer, uploads)
         except (Unavailable, WrongPiece) as error:
             del self.transfers[key]
-            if choice.parent_failed(self.now, transfer.parent.peer, error, self.received):
+            peer = transfer.parent.peer
+            if choice.parent_failed(
+                self.now, peer, error, self.received, began_at=transfer.began_at
+            ):
                 self._blame(error)
                 self.wants_plan |= self._sources.has_complaint(self.now, transfer.parent.peer)
 

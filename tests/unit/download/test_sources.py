@@ -125,7 +125,7 @@ class Fetch:
         return [None if each is None else number_of(each.node_id) for each in parents]
 
     def fail_parent(self, number: int, error: EagleError) -> None:
-        self.choice.parent_failed(self.now, PEERS[number], error, self.received)
+        self.choice.parent_failed(self.now, PEERS[number], error, self.received, began_at=self.now)
 
     def complaints(self) -> list[int]:
         stalled, unreachable = self.sources.complaints(self.now)
@@ -307,6 +307,18 @@ def test_a_failed_parent_is_skipped_for_a_while_and_blamed_only_for_its_own_faul
     assert (fetch.parents(), fetch.complaints()) == ([4, 6], [])
 
 
+@pytest.mark.parametrize("error", [Disconnected(), DamagedPiece()])
+def test_transfers_that_fail_together_leave_a_parent_its_second_attempt(error: EagleError) -> None:
+    fetch = planned([4, 5], [4, 5], [4, 5])
+    began_at = fetch.now
+    for _stripe in range(3):
+        fetch.now += 0.1
+        fetch.choice.parent_failed(fetch.now, PEERS[4], error, 0, began_at=began_at)
+    assert (fetch.parents(), fetch.complaints()) == ([4, 4, 4], [])
+    fetch.choice.parent_failed(fetch.now, PEERS[4], error, 0, began_at=began_at + 0.1)
+    assert (fetch.parents(), fetch.complaints()) == ([5, 5, 5], [4])
+
+
 @pytest.mark.parametrize(
     ("error", "called"),
     [(DEAD, [1]), (WrongPiece(), [1]), (Stalled(), [0, 0, 1]), (Missing(), [0, 0, 1])],
@@ -331,7 +343,7 @@ def test_a_parent_that_only_lacks_a_range_goes_on_sending_the_whole_blob(
     """A tracker names a node as a holder of all that has passed through its window."""
     fetch = planned([4])
     of_range = Choice(fetch.sources, [PEERS[4], PEERS[5]])
-    of_range.parent_failed(fetch.now, PEERS[4], error, 0)
+    of_range.parent_failed(fetch.now, PEERS[4], error, 0, began_at=fetch.now)
     assert of_range.parents(fetch.now) == [PEERS[5]]
     assert fetch.parents() == [parent]
 
