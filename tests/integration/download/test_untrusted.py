@@ -116,13 +116,14 @@ async def test_no_untrusted_node_is_asked_for_the_roots_of_a_range(
 
 
 @pytest.mark.parametrize("trust", KEYLESS)
-@pytest.mark.parametrize("lie", ["size", "denial", "queue", "noise", "referral"])
+@pytest.mark.parametrize("lie", ["size", "denial", "queue", "pause", "noise", "referral"])
 async def test_no_lie_fails_the_first_pull(nodes: Nodes, trust: Trust, lie: str) -> None:
     liar = await nodes.start()
     liar.answer = {
         "size": after_header(liar, SIZE + 1, Heartbeat()),
         "denial": failing(refusal()),
         "queue": after_header(liar, SIZE, Heartbeat(is_queued=True)),
+        "pause": after_header(liar, SIZE, Heartbeat(is_paused=True)),
         "noise": repeating(Unknown()),
         "referral": repeating(Referral(holders=(liar.peer,))),
     }[lie]

@@ -209,7 +209,7 @@ async def on_the_way(sender: Address, tamper: Tamper, size: int = MIB) -> AsyncI
                 while left > 0:
                     head = await replies.readexactly(FRAME_HEAD.size)
                     kind, length = FRAME_HEAD.unpack(head)
-                    if kind == Frame.PIECES:
+                    if kind in (Frame.PIECES, Frame.HASHES, Frame.DATA):
                         records.append(head + await replies.readexactly(length + TAG_SIZE))
                         left -= length
                     else:  # a record of TLS, whose head is as long (RFC 8446 section 5.1)
@@ -256,13 +256,16 @@ async def test_a_stream_ends_at_the_first_record_that_was_tampered_with(
     assert DATA[:32] not in seen[0]
 
 
-async def test_batches_begin_as_planned_and_grow_on_a_fast_link(peers: Peers) -> None:
+@pytest.mark.parametrize("is_stream", [True, False])
+async def test_batches_begin_as_planned_and_grow_on_a_fast_link(
+    peers: Peers, is_stream: bool
+) -> None:
     data = content(64 * MIB)
     planned = layout_of(len(data)).piece_size
     sizes: list[int] = []
 
     def record(records: list[bytes]) -> bytes:
-        sizes.extend(len(each) // planned * planned for each in records)
+        sizes.extend(len(each) // planned * planned for each in records if len(each) > planned)
         return b""
 
     sender = await peers.add()
@@ -270,6 +273,7 @@ async def test_batches_begin_as_planned_and_grow_on_a_fast_link(peers: Peers) ->
     node.terms = TransferTerms(batch_size=planned)
     await ingest(sender.cache, data)
     async with on_the_way(sender.address, record, len(data)) as relay:
+        file = await node.begin(data)
         with pytest.raises(Disconnected):
-            await node.stream(relay, await node.begin(data))
+            await (node.stream(relay, file) if is_stream else node.fetch(relay, file, data))
     assert sizes[0] == planned < max(sizes)
