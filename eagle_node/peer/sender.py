@@ -234,13 +234,18 @@ class _Upload:
         self._send_frame(Frame.HASHES, hashes)
 
     def _send_pieces(self, file: BlobFile, cursor: Cursor, request: Request) -> None:
-        """Send all that ``cursor`` has not read, a batch at a time."""
+        """Send all that ``cursor`` has not read, a batch at a time.
+
+        A damaged piece that nobody fetches is refused at once: the receiver's next call repairs it.
+        """
         while cursor.offset < cursor.stop:
             self.state.phase = UploadPhase.READING if file.is_verified else UploadPhase.STARVED
-            if file.wait_readable(cursor, WAITING_S).length:
+            following = ByteRange(cursor.offset, cursor.offset + 1)
+            may_be_lost = file.losses > 0 and not file.window.is_coming(following)
+            if file.wait_readable(cursor, 0.0 if may_be_lost else WAITING_S).length:
                 size = self._traffic.upload.step(self._batch_size(request))
                 self._send_batch(file, cursor, size, request)
-            elif _may_wait(file, request, ByteRange(cursor.offset, cursor.offset + 1)):
+            elif _may_wait(file, request, following):
                 self._send_frame(Frame.WAITING)
             else:
                 raise Unavailable(f"it lacks the piece at {cursor.offset}")
