@@ -41,6 +41,9 @@ PEER_WAIT_S = 3.0
 A longer wait would hold up local clients."""
 MAX_FAILED_REPAIRS = 16
 """After repaired pieces were found damaged again so often, the disk is taken out of use."""
+_DAMAGE_SCAN = 32 << 20
+"""Bytes that are verified after a damaged piece. A power cut damages long runs, and each repair
+costs round trips. A slow disk reads them in less time than a peer waits."""
 _CATCH_UP = 4
 """While the digest is behind, each write hashes so many times its own length."""
 _MIN_PARALLEL = 512 << 10
@@ -98,6 +101,8 @@ class BlobFile:
         self._on_damage = on_damage
         self._dropped = IntervalSet()
         self._failed_repairs = 0
+        self._scanning = threading.Lock()
+        """A thread holds it while it looks for damage, so that none drops a repaired piece."""
 
         self._sha256 = hashlib.sha256()
         self._digesting = threading.Lock()
@@ -269,10 +274,8 @@ class BlobFile:
                 self._catch_up(run.stop - self.pieces.digested)
             start = max(start, self.pieces.digested)
         buffer = memoryview(bytearray(BUFFER_SIZE))
-        for offset in range(start, run.stop, BUFFER_SIZE):
-            wanted = ByteRange(offset, min(offset + BUFFER_SIZE, run.stop))
-            for part in self.pieces.here().within(wanted):
-                self._read_verified(part, buffer)
+        for part in self._parts_here(ByteRange(min(start, run.stop), run.stop)):
+            self._read_verified(part, buffer)
 
     def drop_damaged(self, runs: list[ByteRange], *, is_new: bool = True) -> None:
         """Make damaged pieces missing. They are reported if the damage ``is_new``."""
@@ -292,15 +295,35 @@ class BlobFile:
         piece_size = self.layout.piece_size
         if run.length > len(buffer):
             run = ByteRange(run.start, run.start + len(buffer) - len(buffer) % piece_size)
-        count = self._files.read(buffer[: run.length], run.start)
-        wrong = self.pieces.compare(run, hash_pieces(buffer[:count], piece_size))
-        if not wrong:
+        if not (wrong := self._wrong_pieces(run, buffer)):
             return run.length
-        good = wrong[0].start - run.start
-        if count < run.length and (length := self._files.length()) < self.size:
-            wrong.append(self.layout.aligned(ByteRange(length, self.size)))  # the file is cut
-        self.drop_damaged(wrong)
-        return good
+        self._drop_damage_from(wrong[0].start)
+        return wrong[0].start - run.start
+
+    def _wrong_pieces(self, run: ByteRange, buffer: memoryview) -> list[ByteRange]:
+        count = self._files.read(buffer[: run.length], run.start)
+        return self.pieces.compare(run, hash_pieces(buffer[:count], self.layout.piece_size))
+
+    def _drop_damage_from(self, start: int) -> None:
+        """Drop the wrong pieces within `_DAMAGE_SCAN`, and those beyond the end of a cut file."""
+        with self._scanning, Buffer() as memory:
+            if self.pieces.end_of(start) == start:  # another thread has dropped or punched it
+                return
+            run = ByteRange(start, min(start + _DAMAGE_SCAN, self.size))
+            buffer = memory.take(self.buffer_size(run))
+            here = self.pieces.here()
+            wrong = []
+            for part in self._parts_here(run):
+                wrong += self._wrong_pieces(part, buffer)
+            if (length := self._files.length()) < self.size:
+                wrong += here.within(self.layout.aligned(ByteRange(length, self.size)))
+            self.drop_damaged(wrong)
+
+    def _parts_here(self, run: ByteRange) -> Iterator[ByteRange]:
+        """The pieces of ``run`` that are here, at most `BUFFER_SIZE` bytes at a time."""
+        for offset in range(run.start, run.stop, BUFFER_SIZE):
+            wanted = ByteRange(offset, min(offset + BUFFER_SIZE, run.stop))
+            yield from self.pieces.here().within(wanted)
 
     # Writing
 
