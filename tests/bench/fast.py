@@ -55,6 +55,7 @@ MAIN_ROWS: Mapping[str, Row] = {
 ROWS: Mapping[str, Row] = {
     **MAIN_ROWS,
     "window": Row(fast_pulls.window),
+    "damaged": Row(fast_pulls.damaged),
     "squashed": Row(fast_waves.squashed),
     "fast-origin": Row(fast_waves.fast_origin),
     "limited": Row(fast_pulls.limited),

@@ -55,6 +55,18 @@ async def window(trial: Trial) -> list[Figure]:
         return await _through_reader(here, sender="seeder", min_to_other=1)
 
 
+async def damaged(trial: Trial) -> list[Figure]:
+    """As `pair` with 256 MiB, of which a power cut has left the holder's last eighth as zeros."""
+    async with hosts(trial, await trial.one_layer(256), registry_rtt_ms=20) as here:
+        holder, _ = await here.start()
+        await here.discard(holder)
+        await until_idle(here.pids)
+        [data] = trial.directory.rglob(f"{here.blob.digest.removeprefix('sha256:')}/data")
+        os.truncate(data, here.blob.size * 7 // 8)
+        os.truncate(data, here.blob.size)
+        return await _through_reader(here, sender="holder", min_to_other=1)
+
+
 async def small(trial: Trial) -> list[Figure]:
     """containerd pulls and unpacks cold images of 5 MiB, in turns directly and through a node.
 
