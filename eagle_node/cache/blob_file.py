@@ -317,6 +317,7 @@ class BlobFile:
                 wrong += self._wrong_pieces(part, buffer)
             if (length := self._files.length()) < self.size:
                 wrong += here.within(self.layout.aligned(ByteRange(length, self.size)))
+            self._erase_hashes(wrong)
             self.drop_damaged(wrong)
 
     def _parts_here(self, run: ByteRange) -> Iterator[ByteRange]:
@@ -451,6 +452,13 @@ class BlobFile:
     def _save_hashes(self, run: ByteRange, hashes: bytes | None) -> None:
         if hashes and self.pieces.is_trusted and not self.is_verified:
             self._files.save_hashes(hashes, slots_of(run, self.layout.piece_size).start)
+
+    def _erase_hashes(self, runs: list[ByteRange]) -> None:
+        """A partial blob lacks these pieces when it is opened again."""
+        with suppress(DiskFailure):  # they are found damaged again
+            for run in IntervalSet(runs):
+                slots = slots_of(run, self.layout.piece_size)
+                self._save_hashes(run, bytes(slots.stop - slots.start))
 
     # Space
 

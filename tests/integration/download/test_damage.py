@@ -12,6 +12,7 @@ from eagle_node.common.ranges import ByteRange
 from tests.integration.download.builders import LocalNode, Nodes, blob_of
 from tests.support import MIB
 from tests.support.layers import random_bytes
+from tests.unit.cache.builders import ORIGIN, read_now, suspend
 
 DATA = random_bytes(8 * MIB)
 BLOB = blob_of(DATA)
@@ -67,3 +68,16 @@ async def test_ranges_that_meet_damage_together_stay_with_the_seeder(nodes: Node
     ranges = [ByteRange(start, start + MIB) for start in range(0, len(DATA), MIB)]
     assert b"".join(await asyncio.gather(*(host.read(BLOB, each) for each in ranges))) == DATA
     assert not source.opened
+
+
+async def test_a_partial_blob_remembers_its_damage_when_it_is_opened_again(node: LocalNode) -> None:
+    """Lazy snapshotters leave such blobs on a seeder, which closes them between two calls."""
+    stored = ByteRange(0, 4 * MIB)
+    await suspend(node.cache, DATA, stored)
+    node.damage(BLOB, MIB)
+    for known_damage in ([], [ByteRange(MIB, MIB + PIECE)]):
+        handle = await node.cache.open(BLOB.digest, [ORIGIN])
+        assert handle is not None
+        with handle:
+            assert handle.file.missing(stored) == known_damage
+            assert read_now(handle.file, stored) == DATA[:MIB]
