@@ -49,7 +49,8 @@ _WAITS = 2
 """A sender may say that it waits for so many times ``--source-timeout``. It needs only one of them
 to replace its own faulty parent."""
 _FIRST_WAITS = 5
-"""The same before the blob's first byte, which may pass through a long chain."""
+"""The same before the blob's first byte, which may pass through a long chain. A resumed download
+has that byte, and may be ahead of all its ancestors."""
 _MAX_NODES = 1024
 _MAX_SUSPECTS = 64
 

@@ -508,7 +508,7 @@ class _Replies:
                 reason = printable(bytes(payload).decode(errors="replace"))
                 raise Missing(f"node {self.peer}: {reason}")
             if kind == Frame.WAITING and not payload:
-                has_received = self._file.received > 0
+                has_received = self._file.received > 0 or self._file.pieces.end_of(0) > 0
                 self._stalls.note_waiting(is_at_seeder=is_at_seeder(), has_received=has_received)
             elif kind not in _KNOWN_FRAMES and skipped < _MAX_SKIPPED:
                 skipped += 1

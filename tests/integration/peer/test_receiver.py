@@ -12,13 +12,23 @@ from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unreachable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import digest_of
 from eagle_node.peer.health import Missing, Stalled
 from eagle_node.peer.protocol import Frame, TransferRequest
 from eagle_node.peer.receiver import DamagedPiece, Disconnected
 from tests.integration.peer.builders import Peers
 from tests.support.scripted_sender import Script, frame, scripted_sender
 from tests.support.waiting import until
-from tests.unit.cache.builders import content, hashes_of, ingest, open_files, read_now
+from tests.unit.cache.builders import (
+    ORIGIN,
+    content,
+    hashes_of,
+    ingest,
+    open_files,
+    read_now,
+    suspend,
+)
 
 DATA = content(200_000)
 PIECE = layout_of(len(DATA)).piece_size
@@ -136,6 +146,18 @@ async def test_a_peer_that_says_that_it_waits_outlasts_the_timeout(peers: Peers)
     node = await peers.add(timeout_s=1)
     async with scripted_sender(script) as at:
         await node.fetch(at, await node.begin(DATA), DATA)
+
+
+@only_plain
+async def test_a_resumed_download_does_not_wait_as_long_as_for_a_first_byte(peers: Peers) -> None:
+    """All its ancestors may be behind it. Such waits for each would outlast its deadline."""
+    node = await peers.add(timeout_s=30)
+    await suspend(node.cache, DATA, ByteRange(0, PIECE))
+    handle = await node.cache.open(digest_of(DATA), [ORIGIN])
+    assert handle is not None
+    async with scripted_sender(repeating(b"", WAITING * 999, 0)) as at:
+        with handle, pytest.raises(Missing, match="has waited 60 s"):
+            await node.fetch(at, handle.file, DATA)
 
 
 @only_plain
