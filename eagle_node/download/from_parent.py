@@ -13,7 +13,7 @@ from eagle_node.download.download import WINDOW_POLL_S
 from eagle_node.download.roots import Roots
 from eagle_node.download.swarm import Swarm
 from eagle_node.peer.protocol import MAX_RUNS, Root
-from eagle_node.peer.receiver import NeedsRoots, Transfer
+from eagle_node.peer.receiver import NeedsRoots, Overtaken, Transfer
 from eagle_node.tracker.messages import PeerAddress
 
 
@@ -37,7 +37,8 @@ async def receive_stripe(
             if swarm.next_wanted(None) is None:
                 return
             if runs := _stream_runs(swarm, file, stripe)[:MAX_RUNS]:
-                await transfer.stream(runs, swarm.request.origins, roots.is_at_seeder)
+                with suppress(Overtaken):
+                    await transfer.stream(runs, swarm.request.origins, roots.is_at_seeder)
                 changed.notify()
     roots.stop_streaming()
     while True:

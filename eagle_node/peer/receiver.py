@@ -23,7 +23,7 @@ from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
 from eagle_node.common import clock
 from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
-from eagle_node.common.buffers import Buffer
+from eagle_node.common.buffers import MAX_BATCH, Buffer
 from eagle_node.common.errors import Unavailable, Unreachable
 from eagle_node.common.listener import Preface, connect
 from eagle_node.common.net import Address, error_text, limit_receive_buffer
@@ -66,6 +66,10 @@ class Disconnected(Unavailable):
 
 class NeedsRoots(Exception):
     """A stream is not possible, but requests for spans are. That is nobody's fault."""
+
+
+class Overtaken(Exception):
+    """Ranges have fetched what a stream would bring next. A new stream can leave that out."""
 
 
 class DamagedPiece(WrongPiece):
@@ -242,8 +246,8 @@ class Transfer:
         """Receive up to `MAX_RUNS` runs of pieces that one of ``origins`` has sent.
 
         Pieces that others claim meanwhile are skipped. The peer may wait without a limit for a
-        piece unless ``is_at_seeder(offset)``; a thread calls that. Raises `NeedsRoots`, or what
-        has ended the transfer.
+        piece unless ``is_at_seeder(offset)``; a thread calls that. Raises `NeedsRoots`,
+        `Overtaken`, or what has ended the transfer.
         """
         file = self._file
         request = StreamRequest(
@@ -348,6 +352,9 @@ class _Stream:
                 self._replies.send(self._request)
                 self._batch = self._next_batch()
             while not (lacking := self._store(self._batch)) and self._runs:
+                offset = self._runs[0].start
+                if self._file.pieces.end_of(offset) - offset > MAX_BATCH:
+                    raise Overtaken
                 self._batch = self._next_batch()
         if not lacking:
             self._replies.release_frame()

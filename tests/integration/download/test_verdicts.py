@@ -13,6 +13,8 @@ from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.hashes import root_of
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import by_label, total
+from eagle_node.common.ranges import ByteRange
+from eagle_node.common.values import Origin
 from eagle_node.peer.protocol import MAX_BODY, FetchCall, Header, Heartbeat, Reply, Roots, Verdict
 from eagle_node.peer.server import Caller, Replies
 from eagle_node.registry.files import FileRef
@@ -290,3 +292,25 @@ async def test_a_small_blob_with_another_digest_is_not_written(nodes: Nodes, bod
     filter_replies(seeder, lambda r: replace(r, body=body) if isinstance(r, Header) else r)
     assert await child.read(blob_of(SMALL)) == SMALL
     assert total(child.metrics.peer_download_bytes) == 0
+
+
+async def test_a_stream_does_not_wait_for_what_a_range_has_fetched(nodes: Nodes) -> None:
+    """The parent never gets the middle of the blob, which the child has from a range."""
+    data = random_bytes(8 * MIB)
+    blob = blob_of(data)
+    seeder = await nodes.start()
+    await seeder.add(data)
+    parent = await nodes.start()
+    child = await nodes.start(seeder)
+    child.tracker.set_plan([parent])
+    async with creating(parent.cache, data, Origin(blob.registry)) as file:
+        file.window.want_all()
+        with file.window.downloading():
+            await fill(file, data, ByteRange(0, MIB))
+            whole = nodes.start_reading(child, blob)
+            await child.until_received(blob, MIB)
+            await child.read(blob, ByteRange(2 * MIB, 6 * MIB))
+            await fill(file, data, ByteRange(6 * MIB, 8 * MIB))
+            await fill(file, data, ByteRange(MIB, 2 * MIB))
+            assert await asyncio.wait_for(whole, 20) == data
+    assert seeder.uploaded == 4 * MIB
