@@ -236,6 +236,11 @@ class Session(asyncio.Protocol):
         self._is_flush_due = False
 
 
+def is_going_away(transport: asyncio.BaseTransport | None) -> bool:
+    """Whether ``transport`` is a stream of a session that takes no new ones."""
+    return isinstance(transport, _Stream) and transport.is_going_away
+
+
 class _Stream(asyncio.Transport):
     """The transport of ``protocol``. Its extra information is that of the whole connection."""
 
@@ -256,6 +261,10 @@ class _Stream(asyncio.Transport):
         self._is_closing = False
         self._is_at_eof = False
         self._has_ended = False
+
+    @property
+    def is_going_away(self) -> bool:
+        return not self._session.takes_streams
 
     # What its protocol calls, as `asyncio.Transport` describes it
 

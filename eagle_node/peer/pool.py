@@ -67,6 +67,15 @@ class CallPool(TCPConnector):
         self._sessions.abort()
         await super().close(abort_ssl=abort_ssl)
 
+    async def _get(self, key: ConnectionKey, traces: list[Trace]) -> Connection | None:
+        """An idle HTTP connection; aiohttp calls this.
+
+        After a change of keys, the server is about to close those of the former session.
+        """
+        while (idle := await super()._get(key, traces)) and yamux.is_going_away(idle.transport):
+            idle.close()
+        return idle
+
     async def _create_connection(
         self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
     ) -> ResponseHandler:

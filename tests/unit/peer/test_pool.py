@@ -28,10 +28,11 @@ class _Member:
     """An HTTP server as on the peer port, and a client's session to it."""
 
     def __init__(self, listener: socket.socket, alpn: str) -> None:
-        key = new_key()
+        self.key = new_key()
+        self.identity = NodeIdentity(self.key)
         self.limits = listener_limits()
         self.server = HttpServer(self._answer, self.limits, streamed=False, is_for_nodes=True)
-        self.session = new_session(CallPool(NodeIdentity(key)))
+        self.session = new_session(CallPool(self.identity))
         self.url = f"https://127.0.0.1:{listener.getsockname()[1]}"
         self.accepted = 0
         self.transports: list[asyncio.Transport] = []
@@ -41,7 +42,7 @@ class _Member:
         self.sent = 0
         """Bytes of endless responses."""
         self.has_lost_reader = False
-        self._tls = TlsServer(NodeIdentity(key).ssl_context(server=True, alpn=alpn))
+        self._tls = TlsServer(NodeIdentity(self.key).ssl_context(server=True, alpn=alpn))
 
     async def call(self, path: str = "/echo", body: bytes = b"hello") -> bytes:
         async with self.session.post(self.url + path, data=_chunks(body)) as response:
@@ -159,4 +160,14 @@ async def test_after_a_change_of_keys_running_calls_go_on_and_new_ones_shake_han
         member.server.end_keep_alive()
         assert await response.content.readexactly(4 * MIB) == bytes(4 * MIB)
         assert (await member.call(), member.accepted) == (b"hello", 2)
+    await until(member.transports[0].is_closing, timeout=10)
+
+
+async def test_after_a_change_of_its_own_keys_a_caller_leaves_its_idle_streams(
+    member: _Member,
+) -> None:
+    """Their connection rests on the former key, whose removal would end the calls on it."""
+    assert await member.call() == b"hello"
+    member.identity.use(member.key)
+    assert (await member.call(), member.accepted) == (b"hello", 2)
     await until(member.transports[0].is_closing, timeout=10)
