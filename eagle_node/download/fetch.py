@@ -490,7 +490,7 @@ class _Fetch:
     def _torrents_for(self, file: BlobFile, header: Header) -> Torrents | None:
         """BitTorrent fills only an empty file, from a seeder that runs it and has all the blob."""
         is_possible = header.grpc_port and not file.pieces.here() and not file.window.is_sliding
-        return self._peers.torrents if is_possible else None
+        return self._peers.torrents if is_possible and not self._roots.has_paused else None
 
     async def _fetch_torrent(self, torrents: Torrents, file: BlobFile, header: Header) -> None:
         root = self._swarm.root_at(file, file.range)

@@ -38,6 +38,8 @@ class Roots:
         self.verdict: bytes | None = None
         self.is_streaming = False
         """Whether the bytes come by streams, so that no roots are asked for."""
+        self.has_paused = False
+        """Whether a called node's window has waited for readers. It will not have all bytes."""
         self._swarm = swarm
         self._download = swarm.download
         self._choice = choice
@@ -132,6 +134,7 @@ class Roots:
                 self._available = file.size
             case Heartbeat():
                 self._available = max(self._available, reply.available)
+                self.has_paused |= reply.is_paused
                 is_trusted = self._swarm.trusts(call.source)
                 if call.note_heartbeat(clock.now(), reply, is_trusted=is_trusted):
                     self._download.note_progress()

@@ -75,6 +75,17 @@ async def test_ranges_small_blobs_and_default_nodes_need_no_torrent(tmp_path: Pa
         assert (await traffic(host))["registry_bytes"] == 0
 
 
+async def test_a_blob_above_the_seeders_cache_leaves_the_registry_once(tmp_path: Path) -> None:
+    """That seeder never has the whole blob, so a host must not wait for its torrent."""
+    async with scripted_site(tmp_path, *FLAGS) as here:
+        seeder = await here.node("seeder", "--cache-size=16MiB")
+        host = await here.node("a", *seeder.pins)
+        digest = here.registry.add_random(24 * MIB)
+        await pull_blob(host, digest)
+        assert (await traffic(host))["registry_bytes"] == 0
+        assert here.registry.sent(digest) == 24 * MIB
+
+
 async def test_damage_at_the_seeder_fails_no_pull(tmp_path: Path) -> None:
     """Its torrent runs already. The rest comes by transfers, and the seeder repairs its copy."""
     async with scripted_site(tmp_path, *FLAGS) as here:
