@@ -214,6 +214,7 @@ class BitTorrent:
         blob = download.request.blob
         if blob.url_path or not self._cache.is_kept(file):
             raise Unavailable("only the cached blobs of registries have torrents")
+        file.has_other_writer = True  # libtorrent also writes where ranges have brought pieces
         self._downloading.add(file.digest)
         try:
             data = await get_metainfo(

@@ -85,6 +85,8 @@ class BlobFile:
         """Where they come from at this moment."""
         self.has_used_peers = False
         """Whether any of its pieces may have been checked only against another node's hashes."""
+        self.has_other_writer = False
+        """Whether unverified bytes may overwrite pieces that are here. None is fresh then."""
         self.changed = Signal()
         """Notified of cursors, damage, completion and failure. Of each segment too, while
         `Window.has_segment_waiters`."""
@@ -258,6 +260,8 @@ class BlobFile:
         is the result; it may be 0. The caller moves the cursor. Raises `Unavailable` or the file's
         error if the file is closed.
         """
+        if self.has_other_writer:
+            return 0
         run = self.window.take_fresh(cursor, monotonic())
         files = self._files  # this reference keeps the descriptor open
         return send_file(files.data.number, run) if run.length else 0
