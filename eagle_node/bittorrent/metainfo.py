@@ -65,13 +65,18 @@ class Metainfo(Struct, frozen=True):
         return bencode(content)
 
     @classmethod
-    def decode(cls, data: bytes, digest: Digest, size: int) -> Self:
-        """Take only the piece hashes from another node's metainfo. Raises `Unavailable`."""
+    def decode(cls, data: bytes, digest: Digest, size: int, root_certificate: bytes = b"") -> Self:
+        """Take only the piece hashes from another node's metainfo.
+
+        Raises `Unavailable`, also if it has another ``root_certificate``, as during a rotation.
+        """
         try:
             content: Any = lt.bdecode(data)
             pieces = content[b"info"][b"pieces"]
         except (RuntimeError, TypeError, KeyError) as error:
             raise Unavailable(f"the metainfo of {digest} is malformed") from error
+        if content[b"info"].get(b"ssl-cert", b"") != root_certificate:
+            raise Unavailable(f"the metainfo of {digest} is for another primary key")
         count = -(-size // piece_length_of(size))
         if not isinstance(pieces, bytes) or len(pieces) != count * _HASH_SIZE:
             raise Unavailable(f"the metainfo of {digest} does not have {count} pieces")

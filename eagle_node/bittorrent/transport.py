@@ -225,7 +225,8 @@ class BitTorrent:
                 identity=self._identity,
                 timeout_s=_METAINFO_S + file.size / _HASH_RATE,
             )
-            torrent = self._add(Metainfo.decode(data, file.digest, file.size), is_whole=False)
+            metainfo = Metainfo.decode(data, file.digest, file.size, self.session.root_certificate)
+            torrent = self._add(metainfo, is_whole=False)
             download.finished.add_done_callback(lambda _: self._remove_unless_cached(file.digest))
             connections = _Parents(self._client, self._tracker, torrent, parents, header.node, root)
             await self._fill(file, torrent, connections)

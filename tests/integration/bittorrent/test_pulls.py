@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.files import blob_directory
+from eagle_node.security.cluster_key import KeyRing, create_key_file, replace_key_file
 from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB
 from tests.support.images import random_image
@@ -84,6 +85,22 @@ async def test_a_blob_above_the_seeders_cache_leaves_the_registry_once(tmp_path:
         await pull_blob(host, digest)
         assert (await traffic(host))["registry_bytes"] == 0
         assert here.registry.sent(digest) == 24 * MIB
+
+
+async def test_during_a_rotation_no_host_waits_for_the_torrent_of_another_key(
+    tmp_path: Path,
+) -> None:
+    """A torrent carries the CA of the primary key, so the two have different info-hashes."""
+    old = create_key_file(tmp_path / "old").primary
+    new = create_key_file(tmp_path / "new").primary
+    replace_key_file(tmp_path / "old", KeyRing(primary=old, others=(new,)))
+    replace_key_file(tmp_path / "new", KeyRing(primary=new, others=(old,)))
+    async with scripted_site(tmp_path, *FLAGS) as here:
+        seeder = await here.node("seeder", "--cluster-key-file", str(tmp_path / "new"))
+        host = await here.node("a", *seeder.pins, "--cluster-key-file", str(tmp_path / "old"))
+        await pull_blob(host, here.registry.add_random(SIZE))
+        assert "it sends no piece" not in host.log()
+        assert (await traffic(host))["registry_bytes"] == 0
 
 
 async def test_damage_at_the_seeder_fails_no_pull(tmp_path: Path) -> None:
