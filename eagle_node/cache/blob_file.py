@@ -41,9 +41,9 @@ PEER_WAIT_S = 3.0
 A longer wait would hold up local clients."""
 MAX_FAILED_REPAIRS = 16
 """After repaired pieces were found damaged again so often, the disk is taken out of use."""
-_DAMAGE_SCAN = 32 << 20
-"""Bytes that are verified after a damaged piece. A power cut damages long runs, and each repair
-costs round trips. A slow disk reads them in less time than a peer waits."""
+_DAMAGE_SCAN_S = 0.5
+"""The pieces after a damaged one are verified for so long, because a power cut damages long runs,
+and each repair costs round trips. A peer takes a second of silence for a sign of failure."""
 _CATCH_UP = 4
 """While the digest is behind, each write hashes so many times its own length."""
 _MIN_PARALLEL = 512 << 10
@@ -309,16 +309,19 @@ class BlobFile:
         return self.pieces.compare(run, hash_pieces(buffer[:count], self.layout.piece_size))
 
     def _drop_damage_from(self, start: int) -> None:
-        """Drop the wrong pieces within `_DAMAGE_SCAN`, and those beyond the end of a cut file."""
+        """Drop the wrong pieces found in `_DAMAGE_SCAN_S`, and those that a cut file lacks."""
+        delay = clock.Stopwatch()  # the wait for the scans of other threads counts too
         with self._scanning, Buffer() as memory:
             if self.pieces.end_of(start) == start:  # another thread has dropped or punched it
                 return
-            run = ByteRange(start, min(start + _DAMAGE_SCAN, self.size))
+            run = ByteRange(start, self.size)
             buffer = memory.take(self.buffer_size(run))
             here = self.pieces.here()
             wrong = []
             for part in self._parts_here(run):
                 wrong += self._wrong_pieces(part, buffer)
+                if delay.elapsed_s >= _DAMAGE_SCAN_S:
+                    break
             if (length := self._files.length()) < self.size:
                 wrong += here.within(self.layout.aligned(ByteRange(length, self.size)))
             self._erase_hashes(wrong)
@@ -326,9 +329,10 @@ class BlobFile:
 
     def _parts_here(self, run: ByteRange) -> Iterator[ByteRange]:
         """The pieces of ``run`` that are here, at most `BUFFER_SIZE` bytes at a time."""
-        for offset in range(run.start, run.stop, BUFFER_SIZE):
-            wanted = ByteRange(offset, min(offset + BUFFER_SIZE, run.stop))
-            yield from self.pieces.here().within(wanted)
+        for part in self.pieces.here().within(run):
+            for offset in range(part.start, part.stop, BUFFER_SIZE):
+                wanted = ByteRange(offset, min(offset + BUFFER_SIZE, part.stop))
+                yield from self.pieces.here().within(wanted)  # a window may have moved meanwhile
 
     # Writing
 

@@ -6,13 +6,18 @@ from eagle_node.common.clock import Source
 
 
 class ManualClock:
-    """Shows the ``seconds`` and the ``share`` of stalls that a test sets."""
+    """Shows the ``seconds`` and the ``share`` of stalls that a test sets.
 
-    def __init__(self, *, share: float = 0.0) -> None:
+    Each reading adds ``step_s``.
+    """
+
+    def __init__(self, *, share: float = 0.0, step_s: float = 0.0) -> None:
         self.seconds = 0.0
         self.share = share
+        self._step_s = step_s
 
     def now(self) -> float:
+        self.seconds += self._step_s
         return self.seconds
 
     def stall_share(self) -> float:

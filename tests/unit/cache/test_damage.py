@@ -13,11 +13,14 @@ import pytest
 
 from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.common import clock
 from eagle_node.common.errors import DigestMismatch
 from eagle_node.common.layout import piece_size_of
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, digest_of
+from tests.support.clock import ManualClock
 from tests.unit.cache.builders import (
     MIB,
     complete,
@@ -101,6 +104,19 @@ async def test_a_read_stops_before_damage_and_only_those_pieces_are_missing(
     assert cache.offered() == {DIGEST: len(DATA)}
     assert await read_back(cache, DIGEST) == DATA
     assert total(metrics.cache_damaged_pieces) == -(-lost.length // PIECE)
+
+
+@pytest.mark.parametrize(
+    ("step_s", "found"), [(0.0, len(DATA)), (1.0, BUFFER_SIZE)], ids=["fast disk", "slow disk"]
+)
+async def test_the_search_for_more_damage_ends_before_a_peer_gives_up(
+    cache: BlobCache, step_s: float, found: int
+) -> None:
+    overwrite(cache.directory(await ingest(cache, DATA)) / "data", 0, OTHER)
+    async with opened(cache, DIGEST) as file:
+        with clock.replaced_by(ManualClock(step_s=step_s)):
+            assert not read_now(file)
+        assert file.missing(file.range) == [ByteRange(0, found)]
 
 
 async def test_a_read_goes_on_behind_damage_while_a_download_runs(cache: BlobCache) -> None:
