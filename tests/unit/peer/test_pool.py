@@ -171,3 +171,16 @@ async def test_after_a_change_of_its_own_keys_a_caller_leaves_its_idle_streams(
     member.identity.use(member.key)
     assert (await member.call(), member.accepted) == (b"hello", 2)
     await until(member.transports[0].is_closing, timeout=10)
+
+
+async def test_after_a_change_of_the_servers_keys_a_caller_leaves_its_idle_streams(
+    member: _Member,
+) -> None:
+    """The server closes them too, but the caller may learn that only after its next call."""
+    async with member.session.post(member.url + "/endless") as response:
+        assert await member.call() == b"hello"
+        session = member.transports[0].get_protocol()
+        assert isinstance(session, yamux.Session)
+        session.go_away()
+        await response.content.readexactly(4 * MIB)  # the last bytes follow that frame
+        assert (await member.call(), member.accepted) == (b"hello", 2)
