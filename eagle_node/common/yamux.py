@@ -19,6 +19,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
 
+from eagle_node.common import clock
+
 ALPN = "yamux/1.0.0"
 """Its name in libp2p."""
 HEAD = struct.Struct("!BBHII")
@@ -74,6 +76,8 @@ class Session(asyncio.Protocol):
         self._is_flush_due = False
         self._is_paused = False
         self._is_going_away = False
+        self._pinged_at: float | None = None
+        """None if anything has arrived since the last ping."""
         self.is_closed = False
 
     @property
@@ -85,6 +89,17 @@ class Session(asyncio.Protocol):
     def takes_streams(self) -> bool:
         """Whether a client may `open` another stream."""
         return not (self.is_closed or self._is_going_away or self._next_stream > _LAST_STREAM)
+
+    @property
+    def unanswered_s(self) -> float:
+        """Seconds for which nothing has arrived after a `ping`."""
+        return 0.0 if self._pinged_at is None else clock.now() - self._pinged_at
+
+    def ping(self) -> None:
+        """Ask the other end for a sign of life, unless it still owes one."""
+        if self._pinged_at is None:
+            self._pinged_at = clock.now()
+            self.send(Type.PING, SYN, 0)
 
     def open(self, protocol: asyncio.Protocol) -> None:
         """Connect ``protocol`` to a new stream. That takes no round trip."""
@@ -126,6 +141,7 @@ class Session(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle the complete frames. An impossible one ends the session."""
+        self._pinged_at = None
         self._received += data
         try:
             while not self.is_closed and self._take_frame():

@@ -22,7 +22,7 @@ from aiohttp.tracing import Trace
 from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
 from eagle_node.common.tasks import TaskSet
-from eagle_node.peer.health import MAX_SILENCE_S
+from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.connections import add_transport
 
@@ -47,6 +47,7 @@ class CallPool(TCPConnector):
     ) -> Connection:
         """A connection for ``req``. Raises the error of a handshake that fails meanwhile."""
         key = req.connection_key
+        self._check_session(key)
         if (idle := await self._get(key, traces)) is not None:
             return idle
         if self._session_for(key) is None:
@@ -86,6 +87,19 @@ class CallPool(TCPConnector):
         protocol = ResponseHandler(self._loop)
         made.open(protocol)
         return protocol
+
+    def _check_session(self, key: ConnectionKey) -> None:
+        """Each call pings the session, and leaves one that has been silent since an earlier ping.
+
+        TCP does not notice a stuck proxy, whose kernel still acknowledges. Running calls go on,
+        because the node may only be slow.
+        """
+        if (session := self._session_for(key)) is None:
+            return
+        if session.unanswered_s >= SILENCE_S:
+            session.go_away()
+        else:
+            session.ping()
 
     def _session_for(self, key: ConnectionKey) -> yamux.Session | None:
         session = self._latest.get(key)

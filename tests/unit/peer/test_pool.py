@@ -12,15 +12,17 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.common import yamux
+from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import HttpServer, accept, listener_limits
 from eagle_node.common.net import new_session
 from eagle_node.common.tasks import background
 from eagle_node.common.tls_server import TlsServer
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.pool import CallPool
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import new_key
 from tests.support import MIB
+from tests.support.clock import ManualClock
 from tests.support.waiting import until
 
 
@@ -143,6 +145,40 @@ async def test_a_lost_connection_fails_its_calls_and_no_later_one(member: _Membe
         with pytest.raises(aiohttp.ClientPayloadError):
             await response.read()
     assert (await member.call(), member.accepted) == (b"hello", 2)
+
+
+async def test_later_calls_leave_a_frozen_connection_and_running_ones_go_on(
+    member: _Member,
+) -> None:
+    """The kernel still acknowledges, as that of a stuck proxy does."""
+    is_sent = asyncio.Event()
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b"first"
+        is_sent.set()
+
+    async def call() -> bytes:
+        async with member.session.post(member.url, data=body()) as response:
+            return await response.read()
+
+    time = ManualClock()
+    with clock.replaced_by(time):
+        await asyncio.gather(member.call(), member.call())
+        member.transports[0].pause_reading()
+        async with asyncio.timeout(10), background(call(), name="call") as running:
+            await is_sent.wait()
+            time.seconds += SILENCE_S
+            assert (await member.call(), member.accepted) == (b"hello", 2)
+            member.transports[0].resume_reading()
+            assert await running == b"first"
+
+
+async def test_a_connection_that_is_only_quiet_is_kept(member: _Member) -> None:
+    time = ManualClock()
+    with clock.replaced_by(time):
+        for _ in range(3):
+            assert (await member.call(), member.accepted) == (b"hello", 1)
+            time.seconds += SILENCE_S
 
 
 async def test_a_server_that_closes_the_last_stream_is_rid_of_the_connection(
