@@ -275,7 +275,10 @@ class HttpProtocol(web.RequestHandler):
         self._messages.clear()
 
     def begin_response(self, request: web.BaseRequest, *, is_streamed: bool) -> None:
-        """A handler has got ``request``."""
+        """A handler has got ``request``. To read a body that is cut raises `ConnectionError`."""
+        if self.transport is None and not request.content.is_eof():
+            # aiohttp tells only running handlers of the loss, and raises RuntimeError in others.
+            request.content.set_exception(ConnectionResetError("the client has gone"))
         self._is_answering = True
         self._streaming = request if is_streamed else None
         self._unsent = self.transport.get_write_buffer_size() if self.transport else 0

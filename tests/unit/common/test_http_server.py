@@ -120,6 +120,31 @@ async def test_idle_connections_are_closed_to_admit_requests() -> None:
         assert await is_answered(slow)
 
 
+async def test_a_body_that_is_cut_before_its_handler_starts_raises_a_connection_error() -> None:
+    body: asyncio.Future[bytes] = asyncio.Future()
+
+    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            body.set_result(await request.read())
+        except (ConnectionError, RuntimeError) as error:
+            body.set_exception(error)
+        return web.Response()
+
+    server = HttpServer(answer, Connections(8), streamed=False)
+    with (
+        listen_tcp(Address("127.0.0.1", 0), flag="--test") as listener,
+        socket.create_connection(listener.getsockname()),
+    ):
+        accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
+        await server.serve(accepted)
+        (connection,) = server.connections
+        connection.data_received(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc")
+        server.end_keep_alive()
+        with pytest.raises(ConnectionError):
+            await body
+        await server.shutdown(1.0)
+
+
 async def test_incomplete_requests_and_idle_connections_time_out() -> None:
     half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
     async with serving(wait_s=3.0) as server:
