@@ -141,9 +141,18 @@ class BitTorrent:
         return torrent.metainfo.encode(self.session.root_certificate, trackers)
 
     async def answer_seed(self, call: SeedCall, caller: Caller) -> Replies:
-        """Seed a cached blob for a child. A running download has a torrent, or soon will."""
+        """Seed a cached blob for a child. A running download has a torrent, or soon will.
+
+        Only a child's first call starts a torrent. Above ``--max-torrents``, two torrents would
+        otherwise keep evicting each other before their children connect. Raises `Unavailable`.
+        """
         digest = call.digest
-        if digest not in self._torrents and digest not in self._downloading:
+        if (torrent := self._torrents.get(digest)) is not None:
+            if call.running and call.running != torrent.info_hash:
+                raise Unavailable(f"its torrent of {digest} is for another primary key")
+        elif digest not in self._downloading:
+            if call.running:
+                raise Unavailable(f"its torrent of {digest} has ended")
             if not self._cache.has_own_copy(digest) or not await self._has_root(digest, call.root):
                 raise Unavailable(f"it has no torrent of {digest}")
             await self._seed(digest)
@@ -340,9 +349,11 @@ class _Parents:
         """Have the parents run the torrent, which also shows that they are alive; then dial."""
         torrent = self._torrent
         torrent.lost.clear()
+        digest = torrent.metainfo.digest
         for parent in parents:
+            running = torrent.info_hash if parent in self._current else b""
             try:
-                await self._client.seed(parent.address, torrent.metainfo.digest, self._root.hash)
+                await self._client.seed(parent.address, digest, self._root.hash, running)
             except Unreachable as error:
                 return self._fail({parent}, error)
         if torrent.error:

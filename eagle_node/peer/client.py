@@ -196,9 +196,10 @@ class SeederClient:
         """Ask which zone should fetch from an origin. Raises `Denied` if that refuses the blob."""
         return await self._ask(tracker, call, credentials, NearestZone)
 
-    async def seed(self, parent: Address, digest: Digest, root: bytes) -> None:
+    async def seed(self, parent: Address, digest: Digest, root: bytes, running: bytes) -> None:
         """Return once ``parent`` runs the torrent of a blob. It may have to hash the blob first."""
-        await self._last_reply(parent, SeedCall(digest=digest, root=root), ANONYMOUS)
+        call = SeedCall(digest=digest, root=root, running=running)
+        await self._last_reply(parent, call, ANONYMOUS)
 
     async def stream(
         self, node: Address, call: Call, credentials: Credentials

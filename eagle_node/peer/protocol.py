@@ -247,6 +247,9 @@ class SeedCall(Call, frozen=True, kw_only=True):
     digest: CheckedDigest
     root: Annotated[bytes, Meta(max_length=32)]
     """That of the first segment. It shows that a seeder has let the caller in."""
+    running: Annotated[bytes, Meta(max_length=20)] = b""
+    """The caller's info-hash, if it has asked before. The parent then starts no torrent, and
+    refuses unless it runs this one."""
 
 
 class NearestZoneCall(Call, frozen=True, kw_only=True):

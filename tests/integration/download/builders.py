@@ -40,7 +40,7 @@ from eagle_node.download.reader import BlobReader
 from eagle_node.download.sources import Timeouts
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import PeerHealth
-from eagle_node.peer.protocol import FetchCall
+from eagle_node.peer.protocol import FetchCall, SeedCall
 from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.sender import Sender
 from eagle_node.peer.server import Caller, CallServer, Replies
@@ -319,6 +319,7 @@ class Options(Struct, frozen=True, kw_only=True):
     tracker: TrackerClient | None = None
     storage: Storage | None = None
     torrents: Torrents | None = None
+    answer_seed: Callable[[SeedCall, Caller], Replies] | None = None
     origin_source: type[OriginSource] = OriginSource
 
 
@@ -539,7 +540,10 @@ class LocalNode:
     async def _serve(self) -> None:
         listener = self._listener
         app = web.Application()
-        CallServer(app, self._options.trust).add(FetchCall, self._answer)
+        calls = CallServer(app, self._options.trust)
+        calls.add(FetchCall, self._answer)
+        if self._options.answer_seed is not None:
+            calls.add(SeedCall, self._options.answer_seed)
         http = await self._port.enter_async_context(http_handler(app))
         self._port.enter_context(listener)
         listener.add_handler(Preface.TRANSFER, self._serve_transfer)
