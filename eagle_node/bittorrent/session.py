@@ -463,11 +463,19 @@ def _apply(alert: Any, torrent: Torrent) -> None:
             torrent.lost.add(alert.ip[:2])
         case lt.hash_failed_alert():
             torrent.has_wrong_piece = True
+        case lt.state_changed_alert() if _has_stopped_seeding(alert):
+            torrent.error = "its file is damaged"
         case lt.read_piece_alert() | lt.file_error_alert() | lt.torrent_error_alert():
             torrent.error = alert.message()
         case _:
             return
     torrent.changed.notify()
+
+
+def _has_stopped_seeding(alert: Any) -> bool:
+    """A seed that reads a wrong piece checks its file again. No other alert tells of that piece."""
+    states = lt.torrent_status.states
+    return bool(alert.prev_state == states.seeding and alert.state != states.finished)
 
 
 def _free_port(host: str) -> int:

@@ -148,6 +148,9 @@ class BitTorrent:
         """
         digest = call.digest
         if (torrent := self._torrents.get(digest)) is not None:
+            if torrent.error:
+                self._remove(digest)
+                raise Unavailable(f"its torrent of {digest} has failed")
             if call.running and call.running != torrent.info_hash:
                 raise Unavailable(f"its torrent of {digest} is for another primary key")
         elif digest not in self._downloading:

@@ -146,3 +146,19 @@ async def test_no_host_waits_for_a_torrent_that_others_evict(tmp_path: Path) -> 
         await seeder.add(other)
         host = await _start(nodes, seeder)
         await _read_from_peers(host)
+
+
+async def test_no_host_waits_for_a_piece_that_is_damaged_before_its_first_upload(
+    tmp_path: Path,
+) -> None:
+    """libtorrent finds that damage itself, and offers only the other pieces."""
+    offsets = [len(DATA) // 2]
+
+    async def damage() -> None:
+        if offsets:
+            seeder.damage(BLOB, offsets.pop())
+
+    async with local_nodes(tmp_path) as nodes:
+        seeder = await _start(nodes, after_seed=damage)
+        await _read_from_peers(await _start(nodes, seeder))
+        assert seeder.origins.fetched
