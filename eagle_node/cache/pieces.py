@@ -36,6 +36,8 @@ class Pieces:
         self._final = hashes.known.copy() if is_verified else IntervalSet()
         """The hashes of an earlier download are not final: they may be damaged."""
         self._claimed = IntervalSet()
+        self._planned = IntervalSet()
+        """The claimed pieces that a parent of the plan is to send."""
         self._fresh = IntervalSet()
         self._fresh_before = IntervalSet()
         """What was written in the period of `FRESH_S` before that of ``_fresh``."""
@@ -91,10 +93,21 @@ class Pieces:
             self._here.discard(run)
             self._claimed.add(run)
 
+    def mark_planned(self, run: ByteRange) -> None:
+        """Record that the claimed ``run`` is requested from a parent of the plan."""
+        with self.lock:
+            self._planned.add(run)
+
+    def planned(self, run: ByteRange) -> list[ByteRange]:
+        """The parts of ``run`` that a parent of the plan has yet to send."""
+        with self.lock:
+            return list(self._planned.within(run))
+
     def unclaim(self, run: ByteRange) -> None:
-        """End a claim without its pieces."""
+        """End the claim of ``run``."""
         with self.lock:
             self._claimed.discard(run)
+            self._planned.discard(run)
 
     def add(self, run: ByteRange, hashes: bytes, now: float) -> bool:
         """Record that the claimed ``run`` was written. Returns False if a final hash differs."""
@@ -103,7 +116,7 @@ class Pieces:
                 return False
             self._hashes.set(run, hashes)
             self._final.add(run)
-            self._claimed.discard(run)
+            self.unclaim(run)
             self._here.add(run)
             self._expire_fresh(now)
             self._fresh.add(run)

@@ -293,8 +293,15 @@ class Window:
             return all(map(IntervalSet(fetched).covers, missing))
 
     def is_in_ranges(self, run: ByteRange) -> bool:
-        """Whether all that is missing of ``run`` is fetched as ranges, and so along no plan."""
+        """Whether all that is missing of ``run`` is fetched as ranges, and so along no plan.
+
+        The plan may have claimed pieces of a range. They count only if another node's call waits
+        for them: a download that has callers leaves parents that send nothing.
+        """
         with self._lock:
+            called = IntervalSet(each.unread for each in self._cursors if each.wants_roots)
+            if not all(map(called.covers, self._pieces.planned(run))):
+                return False
             ranges = IntervalSet(map(self._layout.aligned, self._ranges()))
             return all(map(ranges.covers, self._pieces.missing(self._layout.aligned(run))))
 

@@ -272,6 +272,8 @@ class Transfer:
 
     def request(self, writer: Writer, root: Root) -> None:
         """Have ``writer`` filled. Its pieces must lie in the span of ``root``."""
+        if self._terms.child is not None:
+            self._file.pieces.mark_planned(writer.run)
         self._queue.append((writer, root))
         if self._running is None:
             self._running = asyncio.create_task(self._run(), name="transfer")

@@ -14,9 +14,11 @@ from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import by_label, total
 from eagle_node.common.ranges import ByteRange
+from eagle_node.download.reader import BlobReader
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import Frame, TransferRequest
 from eagle_node.tracker.client import TrackerClient
-from tests.integration.download.builders import LocalNode, Nodes, blob_of, for_ever, once
+from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of, for_ever, once
 from tests.integration.download.peers import by_spans, closing, sending, silent, until_called
 from tests.integration.tracker.support import tracker
 from tests.support import KIB, MIB
@@ -269,6 +271,30 @@ async def test_readers_of_the_same_cold_ranges_feed_each_other(nodes: Nodes) -> 
     asked = sum(each.length for each in ranges)
     assert source.sent == asked
     assert seeder.uploaded <= 1.5 * asked
+
+
+@by_spans
+async def test_a_range_does_not_wait_for_pieces_that_its_reader_expects_from_a_planned_parent(
+    nodes: Nodes, swarm: Swarm
+) -> None:
+    """That parent may be the node that asks, so each would wait for the other."""
+    wanted = ByteRange(0, 9)
+    reader = swarm.child
+    await reader.read(BLOB, wanted)  # the seeder names it from now on
+    await reader.read(BLOB)
+    await reader.until_idle()
+    assert await reader.cache.drop(BLOB.digest)
+    parent = await nodes.start(swarm.seeder)
+    parent.origins.add(DATA)
+    parent.serve_transfer = silent
+    reader.tracker.set_plan([parent])
+    nodes.start_reading(reader, BLOB)
+    await until_called(parent, transfers=1)
+    request = await reader.manager.request(BLOB, RIGHT, is_whole=False)
+    with await BlobReader.open(reader.manager, request) as client:
+        async with client.fetching([wanted]), asyncio.timeout(SILENCE_S):
+            assert await parent.read(BLOB, wanted) == DATA[:9]
+    assert reader.transfers
 
 
 async def test_a_wave_follows_the_plan_of_a_real_tracker(nodes: Nodes) -> None:
