@@ -65,11 +65,19 @@ class BlobSwarm:
         *,
         from_registry: bool = False,
     ) -> None:
-        """Record what a node has, as in `HeldBlob`. One that uses the registry becomes a seeder."""
+        """Record what a node has, as in `HeldBlob`. One that uses the registry becomes a seeder.
+
+        A node with the seeder role and a part of the blob may only read ranges. It is left out
+        until `expect` or `join` adds it.
+        """
+        node = record.info
+        if segments is not None:
+            known = self.members.get(node.node_id)
+            if known is not None and known.segments is None:  # it has evicted the blob meanwhile
+                self.drop(node.node_id)
+            if node.seeder and not from_registry and node.node_id not in self.members:
+                return
         member = self._member(record)
-        if member.segments is None and segments is not None:  # it has evicted the blob meanwhile
-            self.drop(member.node_id)
-            member = self._member(record)
         if member.segments != segments:
             member.progressed = now
         becomes_seeder = from_registry and not member.from_registry

@@ -168,8 +168,7 @@ class TrackerState:
         unknown_seeder = self._unknown_seeder(request)
         if unknown_seeder is None:
             self._expect_named_seeder(swarm, request, unreachable, now)
-            if not swarm.has_seeder_for(request.node.node_id):
-                self._expect_seeder(swarm, request, unreachable)
+            self._expect_seeder(swarm, request, unreachable)
         swarm.join(record, request, failed, now, unknown_seeder=unknown_seeder)
         for peer in filter(None, map(swarm.members.get, failed)):
             if self.nodes.add_complaint(peer.record, record, now):
@@ -350,7 +349,7 @@ class TrackerState:
     def _expect_seeder(
         self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId]
     ) -> None:
-        """Add the seeder that the request names, else the one that the digest selects.
+        """Add the seeder that the request names. If the swarm has none, the digest selects one.
 
         A node that has got its roots from a holder needs none.
         """
@@ -366,6 +365,8 @@ class TrackerState:
             return
         seeder = NodeId(request.seeder)
         if seeder not in seeders:
+            if swarm.has_seeder_for(request.node.node_id):
+                return
             seeder = rendezvous(request.digest, seeders)[0]
         if seeder not in swarm.members:
             swarm.expect(self.nodes.by_id[seeder])

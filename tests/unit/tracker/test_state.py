@@ -62,6 +62,25 @@ def test_a_wave_starts_at_the_named_seeder_before_that_announces_the_blob(
     assert tracker.peers(10) == [[9, first]]
 
 
+@pytest.mark.parametrize("has_evicted", [False, True])
+def test_a_seeder_that_only_reads_a_range_is_in_no_plan(has_evicted: bool) -> None:
+    """It does not fetch the rest."""
+    tracker = announced(*nodes((1, 2), seeder=True))
+    if has_evicted:
+        tracker.holds(2)
+    tracker.holds(2, segments=NOTHING)
+    assert tracker.peers(9, seeder=node_id(1)) == [[1]]
+    tracker.now = 5.0
+    tracker.holds(2, segments=NOTHING)
+    assert tracker.peers(10, seeder=node_id(1)) == [[9, 1]]
+
+
+def test_a_seeder_that_fetches_only_the_rest_is_in_plans_once_it_is_named() -> None:
+    tracker = cold(9)
+    tracker.holds(node(2, seeder=True), segments=NOTHING)
+    assert tracker.peers(9, 1, seeder=node_id(2)) == [[2]]
+
+
 def test_no_other_seeder_replaces_one_that_the_tracker_has_not_heard_of() -> None:
     """Nobody has asked the other one to fetch the blob."""
     tracker = announced(SEEDER)
