@@ -12,7 +12,7 @@ from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.reader import BlobReader
 from eagle_node.peer.health import SILENCE_S
-from eagle_node.peer.protocol import FetchCall, Heartbeat, Referral
+from eagle_node.peer.protocol import FetchCall, Heartbeat, Referral, Root, Roots
 from eagle_node.peer.server import Caller, Replies
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.security.trust import Trust
@@ -130,6 +130,24 @@ async def test_no_lie_fails_the_first_pull(nodes: Nodes, trust: Trust, lie: str)
     victim = await victim_of(nodes, liar, trust, timeout_s=0.2)
     assert await victim.read(BLOB, who=ANONYMOUS) == DATA
     assert liar.calls
+
+
+@pytest.mark.parametrize("trust", KEYLESS)
+@pytest.mark.parametrize("available", [1, MIB])
+async def test_a_node_that_claims_to_be_overtaken_is_called_again_only_after_progress(
+    nodes: Nodes, trust: Trust, available: int
+) -> None:
+    """Each call has its own timeouts, so endless calls would hold the pull for ever."""
+    liar = await nodes.start()
+    await liar.add(DATA)
+    with await liar.open(BLOB) as opened:
+        spans = opened.file.layout.split(ByteRange(0, MIB))
+        roots = [Root(s.start, s.stop, opened.file.pieces.root(s) or b"") for s in spans]
+    pause = Heartbeat(is_paused=True, available=available)
+    liar.answer = after_header(liar, SIZE, Roots(roots=tuple(roots)), pause)
+    victim = await victim_of(nodes, liar, trust, timeout_s=0.5)
+    assert await asyncio.wait_for(victim.read(BLOB, who=ANONYMOUS), 20) == DATA
+    assert [call.start >= available for call in liar.calls] == [False, True]
 
 
 @pytest.mark.parametrize("trust", KEYLESS)
