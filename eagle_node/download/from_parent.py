@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import takewhile
 
 from msgspec import Struct
 
@@ -43,7 +44,9 @@ async def receive_stripe(
     roots.stop_streaming()
     while True:
         seen = changed.version
-        await _request_spans(swarm, file, transfer, _spans(swarm, file, roots.run, stripe))
+        spans = _spans(swarm, file, roots.run, stripe)
+        ready = takewhile(lambda span: not roots.awaits_root(span.start), spans)
+        await _request_spans(swarm, file, transfer, ready)
         if not transfer.pending() and swarm.next_wanted(roots.run) is None:
             return
         await changed.wait(seen, WINDOW_POLL_S if file.window.is_sliding else None)

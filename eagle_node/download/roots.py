@@ -47,7 +47,7 @@ class Roots:
         self._may_stream = run is None and swarm.peers.can_stream
         self._may_holders_wait = False
         self._available = 0
-        """While it is streaming: a called node has had the bytes before this offset."""
+        """For a stream or a range: a called node has had the bytes before this offset."""
 
     def is_at_seeder(self, offset: int) -> bool:
         """Whether a called node has had the byte at ``offset``. Threads may call it."""
@@ -62,6 +62,14 @@ class Roots:
             return False
         wanted = self._swarm.next_wanted(self.run)
         return wanted is None or self.is_at_seeder(wanted.start)
+
+    def awaits_root(self, offset: int) -> bool:
+        """Whether the running call for a range has yet to send the root at ``offset``.
+
+        Adjacent ranges share a piece, and may have their readers in opposite orders. If either
+        could claim it under the other's root, two hosts could ask each other for that piece.
+        """
+        return self.run is not None and self._choice.call is not None and offset >= self._available
 
     def stop_streaming(self) -> None:
         """Ask for the roots of the rest."""
@@ -129,6 +137,8 @@ class Roots:
                 if self._swarm.add_roots(file, reply.roots):
                     call.note_news(clock.now())
                     self._download.note_progress()
+                if self.run is not None and reply.roots:
+                    self._available = max(self._available, reply.roots[-1].stop)
             case Verdict() if file is not None and self.is_streaming:
                 self.verdict = reply.root
                 self._available = file.size

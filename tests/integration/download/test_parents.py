@@ -16,10 +16,17 @@ from eagle_node.common.metrics import by_label, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.reader import BlobReader
 from eagle_node.peer.health import SILENCE_S
-from eagle_node.peer.protocol import Frame, TransferRequest
+from eagle_node.peer.protocol import Frame, Header, Heartbeat, TransferRequest
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of, for_ever, once
-from tests.integration.download.peers import by_spans, closing, sending, silent, until_called
+from tests.integration.download.peers import (
+    by_spans,
+    closing,
+    repeating,
+    sending,
+    silent,
+    until_called,
+)
 from tests.integration.tracker.support import tracker
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
@@ -271,6 +278,22 @@ async def test_readers_of_the_same_cold_ranges_feed_each_other(nodes: Nodes) -> 
     asked = sum(each.length for each in ranges)
     assert source.sent == asked
     assert seeder.uploaded <= 1.5 * asked
+
+
+async def test_a_piece_of_two_ranges_comes_with_the_one_that_has_its_root_first(
+    nodes: Nodes, swarm: Swarm
+) -> None:
+    """The earlier reader of the other range may be asking this host for that piece."""
+    seeder = swarm.seeder
+    border = 2 * MIB + 9
+    answer = seeder.answer
+    header = Header(size=SIZE, node=seeder.peer, age_s=0.0, peers=(swarm.first.peer,))
+    seeder.answer = repeating(header, Heartbeat())
+    nodes.start_reading(swarm.child, BLOB, ByteRange(border, SIZE))
+    await until(lambda: any(each.trace.seeder for each in swarm.child.downloads.running()))
+    seeder.answer = answer
+    assert await swarm.child.read(BLOB, ByteRange(0, border)) == DATA[:border]
+    assert not swarm.first.transfers
 
 
 @by_spans
