@@ -76,6 +76,7 @@ class Session(asyncio.Protocol):
         self._is_flush_due = False
         self._is_paused = False
         self._is_going_away = False
+        self._heard_at = clock.now()
         self._pinged_at: float | None = None
         """None if anything has arrived since the last ping."""
         self.is_closed = False
@@ -89,6 +90,11 @@ class Session(asyncio.Protocol):
     def takes_streams(self) -> bool:
         """Whether a client may `open` another stream."""
         return not (self.is_closed or self._is_going_away or self._next_stream > _LAST_STREAM)
+
+    @property
+    def quiet_s(self) -> float:
+        """Seconds for which nothing has arrived."""
+        return clock.now() - self._heard_at
 
     @property
     def unanswered_s(self) -> float:
@@ -141,6 +147,7 @@ class Session(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle the complete frames. An impossible one ends the session."""
+        self._heard_at = clock.now()
         self._pinged_at = None
         self._received += data
         try:

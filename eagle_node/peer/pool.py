@@ -22,7 +22,7 @@ from aiohttp.tracing import Trace
 from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
 from eagle_node.common.tasks import TaskSet
-from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S
+from eagle_node.peer.health import MAX_SILENCE_S, PING_AFTER_S, SILENCE_S
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.connections import add_transport
 
@@ -89,7 +89,7 @@ class CallPool(TCPConnector):
         return protocol
 
     def _check_session(self, key: ConnectionKey) -> None:
-        """Each call pings the session, and leaves one that has been silent since an earlier ping.
+        """A call pings a quiet session, and leaves one that has been silent since an earlier ping.
 
         TCP does not notice a stuck proxy, whose kernel still acknowledges. Running calls go on,
         because the node may only be slow.
@@ -98,7 +98,7 @@ class CallPool(TCPConnector):
             return
         if session.unanswered_s >= SILENCE_S:
             session.go_away()
-        else:
+        elif session.quiet_s >= PING_AFTER_S:
             session.ping()
 
     def _session_for(self, key: ConnectionKey) -> yamux.Session | None:

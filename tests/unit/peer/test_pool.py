@@ -17,7 +17,7 @@ from eagle_node.common.http_server import HttpServer, accept, listener_limits
 from eagle_node.common.net import new_session
 from eagle_node.common.tasks import background
 from eagle_node.common.tls_server import TlsServer
-from eagle_node.peer.health import SILENCE_S
+from eagle_node.peer.health import PING_AFTER_S, SILENCE_S
 from eagle_node.peer.pool import CallPool
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import new_key
@@ -165,6 +165,7 @@ async def test_later_calls_leave_a_frozen_connection_and_running_ones_go_on(
     with clock.replaced_by(time):
         await asyncio.gather(member.call(), member.call())
         member.transports[0].pause_reading()
+        time.seconds += PING_AFTER_S
         async with asyncio.timeout(10), background(call(), name="call") as running:
             await is_sent.wait()
             time.seconds += SILENCE_S
