@@ -354,7 +354,7 @@ class TrackerState:
         A node that has got its roots from a holder needs none.
         """
         source = swarm.members.get(NodeId(request.seeder))
-        if source is not None and source.segments is None:
+        if source is not None and (source.segments is None or source.is_seeder):
             return
         seeders = [
             node_id
