@@ -314,7 +314,7 @@ async def test_a_range_does_not_wait_for_pieces_that_its_reader_expects_from_a_p
     nodes.start_reading(reader, BLOB)
     await until_called(parent, transfers=1)
     request = await reader.manager.request(BLOB, RIGHT, is_whole=False)
-    with await BlobReader.open(reader.manager, request) as client:
+    with await BlobReader.open(reader.manager, request, keepalive_s=0.0) as client:
         async with client.fetching([wanted]), asyncio.timeout(SILENCE_S):
             assert await parent.read(BLOB, wanted) == DATA[:9]
     assert reader.transfers
