@@ -455,6 +455,7 @@ async def start_proxy(
         )
     )
     parts.idle_checks.append(proxy.is_idle)
+    parts.on_rebuild.append(proxy.stop_accepting)
 
 
 async def _prefetch(

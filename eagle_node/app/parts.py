@@ -106,6 +106,8 @@ class Parts:
         self.traffic = PeerTraffic(self.metrics, limits)
         self.idle_checks: list[Callable[[], bool]] = []
         """Each says whether a service could stop now without harm."""
+        self.on_rebuild: list[Callable[[], None]] = []
+        """Called when the idle node is about to be built again, so that it stays idle."""
         self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
         """Each gives the current problems of a service that only some nodes run."""
         self.api_token: str | None = None

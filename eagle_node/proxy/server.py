@@ -183,6 +183,11 @@ class Proxy:
         """Whether the proxy could stop now without harm to a client."""
         return self._connections.is_idle and self._pulls.is_idle and self._connect.is_idle
 
+    def stop_accepting(self) -> None:
+        """Leave new connections in the kernel's queue, for the next proxy on the same listeners."""
+        for listener in filter(None, (*self._listeners, self._models_listener)):
+            asyncio.get_running_loop().remove_reader(listener)
+
     async def _stop_listening(self, listening: list[asyncio.Server]) -> None:
         """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
 

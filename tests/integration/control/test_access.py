@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from pathlib import Path
 
 import pytest
@@ -113,6 +114,26 @@ async def test_a_change_of_the_registries_waits_for_the_running_pull(tmp_path: P
         await node.until_logged("the node starts again to apply default-registry")
         await pull_blob(node, digest)
         assert here.registry.sent(digest) == 64 * MIB
+
+
+async def test_a_client_that_connects_while_the_node_starts_again_is_served(tmp_path: Path) -> None:
+    """An unfinished request to the API delays the stop of the proxy."""
+    file = write(tmp_path / "config.toml", "")
+    async with eagle_node(tmp_path / "a", f"--config={file}") as node:
+        _, unfinished = await asyncio.open_connection("127.0.0.1", URL(node.api_url).port)
+        with closing(unfinished):
+            unfinished.write(
+                b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n"
+            )
+            await node.status()
+            write(file, 'default-registry = "ghcr.io"')
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("starts again")
+            reader, writer = await asyncio.open_connection("127.0.0.1", URL(node.proxy_url).port)
+        with closing(writer):
+            await node.until_logged("advertising", count=2)
+            writer.write(b"GET /unknown HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert (await reader.readline()).startswith(b"HTTP/1.1 404")
 
 
 async def test_settings_of_the_api_outlast_a_change_of_other_options(tmp_path: Path) -> None:
