@@ -62,16 +62,18 @@ async def settle() -> None:
 
 
 async def test_a_range_request_stops_the_prefetch_of_its_blob(nodes: Nodes) -> None:
+    """A claimed segment is finished. The source's own count also has the chunks that it queues."""
     seeder = await start(nodes, 0, linger_s=0.05)
     source = seeder.sources[0]
     seeder.note(0)
     await source.until(sent=HELD)
     reading = seeder.request(0, ByteRange(SIZE - 5, SIZE))
     await source.until(opened=2)
+    [download] = seeder.node.downloads.running()
     source.may_send.set()
     assert await reading == source.data[-5:]
     await seeder.node.until_idle()
-    assert source.sent <= SIZE * 0.6
+    assert HELD <= download.received <= SIZE * 0.6
     assert await seeder.request(0) == source.data
 
 
