@@ -10,6 +10,7 @@ A node of release 0.2.0 does not agree to yamux, and gets a TLS connection for e
 from __future__ import annotations
 
 import asyncio
+import logging
 from functools import partial
 from typing import Any
 
@@ -21,11 +22,13 @@ from aiohttp.tracing import Trace
 
 from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
+from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet
 from eagle_node.peer.health import MAX_SILENCE_S, PING_AFTER_S, SILENCE_S
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.connections import add_transport
 
+log = logging.getLogger(__name__)
 _IDLE_S = 15.0
 """A connection without streams is kept so long, as aiohttp keeps an idle stream."""
 
@@ -97,6 +100,8 @@ class CallPool(TCPConnector):
         if (session := self._session_for(key)) is None:
             return
         if session.unanswered_s >= SILENCE_S:
+            text = "node %s has not answered a ping for %.0f s; further calls use a new connection"
+            log.info(text, Address(key.host, key.port or 0), session.unanswered_s)
             session.go_away()
         elif session.quiet_s >= PING_AFTER_S:
             session.ping()

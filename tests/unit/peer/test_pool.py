@@ -148,9 +148,10 @@ async def test_a_lost_connection_fails_its_calls_and_no_later_one(member: _Membe
 
 
 async def test_later_calls_leave_a_frozen_connection_and_running_ones_go_on(
-    member: _Member,
+    member: _Member, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The kernel still acknowledges, as that of a stuck proxy does."""
+    caplog.set_level("INFO")
     is_sent = asyncio.Event()
 
     async def body() -> AsyncIterator[bytes]:
@@ -172,6 +173,7 @@ async def test_later_calls_leave_a_frozen_connection_and_running_ones_go_on(
             assert (await member.call(), member.accepted) == (b"hello", 2)
             member.transports[0].resume_reading()
             assert await running == b"first"
+    assert caplog.text.count("further calls use a new connection") == 1
 
 
 async def test_a_connection_that_is_only_quiet_is_kept(member: _Member) -> None:
