@@ -27,7 +27,7 @@ from typing import Any, Self
 
 from aiohttp import typedefs, web
 
-from eagle_node.common import yamux
+from eagle_node.common import clock, yamux
 from eagle_node.common.accepted import (
     UNREAD_S,
     TcpPace,
@@ -53,6 +53,8 @@ _HOST_SHARE = 4
 """A host that has more than 1/N of a listener's connections loses its own first."""
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
+_FIRST_REQUEST_S = 3.0
+"""A connection that is older, and has had no request, is a spare one in its client's pool."""
 _FLUSH_S = 0.005
 ACCEPT_BATCH = 8
 """Connections that a listener accepts in one turn of the event loop. A pull takes a hundred turns,
@@ -93,6 +95,8 @@ class Connections:
         self._per_host: Counter[str] = Counter()
         self._idle: dict[Hashable, tuple[float, Callable[[], object]]] = {}
         """Idle connections, oldest first: their deadline, and how to close them."""
+        self._unused: dict[Hashable, float] = {}
+        """Connections that have had no request, oldest first, and when they were made."""
         self._all_idle = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -115,6 +119,7 @@ class Connections:
         claim.end = end
         self._claims[key] = claim
         self._per_host[host] += 1
+        self._unused[key] = clock.now()
         self.mark_idle(key, close)
         claim.resize(size)
         if len(self._claims) > self._maximum:
@@ -129,6 +134,7 @@ class Connections:
     def closed(self, key: Hashable) -> None:
         """Stop tracking a connection."""
         self._idle.pop(key, None)
+        self._unused.pop(key, None)
         if (claim := self._claims.pop(key, None)) is not None:
             claim.release()
             self._per_host[claim.host] -= 1
@@ -149,6 +155,16 @@ class Connections:
     def mark_active(self, key: Hashable) -> None:
         """A complete request has arrived."""
         self._idle.pop(key, None)
+        self._unused.pop(key, None)
+
+    @property
+    def expects_request(self) -> bool:
+        """Whether a client has just connected, and has yet to send its first request.
+
+        Go's clients repeat a request after a reset only if the connection had been used before.
+        """
+        newest = next(reversed(self._unused.values()), None)
+        return newest is not None and clock.now() - newest < _FIRST_REQUEST_S
 
     @property
     def is_idle(self) -> bool:

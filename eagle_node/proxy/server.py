@@ -181,6 +181,8 @@ class Proxy:
 
     def is_idle(self) -> bool:
         """Whether the proxy could stop now without harm to a client."""
+        if self._connections.expects_request:
+            return False
         return self._connections.is_idle and self._pulls.is_idle and self._connect.is_idle
 
     def stop_accepting(self) -> None:

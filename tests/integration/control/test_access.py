@@ -136,6 +136,23 @@ async def test_a_client_that_connects_while_the_node_starts_again_is_served(tmp_
             assert (await reader.readline()).startswith(b"HTTP/1.1 404")
 
 
+async def test_the_node_does_not_start_again_before_the_first_request(tmp_path: Path) -> None:
+    """A spare connection, which never gets a request, delays that only for a while."""
+    file = write(tmp_path / "config.toml", "")
+    async with eagle_node(tmp_path / "a", f"--config={file}") as node:
+        reader, writer = await asyncio.open_connection("127.0.0.1", URL(node.proxy_url).port)
+        _, spare = await asyncio.open_connection("127.0.0.1", URL(node.proxy_url).port)
+        with closing(writer), closing(spare):
+            await http.get(f"{node.proxy_url}/unknown")  # the earlier connections are accepted now
+            write(file, 'default-registry = "ghcr.io"')
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("will change when no pull runs")
+            await node.status()
+            writer.write(b"GET /unknown HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert (await reader.readline()).startswith(b"HTTP/1.1 404")
+            await node.until_logged("starts again")
+
+
 async def test_settings_of_the_api_outlast_a_change_of_other_options(tmp_path: Path) -> None:
     file = write(tmp_path / "config.toml", "")
     changed = {"cache-size": "30GB", "upload-limit": "5MB", "download-limit": "7MB"}
