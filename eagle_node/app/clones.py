@@ -20,7 +20,8 @@ from eagle_node.common.tasks import monotonic
 log = logging.getLogger(__name__)
 _POLL_S = 0.5
 _MAX_WAIT_S = 60.0
-"""How long running downloads delay the change of the id."""
+"""How long running pulls delay the change of the id."""
+_NO_REMEDY = "none is needed: this node takes a new id when no pull runs"
 
 
 class CloneWatch:
@@ -38,10 +39,10 @@ class CloneWatch:
         """All that this node has had. To a tracker, a node that moves back looks like two."""
         self._original: Address | None = None
         """The node that keeps the id."""
-        self._remedy = "none is needed: this node takes a new id when its downloads have ended"
+        self._remedy = _NO_REMEDY
 
     async def until_replaced(self) -> None:
-        """Return when a new id is stored. The caller then has to build the node again."""
+        """Return when a new id is stored, and the node is to be built again."""
         parts = self._parts
         has_news = asyncio.Event()
         parts.announcer.on_replies.append(has_news.set)
@@ -55,15 +56,17 @@ class CloneWatch:
             self._remedy = "restart this node, which then takes a new id"
             await asyncio.Event().wait()
         deadline = monotonic() + _MAX_WAIT_S
+
+        def is_due() -> bool:
+            return parts.is_idle() or monotonic() > deadline
+
         while True:
-            if not parts.downloads.running() or monotonic() > deadline:
-                try:
-                    await asyncio.to_thread(replace_node_id, parts.config.data_dir, parts.own.host)
-                    break
-                except StartError as error:
-                    self._remedy = f"repair the disk, so that this node can take a new id: {error}"
+            if is_due() and not self.has_replaced:
+                await self._store_new_id()
+            if is_due() and self.has_replaced:  # a client may have come during that write
+                break
             await asyncio.sleep(_POLL_S)
-        self.has_replaced = True
+        parts.begin_rebuild()
         log.warning("%s; this node starts again with a new id", self._describe(original))
 
     def problems(self) -> Iterator[Finding]:
@@ -73,6 +76,16 @@ class CloneWatch:
         elif others := self._parts.tracker.duplicates() - self._own_addresses:
             remedy = "that node takes a new id by itself; if not, see eagle-node status there"
             yield warning("node id", self._describe(min(others, key=str)), remedy)
+
+    async def _store_new_id(self) -> None:
+        parts = self._parts
+        try:
+            await asyncio.to_thread(replace_node_id, parts.config.data_dir, parts.own.host)
+        except StartError as error:
+            self._remedy = f"repair the disk, so that this node can take a new id: {error}"
+        else:
+            self._remedy = _NO_REMEDY
+            self.has_replaced = True
 
     def _find_original(self) -> Address | None:
         own = self._parts.own

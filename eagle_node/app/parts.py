@@ -127,6 +127,11 @@ class Parts:
         is_moving = self.downloads.running() or self.traffic.uploads
         return not is_moving and all(is_idle() for is_idle in self.idle_checks)
 
+    def begin_rebuild(self) -> None:
+        """Take no new clients. They wait for the node that is built next."""
+        for listener in self.on_rebuild:
+            listener()
+
     @property
     def has_catalog(self) -> bool:
         """Whether the node takes part in imports: it is a member of a cluster with a key."""

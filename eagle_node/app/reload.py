@@ -137,8 +137,7 @@ class Reloader:
             self._waits_since = monotonic()
             while self._is_rebuild_due():
                 if self._parts.is_idle():
-                    for listener in self._parts.on_rebuild:
-                        listener()
+                    self._parts.begin_rebuild()
                     log.info("the node starts again to apply %s", self._waiting() or "its removal")
                     return
                 await asyncio.sleep(_POLL_S)

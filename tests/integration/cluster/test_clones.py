@@ -14,7 +14,7 @@ from tests.support.fleet import until_converged
 from tests.support.images import random_image
 from tests.support.node import DEFAULT_PORT, UNMEASURED, Node, cluster_key, problems
 from tests.support.process import run
-from tests.support.pulls import pull_blob
+from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until_value
 
@@ -79,6 +79,26 @@ async def test_a_tracker_finds_a_clone_which_says_why_it_keeps_the_id(tmp_path: 
             await node.until_status(lambda status: not problems(status))
         assert await clone.terminate() == 0
         assert "Traceback" not in clone.log()
+
+
+async def test_a_clone_ends_a_pull_from_its_cache_before_it_starts_again(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path, "--announce-interval=1", UNMEASURED) as here:
+        tracker = await here.node("tracker")
+        original = await here.node("original", *tracker.pins, host="127.0.0.3")
+        digest = here.registry.add_random(32 * MIB)
+        await pull_blob(original, digest)
+        await original.until_cached(1)
+        await original.terminate()
+        shutil.copytree(tmp_path / "original" / "data", tmp_path / "clone" / "data")
+        clone = await here.node("clone", *tracker.pins, host="127.0.0.2")
+        async with http.client() as session, session.get(blob_url(clone, digest)) as response:
+            await original.start()
+            await clone.until_status(lambda s: "this node takes a new id" in str(s["problems"]))
+            await asyncio.sleep(1)
+            assert NEW_ID not in clone.log()
+            assert await response.read() == here.registry.content(digest)
+        await clone.until_logged("advertising", count=2)
+        assert await id_of(clone) != await id_of(original)
 
 
 async def test_a_clone_does_not_repeat_the_totals_of_its_original(tmp_path: Path) -> None:
