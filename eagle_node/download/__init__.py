@@ -6,6 +6,7 @@
 ``fetch``             the tasks: from other nodes, and from the origin when none is left
 ``sources``           decides which nodes these are, and when one is given up; no I/O
 ``roots``             reads the replies of a seeder; ``from_parent`` requests the bytes
+``overlaps``          which of several ranges requests a piece that they share
 ``swarm``             which nodes a download trusts; ``peers`` has the clients, and asks for plans
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from msgspec import Struct
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.common.ranges import ByteRange, joined
 from eagle_node.download.download import WINDOW_POLL_S
+from eagle_node.download.overlaps import RangeTransfer
 from eagle_node.download.roots import Roots
 from eagle_node.download.swarm import Swarm
 from eagle_node.peer.protocol import MAX_RUNS, Root
@@ -29,7 +31,16 @@ class Stripe(Struct, frozen=True):
 async def receive_stripe(
     swarm: Swarm, roots: Roots, file: BlobFile, transfer: Transfer, stripe: Stripe
 ) -> None:
-    """Returns when the fetch of ``roots`` lacks nothing. Raises what ends ``transfer``."""
+    """Returns when the fetch of ``roots`` lacks nothing, or needs a new transfer.
+
+    Raises what ends ``transfer``.
+    """
+    if roots.run is not None:
+        own = RangeTransfer(roots.run, roots.answered_at, transfer)
+        with swarm.overlaps.running(own), suppress(Overtaken):
+            limit = partial(swarm.overlaps.request_limit, own, file.window)
+            await _receive_spans(swarm, roots, file, transfer, stripe, limit)
+        return
     changed = swarm.download.changed
     with suppress(NeedsRoots):
         async for _ in changed.changes():
@@ -42,11 +53,26 @@ async def receive_stripe(
                     await transfer.stream(runs, swarm.request.origins, roots.is_at_seeder)
                 changed.notify()
     roots.stop_streaming()
+    await _receive_spans(swarm, roots, file, transfer, stripe, lambda: file.size)
+
+
+async def _receive_spans(
+    swarm: Swarm,
+    roots: Roots,
+    file: BlobFile,
+    transfer: Transfer,
+    stripe: Stripe,
+    request_limit: Callable[[], int],
+) -> None:
+    def may_request(span: ByteRange) -> bool:
+        return span.start < limit and not roots.awaits_root(span.start)
+
+    changed = swarm.download.changed
     while True:
         seen = changed.version
-        spans = _spans(swarm, file, roots.run, stripe)
-        ready = takewhile(lambda span: not roots.awaits_root(span.start), spans)
-        await _request_spans(swarm, file, transfer, ready)
+        limit = request_limit()
+        spans = takewhile(may_request, _spans(swarm, file, roots.run, stripe))
+        await _request_spans(swarm, file, roots.run, transfer, spans)
         if not transfer.pending() and swarm.next_wanted(roots.run) is None:
             return
         await changed.wait(seen, WINDOW_POLL_S if file.window.is_sliding else None)
@@ -59,14 +85,18 @@ def _stream_runs(swarm: Swarm, file: BlobFile, stripe: Stripe) -> Sequence[ByteR
 
 
 async def _request_spans(
-    swarm: Swarm, file: BlobFile, transfer: Transfer, spans: Iterator[ByteRange]
+    swarm: Swarm,
+    file: BlobFile,
+    run: ByteRange | None,
+    transfer: Transfer,
+    spans: Iterator[ByteRange],
 ) -> None:
     """Request the next ``spans`` that have roots, up to ``--parallel-segments`` at a time.
 
     A full window leaves no span out: the parent's window would drop what lies before a request.
     """
     while transfer.pending() < swarm.peers.parallel_segments:
-        if (span := next(spans, None)) is None or (root := swarm.root_at(file, span)) is None:
+        if (span := next(spans, None)) is None or (root := swarm.root_at(file, span, run)) is None:
             return
         writer = await file.claim(ByteRange(span.start, min(span.stop, root.stop)))
         if writer is not None:

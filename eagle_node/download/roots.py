@@ -11,6 +11,7 @@ from contextlib import aclosing
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.sources import Call, Choice, Kind, Source
 from eagle_node.download.swarm import Swarm
@@ -35,6 +36,8 @@ class Roots:
         self.run = run
         self.header: Header | None = None
         """The latest one."""
+        self.answered_at = 0.0
+        """When the first header came, or 0. The seeder has seen the ranges in this order."""
         self.verdict: bytes | None = None
         self.is_streaming = False
         """Whether the bytes come by streams, so that no roots are asked for."""
@@ -151,6 +154,7 @@ class Roots:
 
     async def _begin(self, call: Call, request: FetchCall, header: Header) -> None:
         swarm = self._swarm
+        self.answered_at = self.answered_at or monotonic()
         swarm.peers.client.refusals.served(swarm.request.question, header.age_s)
         file = await swarm.begin(call.source, header)
         if call is not self._choice.call:

@@ -19,6 +19,7 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import is_signed
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
+from eagle_node.download.overlaps import Overlaps
 from eagle_node.download.peers import BlobRoles, Peers, find_holders
 from eagle_node.download.sources import Kind, NotShared, Source, Sources
 from eagle_node.peer.health import BACK_OFF_S
@@ -43,6 +44,7 @@ class Swarm:
         self.request = download.request
         self._roles = BlobRoles(peers, self.request.blob)
         self.sources = Sources(self._roles, peers.client.health, peers.timeouts)
+        self.overlaps = Overlaps()
         self._trust = peers.client.trust
         self._is_anonymous = True
         self._roots: dict[int, list[Root]] = {}
@@ -216,12 +218,21 @@ class Swarm:
         self.download.changed.notify()
         return len(self._roots) > before
 
-    def root_at(self, file: BlobFile, run: ByteRange) -> Root | None:
-        """A root whose span has the start of ``run``. A verified file knows its own."""
+    def root_at(
+        self, file: BlobFile, run: ByteRange, within: ByteRange | None = None
+    ) -> Root | None:
+        """A root whose span has the start of ``run``. A verified file knows its own.
+
+        One that lies ``within`` the fetched range is preferred: a parent needs all hashes of the
+        span, and may have read only that range.
+        """
         segment = file.layout.at(run.start)
         if file.is_verified:
             stop = min(run.stop, segment.stop)
             known = file.pieces.root(ByteRange(run.start, stop))
             return None if known is None else Root(run.start, stop, known)
-        found = reversed(self._roots.get(segment.index, ()))
-        return next((each for each in found if each.start <= run.start < each.stop), None)
+        latest_first = reversed(self._roots.get(segment.index, ()))
+        found = [each for each in latest_first if each.start <= run.start < each.stop]
+        within = within or file.range
+        inside = [each for each in found if within.start <= each.start and each.stop <= within.stop]
+        return next(iter(inside or found), None)

@@ -69,7 +69,7 @@ class NeedsRoots(Exception):
 
 
 class Overtaken(Exception):
-    """Ranges have fetched what a stream would bring next. A new stream can leave that out."""
+    """Ranges bring what this transfer would bring next. A new transfer can leave that out."""
 
 
 class DamagedPiece(WrongPiece):
@@ -279,6 +279,11 @@ class Transfer:
             self._running = asyncio.create_task(self._run(), name="transfer")
             self._running.add_done_callback(retrieve_error)
             self._running.add_done_callback(self._file.changed.notify)
+
+    def requested(self) -> list[ByteRange]:
+        """The pieces that `request` has asked for, and that have not arrived."""
+        rests = (ByteRange(writer.offset, writer.run.stop) for writer, _ in list(self._queue))
+        return [each for each in rests if each.length]
 
     def pending(self) -> int:
         """The number of unfinished requests; 0 once the connection is idle.

@@ -296,6 +296,39 @@ async def test_a_piece_of_two_ranges_comes_with_the_one_that_has_its_root_first(
     assert not swarm.first.transfers
 
 
+@pytest.mark.parametrize("later_stop", [3 * MIB // 2, 2 * MIB], ids=["within", "beyond"])
+async def test_an_earlier_range_takes_over_the_pieces_for_which_a_later_one_waits(
+    nodes: Nodes, later_stop: int
+) -> None:
+    """The parent of the later range may be waiting for this host, in the earlier one's tree.
+
+    The earlier one's parent has no hashes beyond it, so the later one's roots are of no use.
+    """
+    earlier = ByteRange(0, 3 * MIB // 2 + PIECE)
+    later = ByteRange(5 * MIB // 4, later_stop)
+    seeder = await nodes.start()
+    await seeder.add(DATA)
+    parent, waiting, child = [await nodes.start(seeder, timeout_s=60.0) for _ in range(3)]
+    for node in (parent, waiting, child):
+        node.origins.add(DATA)
+    await parent.read(BLOB, earlier)
+    await waiting.read(BLOB, later)
+    serve = parent.serve_transfer
+
+    async def serve_after_the_later_request(connection: socket.socket) -> None:
+        await until_called(waiting, transfers=1)
+        await serve(connection)
+
+    parent.serve_transfer = serve_after_the_later_request
+    waiting.serve_transfer = silent
+    reading = nodes.start_reading(child, BLOB, earlier)
+    await until_called(parent, transfers=1)
+    nodes.start_reading(child, BLOB, later)
+    async with asyncio.timeout(10):
+        assert await reading == DATA[: earlier.stop]
+        await until(lambda: parent.uploaded == earlier.length)
+
+
 @by_spans
 async def test_a_range_does_not_wait_for_pieces_that_its_reader_expects_from_a_planned_parent(
     nodes: Nodes, swarm: Swarm
