@@ -170,6 +170,8 @@ class _Fetches:
         self._download = swarm.download
         self._running: dict[asyncio.Task[None], ByteRange | None] = {}
         """None is the whole blob."""
+        self._positions: dict[asyncio.Task[None], int] = {}
+        """The offset of the piece that each range has needed last."""
 
     async def run(self) -> None:
         """Fetch until nothing that is wanted is missing. Raises as `_Fetch.run` does."""
@@ -183,9 +185,26 @@ class _Fetches:
                 if file is None:
                     continue
                 file.window.mark_slow_cursors()
+                self._cancel_abandoned_ranges(file)
                 self._start_ranges(tasks, file.window)
                 if not (self._running or file.window.wanted()):
                     return
+
+    def _cancel_abandoned_ranges(self, file: BlobFile) -> None:
+        """A range whose reader has left must not leap to another reader.
+
+        Its seeder and its parent would first fetch all the bytes in between.
+        """
+        positions = {}
+        for task, run in self._running.items():
+            if run is None:
+                continue
+            former = self._positions.get(task, run.start)
+            head = file.window.next_of_range(run)
+            positions[task] = former if head is None else head.start
+            if file.pieces.end_of(former) < positions[task] and not task.cancelling():
+                task.cancel()
+        self._positions = positions
 
     def _start_ranges(self, tasks: Subtasks, window: Window) -> None:
         running = self._running.items()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from msgspec import Struct
 
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.layout import layout_of
@@ -327,6 +329,29 @@ async def test_an_earlier_range_takes_over_the_pieces_for_which_a_later_one_wait
     async with asyncio.timeout(10):
         assert await reading == DATA[: earlier.stop]
         await until(lambda: parent.uploaded == earlier.length)
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+async def test_a_read_does_not_wait_for_the_bytes_that_its_client_has_skipped(
+    nodes: Nodes, is_requested: bool
+) -> None:
+    """The client leaves a long range of a slow origin, before or after the call for a part."""
+    seeder = await nodes.start(timeout_s=60.0)
+    child = await nodes.start(seeder, timeout_s=60.0)
+    source = seeder.origins.add(DATA, hold_at=SEGMENTS[0].stop)
+    child.origins.add(DATA)
+    part = ByteRange(2 * MIB, 2 * MIB + PIECE)
+    with await child.open(BLOB, is_whole=False) as opened, ExitStack() as next_request:
+        window = opened.file.window
+        with window.cursor(Reading.CLIENT, ByteRange(0, SIZE - PIECE)):
+            opened.download()
+            await child.until_received(BLOB, SEGMENTS[0].stop)
+            source.hold_at = None  # only the first connection waits
+            next_request.enter_context(window.cursor(Reading.CLIENT, part))
+            if is_requested:
+                await until_called(seeder, calls=2)
+        async with asyncio.timeout(10):
+            assert await child.read(BLOB, part) == DATA[part.start : part.stop]
 
 
 @by_spans
