@@ -36,7 +36,7 @@ async def receive_stripe(
     Raises what ends ``transfer``.
     """
     if roots.run is not None:
-        own = RangeTransfer(roots.run, roots.answered_at, transfer)
+        own = RangeTransfer(roots.run, transfer, roots.answered_at, roots.awaits_root)
         with swarm.overlaps.running(own), suppress(Overtaken):
             limit = partial(swarm.overlaps.request_limit, own, file.window)
             await _receive_spans(swarm, roots, file, transfer, stripe, limit)

@@ -6,7 +6,8 @@ read must not wait for a long prefetch. So a later range takes pieces too, until
 catches up with it:
 
     the earlier range   requests nothing beyond the later one's requests, so its own stay in order
-    the later range     gives its requests up once both need the same piece next
+    the later range     leaves the next piece to the earlier one, unless it has requested that
+                        already; it gives its requests up when its parent says that it waits
 
 The seeder could instead name only parents that are earlier in all overlapping ranges. Among many
 nodes there are few of those, and it would send most copies itself.
@@ -14,7 +15,7 @@ nodes there are few of those, and it would send most copies itself.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from msgspec import Struct
@@ -25,11 +26,17 @@ from eagle_node.peer.receiver import Overtaken, Transfer
 
 
 class RangeTransfer(Struct, frozen=True):
-    """The transfer that fetches ``run``. ``answered_at`` is `Roots.answered_at`."""
+    """The transfer that fetches ``run``. The other fields are those of its `Roots`."""
 
     run: ByteRange
-    answered_at: float
     transfer: Transfer
+    answered_at: float
+    awaits_root: Callable[[int], bool]
+
+    def is_ready_for(self, offset: int, window: Window) -> bool:
+        """Whether it needs the piece at ``offset`` next, and has its root."""
+        head = window.next_of_range(self.run)
+        return head is not None and head.start == offset and not self.awaits_root(offset)
 
 
 class Overlaps:
@@ -55,11 +62,11 @@ class Overlaps:
         if (head := window.next_of_range(own.run)) is None:
             return own.run.start
         earlier = (each for each in self._running if each.answered_at < own.answered_at)
-        their_heads = filter(None, (window.next_of_range(each.run) for each in earlier))
-        if any(each.start == head.start for each in their_heads):
-            if any(each.start == head.start for each in own.transfer.requested()):
+        if any(each.is_ready_for(head.start, window) for each in earlier):
+            if all(each.start != head.start for each in own.transfer.requested()):
+                return head.start
+            if own.transfer.is_peer_waiting:
                 raise Overtaken
-            return head.start
         later = (each for each in self._running if each.answered_at > own.answered_at)
         taken = (run for each in later for run in each.transfer.requested())
         return min((run.start for run in taken if run.stop > head.start), default=own.run.stop)

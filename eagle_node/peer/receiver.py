@@ -183,6 +183,7 @@ class _Meter(Struct):
 
     received: int = 0
     is_working: bool = False
+    is_peer_waiting: bool = False
 
 
 class Transfer:
@@ -226,6 +227,11 @@ class Transfer:
     def is_working(self) -> bool:
         """Whether its thread has bytes to handle, and so does not wait for the peer."""
         return self._meter.is_working
+
+    @property
+    def is_peer_waiting(self) -> bool:
+        """Whether the peer's latest frame says that it waits for the next piece."""
+        return self._meter.is_peer_waiting
 
     async def __aenter__(self) -> Self:
         return self
@@ -518,6 +524,7 @@ class _Replies:
         skipped = 0
         while True:
             kind, payload = self._read_frame()
+            self._meter.is_peer_waiting = kind == Frame.WAITING
             if kind == Frame.MISSING:
                 reason = printable(bytes(payload).decode(errors="replace"))
                 raise Missing(f"node {self.peer}: {reason}")

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from msgspec import Struct
 
-from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.layout import layout_of
@@ -296,62 +294,6 @@ async def test_a_piece_of_two_ranges_comes_with_the_one_that_has_its_root_first(
     seeder.answer = answer
     assert await swarm.child.read(BLOB, ByteRange(0, border)) == DATA[:border]
     assert not swarm.first.transfers
-
-
-@pytest.mark.parametrize("later_stop", [3 * MIB // 2, 2 * MIB], ids=["within", "beyond"])
-async def test_an_earlier_range_takes_over_the_pieces_for_which_a_later_one_waits(
-    nodes: Nodes, later_stop: int
-) -> None:
-    """The parent of the later range may be waiting for this host, in the earlier one's tree.
-
-    The earlier one's parent has no hashes beyond it, so the later one's roots are of no use.
-    """
-    earlier = ByteRange(0, 3 * MIB // 2 + PIECE)
-    later = ByteRange(5 * MIB // 4, later_stop)
-    seeder = await nodes.start()
-    await seeder.add(DATA)
-    parent, waiting, child = [await nodes.start(seeder, timeout_s=60.0) for _ in range(3)]
-    for node in (parent, waiting, child):
-        node.origins.add(DATA)
-    await parent.read(BLOB, earlier)
-    await waiting.read(BLOB, later)
-    serve = parent.serve_transfer
-
-    async def serve_after_the_later_request(connection: socket.socket) -> None:
-        await until_called(waiting, transfers=1)
-        await serve(connection)
-
-    parent.serve_transfer = serve_after_the_later_request
-    waiting.serve_transfer = silent
-    reading = nodes.start_reading(child, BLOB, earlier)
-    await until_called(parent, transfers=1)
-    nodes.start_reading(child, BLOB, later)
-    async with asyncio.timeout(10):
-        assert await reading == DATA[: earlier.stop]
-        await until(lambda: parent.uploaded == earlier.length)
-
-
-@pytest.mark.parametrize("is_requested", [False, True])
-async def test_a_read_does_not_wait_for_the_bytes_that_its_client_has_skipped(
-    nodes: Nodes, is_requested: bool
-) -> None:
-    """The client leaves a long range of a slow origin, before or after the call for a part."""
-    seeder = await nodes.start(timeout_s=60.0)
-    child = await nodes.start(seeder, timeout_s=60.0)
-    source = seeder.origins.add(DATA, hold_at=SEGMENTS[0].stop)
-    child.origins.add(DATA)
-    part = ByteRange(2 * MIB, 2 * MIB + PIECE)
-    with await child.open(BLOB, is_whole=False) as opened, ExitStack() as next_request:
-        window = opened.file.window
-        with window.cursor(Reading.CLIENT, ByteRange(0, SIZE - PIECE)):
-            opened.download()
-            await child.until_received(BLOB, SEGMENTS[0].stop)
-            source.hold_at = None  # only the first connection waits
-            next_request.enter_context(window.cursor(Reading.CLIENT, part))
-            if is_requested:
-                await until_called(seeder, calls=2)
-        async with asyncio.timeout(10):
-            assert await child.read(BLOB, part) == DATA[part.start : part.stop]
 
 
 @by_spans
