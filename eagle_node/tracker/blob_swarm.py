@@ -57,6 +57,11 @@ class BlobSwarm:
         """Whether a seeder is left when ``joiner`` becomes a downloader."""
         return any(m.node_id != joiner or m.children for m in self._holders.seeders.values())
 
+    def is_lagging(self, node_id: NodeId) -> bool:
+        """Whether a node has fallen behind, and its parent is not the cause."""
+        member = self.members.get(node_id)
+        return member is not None and (self._is_suspect(member) or len(member.lagged_behind) > 1)
+
     def hold(
         self,
         record: NodeRecord,
@@ -275,7 +280,7 @@ class BlobSwarm:
     def _is_slow(self, member: SwarmMember) -> bool:
         """Whether nobody should wait for ``member``."""
         is_banned = len(member.record.complaints) >= _BAN_COMPLAINTS
-        is_lagging = self._is_suspect(member) or len(member.lagged_behind) > 1
+        is_lagging = self.is_lagging(member.node_id)
         has_slow_uplink = self._has_slow_uplink(member)
         return is_banned or is_lagging or has_slow_uplink or self._groups.is_slow(member)
 

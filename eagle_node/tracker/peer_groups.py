@@ -451,9 +451,10 @@ class GroupScheduler:
 
     def _rank_holder(self, holder: SwarmMember, group: PeerGroup, first: NodeRecord) -> SourceRank:
         load = holder.load
+        is_slow = bool(holder.lagged_behind) if holder.is_seeder else self.is_slow(holder)
         return SourceRank(
             complaints=len(holder.record.complaints),
-            is_slower=not group.is_slow and not holder.is_seeder and self.is_slow(holder),
+            is_slower=not group.is_slow and is_slow,
             is_remote=holder.record.info.zone != group.zone,
             capacity=SpareCapacity.NONE if group.is_slow and load else SpareCapacity.FAST,
             is_busy=load > 0,

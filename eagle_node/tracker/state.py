@@ -159,11 +159,16 @@ class TrackerState:
         return is_long and self.nodes.seems_slow(record)
 
     def plan(self, request: PlanRequest, now: float) -> Plan:
-        """Add a node to a blob's swarm. A peer that it reports unreachable leaves that at once."""
+        """Add a node to a blob's swarm. A peer that it reports unreachable leaves that at once.
+
+        The reports of a node that has fallen behind move no peer: its own link causes timeouts.
+        """
         key = key_of(request)
         swarm = self.load(key, (), now)
         record = self._register(request.node, now)
-        unreachable = self._report_unreachable(record, request.unreachable, now, key)
+        is_believed = not swarm.is_lagging(request.node.node_id)
+        wanted = key if is_believed else None
+        unreachable = self._report_unreachable(record, request.unreachable, now, wanted)
         failed = frozenset((*request.stalled, *unreachable))
         unknown_seeder = self._unknown_seeder(request)
         if unknown_seeder is None:
@@ -171,7 +176,7 @@ class TrackerState:
             self._expect_seeder(swarm, request, unreachable)
         swarm.join(record, request, failed, now, unknown_seeder=unknown_seeder)
         for peer in filter(None, map(swarm.members.get, failed)):
-            if self.nodes.add_complaint(peer.record, record, now):
+            if is_believed and self.nodes.add_complaint(peer.record, record, now):
                 swarm.demote(peer)
         return self._plan_of(request)
 

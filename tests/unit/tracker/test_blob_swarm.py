@@ -158,6 +158,28 @@ def test_a_node_that_falls_behind_moves_behind_all_others() -> None:
     assert chain(tracker, 3) == [2, 4, 5, 6, 3]
 
 
+@pytest.mark.parametrize("is_stalled", [False, True], ids=["unreachable", "stalled"])
+def test_the_reports_of_a_node_that_has_fallen_behind_change_only_its_own_plan(
+    is_stalled: bool,
+) -> None:
+    """Its link is full, so it gives up one ancestor after the other."""
+    tracker = cold(2, 3, 4)
+    tracker.lags(2, 1)
+    for failed, left in (([4], [3, 1]), ([4, 3], [1]), ([4, 3, 1], [])):
+        peers = tracker.peers(2, *failed) if is_stalled else tracker.peers(2, unreachable=failed)
+        assert (peers, tracker.parents(3, 4)) == ([left], [1, 3])
+
+
+def test_a_node_that_has_fallen_behind_and_uses_the_registry_is_the_last_source() -> None:
+    tracker = cold(2, 3)
+    tracker.lags(2, 1)
+    tracker.holds(2, segments=NOTHING, from_registry=True)
+    tracker.announce(3, removed=(blob(),))
+    tracker.join(node(4, host=node(3).host))  # nearer to 2 than to the seeder
+    assert tracker.parents(4) == [1]
+    assert tracker.peers(4, unreachable=[1]) == [[2]]
+
+
 def test_a_node_that_has_fallen_behind_once_comes_before_one_that_has_twice() -> None:
     """It may only have paused."""
     tracker = cold(*range(2, 9))
