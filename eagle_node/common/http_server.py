@@ -53,8 +53,6 @@ _HOST_SHARE = 4
 """A host that has more than 1/N of a listener's connections loses its own first."""
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
-_FIRST_REQUEST_S = 3.0
-"""A connection that is older, and has had no request, is a spare one in its client's pool."""
 _FLUSH_S = 0.005
 ACCEPT_BATCH = 8
 """Connections that a listener accepts in one turn of the event loop. A pull takes a hundred turns,
@@ -157,14 +155,13 @@ class Connections:
         self._idle.pop(key, None)
         self._unused.pop(key, None)
 
-    @property
-    def expects_request(self) -> bool:
-        """Whether a client has just connected, and has yet to send its first request.
+    def expects_request(self, within_s: float) -> bool:
+        """Whether a client has connected ``within_s`` seconds, and has sent no request yet.
 
         Go's clients repeat a request after a reset only if the connection had been used before.
         """
         newest = next(reversed(self._unused.values()), None)
-        return newest is not None and clock.now() - newest < _FIRST_REQUEST_S
+        return newest is not None and clock.now() - newest < within_s
 
     @property
     def is_idle(self) -> bool:

@@ -88,7 +88,7 @@ _MAX_HEAD_SIZE = 16 << 10
 _FILE_SHARE = 4
 """Client connections may use the open-file limit divided by this."""
 _SHUTDOWN_S = 3.0
-"""Grace period for active requests."""
+"""Grace period for active requests, and for the first request of a new connection."""
 _MAX_REASON_LENGTH = 200
 """Limits the parser's error message, which quotes the request."""
 _MAX_TAGS = 64
@@ -181,7 +181,7 @@ class Proxy:
 
     def is_idle(self) -> bool:
         """Whether the proxy could stop now without harm to a client."""
-        if self._connections.expects_request:
+        if self._connections.expects_request(within_s=_SHUTDOWN_S):
             return False
         return self._connections.is_idle and self._pulls.is_idle and self._connect.is_idle
 
