@@ -265,7 +265,7 @@ async def serve_nodes(
     calls = CallServer(app, parts.trust, config.registry, parts.tracer, parts.registry)
     _add_calls(parts, calls, prefetcher)
     serve_probes(app, parts.traffic.upload)
-    reporter = LagReporter(parts.tracker, parts.own.node_id)
+    reporter = LagReporter(parts.tracker, parts.own.node_id, lambda: parts.probe.best_rate)
     sender = Sender(parts.cache, parts.traffic, identity, reporter)
     listener.add_handler(Preface.TRANSFER, sender.serve)
     listener.add_handler(Preface.ECHO, answer_check, counts_as_idle=True)

@@ -144,9 +144,14 @@ class BandwidthProbe:
         return tuple(self._results.values())
 
     @property
+    def best_rate(self) -> int:
+        """Bytes/s that have come from the best of the others; 0: unknown."""
+        return max((measured.rate for measured in self.results), default=0)
+
+    @property
     def rate(self) -> int:
-        """Bytes/s that come from the best of the others; 0: unknown, or too fast to be told."""
-        rate = max((measured.rate for measured in self.results), default=0)
+        """As `best_rate`, but also 0 if the link is too fast to be measured."""
+        rate = self.best_rate
         return rate if rate < _REPORTED * MAX_RATE else 0
 
     def measure(self, others: Sequence[PeerAddress]) -> None:
@@ -191,4 +196,4 @@ class BandwidthProbe:
             return
         log.debug("%d bytes/s came from %s", rate, other.host)
         self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate)
-        self._traffic.metrics.link_bytes_per_second.set(max(each.rate for each in self.results))
+        self._traffic.metrics.link_bytes_per_second.set(self.best_rate)

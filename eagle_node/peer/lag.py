@@ -4,6 +4,10 @@ The parent judges. It knows both rates at once, and it still works while the chi
 slow origin or ancestor slows both alike, so nobody below it lags. The tracker decides which end of
 the link is at fault (``docs/tracker.md``).
 
+A child should get a blob as fast as that arrives here. If the blob is whole, it should get an equal
+part of this node's link. The layers of an image share both links, so a report states the child's
+share: this node weighs that against its uploads, and the tracker against the child's transfers.
+
 A blob that passes through a window is not watched. The window waits for its children, and a child
 that moves back in its chain would find no parent that still has its next piece.
 """
@@ -12,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from msgspec import Struct
@@ -23,62 +27,69 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import segment_runs
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import NodeId
-from eagle_node.peer.protocol import Child, Request
+from eagle_node.peer.protocol import Child, Request, StreamRequest
+from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import LagReport
+from eagle_node.tracker.messages import LAG_SHARE, LagReport
 
 log = logging.getLogger(__name__)
 _MIN_INTERVAL_S = 0.08
 """A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
 _RELAXED_S = ticks.TICK_S / 2
 """An upload that keeps up is looked at only so often. All uploads share these moments."""
-_MIN_SHARE = 0.4
-"""A child lags below this share of its parent's rate. Each of two children may get only half."""
 _INTERVALS = 3
 """Intervals in a row before a report. Together they are longer than a TCP retransmission timeout
 (0.2 s on Linux), and than one burst from the origin."""
 
 
-class LagDetector:
-    """Compares one upload of a blob of ``size`` bytes with its download. No I/O.
+class Sample(Struct, frozen=True, kw_only=True):
+    """The counts of one upload at a time, in bytes. Only their differences have a meaning."""
 
-    An interval lasts `_MIN_INTERVAL_S`, and until a batch and a segment of the largest size have
-    arrived.
+    at: float
+    sent: float
+    offered: float
+    """What a child that keeps up would have got."""
+    capacity: float = 0.0
+    """What this node's link could have carried, of all blobs."""
+
+
+class LagDetector:
+    """Judges one upload of a blob of ``size`` bytes by its samples. No I/O.
+
+    An interval lasts `_MIN_INTERVAL_S`, and until a batch and a segment of the largest size were
+    offered.
     """
 
-    def __init__(
-        self, size: int, now: float, *, arrived: float, sent: float, batch_size: int = 0
-    ) -> None:
+    def __init__(self, size: int, first: Sample, batch_size: int = 0) -> None:
         self._min_gain = max(batch_size, *(length for length, _ in segment_runs(size)))
-        self._began = now
-        self._arrived = arrived
-        self._sent = sent
-        self._lagging_intervals = 0
+        self._starts = [first]
+        """Of the latest intervals in which the child has lagged, and of the current one."""
         self._needed_intervals = _INTERVALS
 
     @property
     def is_suspicious(self) -> bool:
         """Whether the child has lagged in the latest interval."""
-        return self._lagging_intervals > 0
+        return len(self._starts) > 1
 
-    def observe(self, now: float, *, arrived: float, sent: float) -> bool:
-        """Whether to report the child now. Each report doubles the time to the next one.
+    def observe(self, sample: Sample) -> float | None:
+        """The upload's share of the link while it has lagged, if a report is due; else None.
 
-        ``sent`` counts the upload's bytes. ``arrived`` adds those that are ready to be sent.
+        Each report doubles the time to the next one.
         """
-        gained = arrived - self._arrived
-        if now - self._began < _MIN_INTERVAL_S or gained < self._min_gain:
-            return False
-        is_lagging = sent - self._sent < _MIN_SHARE * gained
-        self._began = now
-        self._arrived = arrived
-        self._sent = sent
-        self._lagging_intervals = self._lagging_intervals + 1 if is_lagging else 0
-        if self._lagging_intervals < self._needed_intervals:
-            return False
-        self._lagging_intervals = 0
+        start = self._starts[-1]
+        offered = sample.offered - start.offered
+        if sample.at - start.at < _MIN_INTERVAL_S or offered < self._min_gain:
+            return None
+        if sample.sent - start.sent >= LAG_SHARE * offered:
+            self._starts.clear()
+        self._starts.append(sample)
+        if len(self._starts) <= self._needed_intervals:
+            return None
+        first = self._starts[0]
+        self._starts = [sample]
         self._needed_intervals *= 2
-        return True
+        capacity = max(sample.capacity - first.capacity, sample.offered - first.offered)
+        return (sample.sent - first.sent) / capacity
 
 
 class LagReporter(Struct, frozen=True):
@@ -86,6 +97,8 @@ class LagReporter(Struct, frozen=True):
 
     tracker: TrackerClient
     node_id: NodeId
+    link_rate: Callable[[], int]
+    """Bytes/s that its link carries at least; 0 is unknown."""
 
 
 class _Position(Struct, frozen=True):
@@ -101,15 +114,16 @@ class UploadWatch:
     It also runs between requests: socket buffers may hold all that a slow child has asked for.
     """
 
-    def __init__(self, reporter: LagReporter | None) -> None:
+    def __init__(self, reporter: LagReporter | None, traffic: PeerTraffic) -> None:
+        self._traffic = traffic
         self._reporter = reporter
         self._position = _Position()
         self._watched: tuple[BlobFile, Child] | None = None
         self._task: asyncio.Task[None] | None = None
 
     def follow(self, request: Request, files: Sequence[BlobFile]) -> None:
-        """An upload begins or continues. It is watched if the blob is still arriving here."""
-        file = next(filter(_is_watched, files), None)
+        """An upload begins or continues. It is watched if it follows a plan."""
+        file = next((each for each in files if _is_watched(each, request)), None)
         if self._watched == (file, request.child):
             return
         self.close()
@@ -117,7 +131,7 @@ class UploadWatch:
             return
         self._watched = file, request.child
         self._position = _Position(request.wanted.start, self._position.sent)
-        watching = self._watch(self._reporter, file, request.child, request.batch_size)
+        watching = self._watch(self._reporter, file, request)
         self._task = asyncio.create_task(watching, name="upload watch")
 
     def note_sent(self, offset: int, count: int) -> None:
@@ -130,35 +144,62 @@ class UploadWatch:
         if self._task is not None:
             self._task.cancel()
 
-    async def _watch(
-        self, reporter: LagReporter, file: BlobFile, child: Child, batch_size: int
-    ) -> None:
-        report = LagReport(
-            parent=reporter.node_id, child=child.node_id, digest=file.digest, size=file.size
-        )
-        detector = None
-        while _is_watched(file):
-            position = self._position
-            arrived = position.sent + _backlog(file, child, position.offset)
-            if detector is None:
-                detector = LagDetector(
-                    file.size,
-                    monotonic(),
-                    arrived=arrived,
-                    sent=position.sent,
-                    batch_size=batch_size,
-                )
-            elif detector.observe(monotonic(), arrived=arrived, sent=position.sent):
-                log.debug("%s: node %s falls behind", file.digest, child.node_id)
-                with suppress(Unavailable):  # the client logs it, and a later report follows
-                    await reporter.tracker.report_lag(report)
+    async def _watch(self, reporter: LagReporter, file: BlobFile, request: Request) -> None:
+        child = request.child
+        assert child is not None
+        samples = self._samples(reporter, file, child)
+        detector = LagDetector(file.size, next(samples), request.batch_size)
+        while _is_watched(file, request):
+            share = detector.observe(next(samples))
+            if share is not None and share * len(self._traffic.uploads) <= LAG_SHARE:
+                await _report(reporter, file, child, share)
             relaxed_s = _RELAXED_S - ticks.now() % _RELAXED_S
             await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
         self._watched = None
 
+    def _samples(self, reporter: LagReporter, file: BlobFile, child: Child) -> Iterator[Sample]:
+        """Each sample is taken when it is asked for."""
+        traffic = self._traffic
+        sample = Sample(at=monotonic(), sent=0, offered=0)
+        received = traffic.download.taken
+        while True:
+            now = monotonic()
+            position = self._position
+            new = traffic.download.taken - received
+            received += new
+            carried = _capacity(now - sample.at, new, reporter.link_rate(), traffic.upload.rate)
+            if file.is_verified:
+                offered = sample.offered + carried / max(child.stripes, len(traffic.uploads))
+            else:
+                offered = position.sent + _backlog(file, child, position.offset)
+            capacity = sample.capacity + carried
+            sample = Sample(at=now, sent=position.sent, offered=offered, capacity=capacity)
+            yield sample
 
-def _is_watched(file: BlobFile) -> bool:
-    return file.window.is_downloading and not file.window.is_sliding
+
+def _capacity(seconds: float, received: int, link_rate: int, upload_limit: int) -> float:
+    """The bytes that a link could have sent. It may have received more than a probe can measure."""
+    capacity = max(received, link_rate * seconds)
+    return min(capacity, upload_limit * seconds) if upload_limit else capacity
+
+
+async def _report(reporter: LagReporter, file: BlobFile, child: Child, share: float) -> None:
+    log.debug("%s: node %s falls behind", file.digest, child.node_id)
+    report = LagReport(
+        parent=reporter.node_id,
+        child=child.node_id,
+        digest=file.digest,
+        size=file.size,
+        share=min(LAG_SHARE, share * child.stripes),
+    )
+    with suppress(Unavailable):  # the client logs it, and a later report follows
+        await reporter.tracker.report_lag(report)
+
+
+def _is_watched(file: BlobFile, request: Request) -> bool:
+    """A whole blob is watched only in a stream. A child that requests spans may want no more."""
+    is_arriving = file.window.is_downloading and not file.is_verified
+    return (is_arriving or isinstance(request, StreamRequest)) and not file.window.is_sliding
 
 
 def _backlog(file: BlobFile, child: Child, offset: int) -> int:

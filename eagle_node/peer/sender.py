@@ -86,7 +86,8 @@ class Sender:
         limit_unread_time(accepted)
         host = host_of(accepted)
         connection = TransferSocket(accepted)
-        upload = _Upload(connection, peer, self._traffic, UploadWatch(self._reporter))
+        watch = UploadWatch(self._reporter, self._traffic)
+        upload = _Upload(connection, peer, self._traffic, watch)
         self._connections.opened(task, host, task.cancel)
         try:
             if self._identity is not None:
@@ -122,6 +123,7 @@ class Sender:
             if isinstance(request, TransferRequest):
                 return await start_thread(upload.send_spans, request, files)
             await start_thread(upload.send_stream, request, files, self._copy_for(request, files))
+            upload.watch.close()
             return None
         finally:
             self._traffic.uploads.discard(upload.state)

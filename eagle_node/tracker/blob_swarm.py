@@ -9,7 +9,7 @@ from itertools import islice
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, PlanRequest, address_of
+from eagle_node.tracker.messages import LAG_SHARE, MAX_PEERS, PeerAddress, PlanRequest, address_of
 from eagle_node.tracker.nodes import SLOW, NodeRecord, SwarmKey, ThroughputHistory
 from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, SwarmMember
 from eagle_node.tracker.trees import batch_size_for
@@ -182,16 +182,16 @@ class BlobSwarm:
         else:
             self._groups.move_to_end(member.node_id, member.group)
 
-    def report_lag(self, parent_id: NodeId, child_id: NodeId) -> None:
-        """A child has fallen behind its parent: move the one that is probably slow.
+    def report_lag(self, parent_id: NodeId, child_id: NodeId, share: float) -> None:
+        """A child has fallen behind its parent: move the one that is probably slow, but no seeder.
 
-        A child without children delays nobody, and stays. So does a seeder.
+        ``share`` is `LagReport.share`.
         """
         parent = self.members.get(parent_id)
         if parent is None or child_id not in parent.children:
             return
         child = self.members[child_id]
-        if not (child.children and self._should_keep_up(child, parent)):
+        if not self._should_keep_up(child, parent, share):
             return
         was_suspect = self._is_suspect(child)
         earlier_parents = sorted(child.lagged_behind)
@@ -330,14 +330,13 @@ class BlobSwarm:
             member.lagged_behind = frozenset()
             self._compare(member)
 
-    def _should_keep_up(self, child: SwarmMember, parent: SwarmMember) -> bool:
+    def _should_keep_up(self, child: SwarmMember, parent: SwarmMember, share: float) -> bool:
         """It need not if it is known as slow, or if a border or other transfers limit its rate."""
-        has_other_blobs = any(each.record.transfers - {self._key} for each in (child, parent))
         return (
             (self._is_suspect(child) or not self._is_slow(child))
             and child.record.info.zone == parent.record.info.zone
             and parent.load <= len(child.parents)
-            and not has_other_blobs
+            and share * len(child.record.transfers) <= LAG_SHARE
         )
 
     def _is_suspect(self, member: SwarmMember) -> bool:

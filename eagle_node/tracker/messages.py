@@ -43,6 +43,8 @@ MAX_SUMMARY = 1024
 """Characters of a node's summary."""
 MAX_COUNTED = 256
 """Blobs of an image whose holders are counted."""
+LAG_SHARE = 0.4
+"""A child lags below this share of what it should get. Each of two children may get only half."""
 
 Text = Annotated[str, Meta(max_length=255)]
 CheckedNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
@@ -183,12 +185,14 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 
 class LagReport(Struct, frozen=True, kw_only=True):
-    """A parent says that its child gets a blob much more slowly than it does itself."""
+    """A parent says that its child gets a blob much more slowly than it could send it."""
 
     parent: CheckedNodeId
     child: CheckedNodeId
     digest: CheckedDigest
     size: Size
+    share: Annotated[float, Meta(ge=0)] = LAG_SHARE
+    """The child's rate for this blob, as a share of the parent's link."""
 
 
 class MeasuredRate(Struct, frozen=True, kw_only=True):

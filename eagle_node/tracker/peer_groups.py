@@ -72,6 +72,8 @@ class SourceRank(Struct, order=True, kw_only=True, gc=False):
     is_slower: bool
     """It is slow, and the group is not."""
     capacity: SpareCapacity
+    has_lagged: bool = False
+    """The group's first member has fallen behind it. Either of them may be the slow one."""
     is_busy: bool
     kind: SourceKind
     load: int
@@ -442,14 +444,14 @@ class GroupScheduler:
         ranks: dict[PeerGroup | NodeId, SourceRank] = {}
         for holder in (*holders, *self.holders.seeders.values()):
             if self.may_use_zone(root, holder.record.info.zone):
-                ranks[holder.node_id] = self._rank_holder(holder, group, first)
+                ranks[holder.node_id] = self._rank_holder(holder, group, root)
         for other in islice(earlier, _MAX_CANDIDATES):
             if self.may_use_zone(root, other.zone):
                 ranks[other] = self._rank_group(other, group, first)
         group.set_upstream(min(ranks, key=ranks.__getitem__, default=None))
         self._refresh(group, group.trees.roots())
 
-    def _rank_holder(self, holder: SwarmMember, group: PeerGroup, first: NodeRecord) -> SourceRank:
+    def _rank_holder(self, holder: SwarmMember, group: PeerGroup, root: SwarmMember) -> SourceRank:
         load = holder.load
         is_slow = bool(holder.lagged_behind) if holder.is_seeder else self.is_slow(holder)
         return SourceRank(
@@ -457,10 +459,11 @@ class GroupScheduler:
             is_slower=not group.is_slow and is_slow,
             is_remote=holder.record.info.zone != group.zone,
             capacity=SpareCapacity.NONE if group.is_slow and load else SpareCapacity.FAST,
+            has_lagged=holder.node_id in root.lagged_behind,
             is_busy=load > 0,
             kind=SourceKind.SEEDER if holder.is_seeder else SourceKind.HOLDER,
             load=load,
-            distance=distance(holder.record.info, first.info),
+            distance=distance(holder.record.info, root.record.info),
         )
 
     def _rank_group(self, other: PeerGroup, group: PeerGroup, first: NodeRecord) -> SourceRank:

@@ -214,7 +214,7 @@ class TrackerState:
             return
         swarm = self.swarms.get((record.info.group, report.digest, report.size))
         if swarm is not None:
-            swarm.report_lag(report.parent, report.child)
+            swarm.report_lag(report.parent, report.child, report.share)
 
     def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
         """The peers with which a node should measure its bandwidth."""

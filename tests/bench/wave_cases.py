@@ -72,6 +72,10 @@ CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
         {Figure.FAST: 1.15, Figure.SLOW: 1.15},
     ),
     "sudden": (Scenario(rate=10, slow=0.1, sudden=True), {Figure.FAST: 1.5, Figure.SLOW: 1.15}),
+    "sudden-14": (
+        Scenario(nodes=10, sizes=REAL_IMAGE, runtime="containerd", slow=0.2, sudden=True),
+        {Figure.FAST: 1.5},
+    ),
     # D goes through the border.
     "zones": (Scenario(nodes=16, zones=2, border=10), {Figure.LAST: 1.15, Figure.BORDER: 1.02}),
     "warm": (Scenario(rate=10, warm=True), {Figure.LAST: 1.05, Figure.ORIGIN: 0.0}),

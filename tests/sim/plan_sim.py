@@ -19,7 +19,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from eagle_node.download.peers import PAUSE_S
-from eagle_node.peer.lag import LagDetector
+from eagle_node.peer.bandwidth_probe import MAX_RATE
+from eagle_node.peer.lag import LagDetector, Sample
 from eagle_node.tracker.messages import Announcement, LagReport, MeasuredRate, Plan, PlanRequest
 from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
 from eagle_node.tracker.trees import STRIPED
@@ -37,6 +38,8 @@ _PLAN_CPU_S = 0.00025
 _PROGRESS_S = 4.0
 """Seconds between the announcements of a node while it downloads."""
 _KEEPALIVE_S = 15.0
+_WATCH_S = 0.24
+"""A parent that has the whole blob looks at its uploads so often."""
 _CONNECT_S = 0.02
 """Seconds from a new plan to the new parent's first byte."""
 _BUFFERED_S, _MAX_BUFFERED = 0.2, 10 << 20
@@ -66,6 +69,8 @@ class Simulation:
         """Its plan has two stripes. Otherwise one connection carries both simulated ones."""
         self.complete = np.zeros(table)
         """The bytes in complete segments."""
+        self.offered = np.zeros(table)
+        """`Sample.offered` of each upload."""
         self.detectors: dict[tuple[int, int], LagDetector] = {}
         """By child and stripe; they run at the parent."""
         self.reports: deque[tuple[float, LagReport]] = deque()
@@ -186,15 +191,17 @@ class Simulation:
             self._announce_blob(at, is_complete=is_whole[at])
 
     def _detect_lag(self) -> None:
-        """A parent looks at its uploads whenever it completes a segment, until it has all."""
+        """A parent looks at its uploads when it completes a segment; a whole one at intervals."""
         complete = self.stripes.complete(self.have)
         has_changed = (complete != self.complete).any(axis=1)
         self.complete = complete
-        is_looking = has_changed & (complete.sum(axis=1) < self.network.size)
+        is_whole = complete.sum(axis=1) >= self.network.size
+        is_looking = np.where(is_whole, self.now % _WATCH_S < self.dt, has_changed)
         is_looking &= self.dies > self.now
         is_connected = (self.parent >= 0) & (self.now - self.since >= _CONNECT_S)
         is_watched = is_connected & is_looking[self.parent] & self._downloading[:, None]
         is_watched[~self.is_striped, 1:] = False
+        is_watched &= self.have < self.stripes.lengths - EPSILON
         stripes = range(self.parent.shape[1])
         buffered = min(_MAX_BUFFERED, _BUFFERED_S * self.network.rate)
         buffered_each = np.where(self.is_striped, buffered, buffered / len(stripes))[:, None]
@@ -203,20 +210,29 @@ class Simulation:
         arrived = np.maximum(sent, complete[self.parent, stripes])
         for each in (sent, arrived):
             each[~self.is_striped, 0] = each[~self.is_striped].sum(axis=1)
-        uploads = np.argwhere(is_watched).tolist()
-        counts = zip(arrived[is_watched].tolist(), sent[is_watched].tolist(), strict=True)
-        for (at, stripe), (has_arrived, was_sent) in zip(uploads, counts, strict=True):
-            self._observe(at, stripe, has_arrived, was_sent)
+        offered = np.where(is_whole[self.parent], self.offered + self._parts(is_watched), arrived)
+        self.offered[is_watched] = offered[is_watched]
+        for at, stripe in np.argwhere(is_watched).tolist():
+            sample = Sample(at=self.now, sent=sent[at, stripe], offered=offered[at, stripe])
+            self._observe(at, stripe, sample)
         while self.reports and self.reports[0][0] <= self.now:
             self.tracker.report_lag(self.reports.popleft()[1])
             self._notify()
 
-    def _observe(self, at: int, stripe: int, arrived: float, sent: float) -> None:
+    def _parts(self, is_watched: Flags) -> Floats:
+        """Each upload's part of what its parent's probed link carries in `_WATCH_S`."""
+        uploads = np.bincount(self.parent[is_watched], minlength=len(self.hosts))
+        stripes = np.where(self.is_striped, self.parent.shape[1], 1)[:, None]
+        probed = min(MAX_RATE, self.network.rate)
+        parts: Floats = probed * _WATCH_S / np.maximum(uploads[self.parent], stripes)
+        return parts
+
+    def _observe(self, at: int, stripe: int, sample: Sample) -> None:
         size = self.network.size
         detector = self.detectors.get((at, stripe))
         if detector is None:
-            self.detectors[at, stripe] = LagDetector(size, self.now, arrived=arrived, sent=sent)
-        elif detector.observe(self.now, arrived=arrived, sent=sent):
+            self.detectors[at, stripe] = LagDetector(size, sample)
+        elif detector.observe(sample) is not None:
             parent = node_id(int(self.parent[at, stripe]))
             report = LagReport(parent=parent, child=node_id(at), digest=BLOB, size=size)
             self.reports.append((self.now + _CALL_S, report))

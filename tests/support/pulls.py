@@ -92,7 +92,8 @@ async def traffic(node: Node) -> dict[str, Any]:
 
 async def metric(node: Node, name: str) -> float:
     """The sum of a metric over its labels."""
-    answer = await http.get(f"{node.api_url}/metrics", headers={"Accept-Encoding": "identity"})
+    headers = {"Accept-Encoding": "identity"}
+    answer = await http.get(f"{node.api_url}/metrics", headers=headers, namespace=node.namespace)
     lines = answer.text.splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name))
 

@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.tasks import background
+from tests.bench.installed import cluster
 from tests.support import MIB
 from tests.support.images import random_image
 from tests.support.node import UNMEASURED, cluster_key
-from tests.support.pulls import pull_blob, traffic, until_traffic
+from tests.support.pulls import metric, pull_blob, pull_image, traffic, until_traffic
 from tests.support.site import site
+from tests.support.waiting import until_value
 
 SIZE = 48 * MIB
 RATE = 30_000_000
@@ -43,3 +45,22 @@ async def test_children_leave_a_parent_that_falls_behind(tmp_path: Path, has_key
         assert (await traffic(seeder))["peer_upload_bytes"] < 1.3 * SIZE
         for node in seeder, parent, *children:
             assert "Traceback" not in node.log()
+
+
+@pytest.mark.parametrize("is_warm", [False, True], ids=["cold", "the seeder has it"])
+async def test_a_slow_host_does_not_delay_the_layers_of_an_image(
+    tmp_path: Path, is_warm: bool
+) -> None:
+    image = random_image(tmp_path / "image", [SIZE // 6] * 3)
+    async with site(tmp_path, "--source-timeout=120", image=image, hosts="sab", rate=RATE) as here:
+        seeder, slow, child = await cluster(here, "s", "a", "b", readers=2)
+        await until_value(lambda: metric(seeder, "eagle_link_bytes_per_second"), bool, timeout=60)
+        if is_warm:
+            await pull_image(seeder, image)
+        async with background(pull_image(slow, image), name="slow pull") as slow_pull:
+            await until_traffic(slow, "peer_download_bytes", MIB)
+            async with background(pull_image(child, image), name="pull") as pull:
+                await until_traffic(child, "peer_download_bytes", MIB)
+                await here.net.shape("a", 2 * SLOW_RATE)
+                await asyncio.wait_for(pull, 60)
+            assert not slow_pull.done()

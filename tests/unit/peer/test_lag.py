@@ -6,19 +6,21 @@ from collections.abc import Callable
 
 import pytest
 
-from eagle_node.peer.lag import LagDetector
+from eagle_node.peer.lag import LagDetector, Sample
 
 SIZE = 4 << 30
 RATE = 1_250_000_000
+START = Sample(at=0.0, sent=0, offered=0)
 Progress = Callable[[float], float]
 """Seconds of the link's rate that have passed a point, at a time."""
 
 
 def reports(arrived: Progress, sent: Progress) -> list[float]:
     """The times of the reports within three seconds."""
-    detector = LagDetector(SIZE, 0.0, arrived=0, sent=0)
+    detector = LagDetector(SIZE, START)
     times = (step / 100 for step in range(300))
-    return [t for t in times if detector.observe(t, arrived=arrived(t) * RATE, sent=sent(t) * RATE)]
+    samples = (Sample(at=t, offered=arrived(t) * RATE, sent=sent(t) * RATE) for t in times)
+    return [each.at for each in samples if detector.observe(each) is not None]
 
 
 @pytest.mark.parametrize("share", [0, 0.2, 0.35])
@@ -44,6 +46,18 @@ def test_a_healthy_child_is_not_reported(arrived: Progress, sent: Progress) -> N
 
 def test_a_child_whose_batches_are_larger_than_a_segment_is_not_reported() -> None:
     """Segments of 512 KiB arrive one by one, and leave four at a time."""
-    detector = LagDetector(32 << 20, 0.0, arrived=0, sent=0, batch_size=2 << 20)
+    detector = LagDetector(32 << 20, START, batch_size=2 << 20)
     for count in range(1, 64):
-        assert not detector.observe(count / 10, arrived=count << 19, sent=count // 4 << 21)
+        sample = Sample(at=count / 10, offered=count << 19, sent=count // 4 << 21)
+        assert detector.observe(sample) is None
+
+
+@pytest.mark.parametrize(("link", "share"), [(3 * RATE, 0.1), (RATE, 0.3), (0, 0.3)])
+def test_a_report_has_the_share_of_the_link_since_the_child_lags(link: int, share: float) -> None:
+    """The child keeps up for a second. An unknown link carries at least this blob."""
+    detector = LagDetector(SIZE, START)
+    samples = (
+        Sample(at=t, offered=t * RATE, sent=(0.7 + 0.3 * t) * RATE, capacity=t * link)
+        for t in range(1, 5)
+    )
+    assert list(map(detector.observe, samples)) == [None, None, None, pytest.approx(share)]

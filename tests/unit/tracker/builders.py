@@ -137,10 +137,10 @@ class Tracker:
         found = (members[each].parents for each in map(node_id, numbers) if each in members)
         return [number_of(each) if each else None for parents in found for each in parents]
 
-    def lags(self, child: int, parent: int) -> None:
+    def lags(self, child: int, parent: int, **fields: Any) -> None:
         """A parent reports that its child falls behind."""
         report = LagReport(parent=node_id(parent), child=node_id(child), digest=BLOB, size=SIZE)
-        self.state.report_lag(report)
+        self.state.report_lag(replace(report, **fields))
         self.state.check()
 
     def changed(self) -> set[int]:

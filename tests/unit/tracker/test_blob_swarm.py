@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
+from eagle_node.tracker.messages import NodeInfo
 from tests.unit.tracker.builders import (
     NOTHING,
     SEEDER,
@@ -15,6 +16,7 @@ from tests.unit.tracker.builders import (
     first_bytes,
     node,
     nodes,
+    number_of,
 )
 
 FAST, SLOW = 1_000_000, 240_000
@@ -158,6 +160,14 @@ def test_a_node_that_falls_behind_moves_behind_all_others() -> None:
     assert chain(tracker, 3) == [2, 4, 5, 6, 3]
 
 
+def test_a_slow_last_node_gets_no_child_and_displaces_no_ancestor() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.lags(4, 3)
+    tracker.plan(4, unreachable=[3, 2])
+    tracker.join(5)
+    assert chain(tracker, 4) == [2, 3, 5, 4]
+
+
 @pytest.mark.parametrize("is_stalled", [False, True], ids=["unreachable", "stalled"])
 def test_the_reports_of_a_node_that_has_fallen_behind_change_only_its_own_plan(
     is_stalled: bool,
@@ -206,8 +216,8 @@ def test_a_seeder_with_a_slow_uplink_keeps_one_child_and_makes_nobody_slow() -> 
     assert chain(tracker, 7) == [4, 5, 6, 2, 3, 7]
 
 
-@pytest.mark.parametrize(("child", "parent"), [(3, 4), (4, 2), (3, 77), (77, 2), (5, 4)])
-def test_only_a_parent_moves_a_node_and_only_one_with_children(child: int, parent: int) -> None:
+@pytest.mark.parametrize(("child", "parent"), [(3, 4), (4, 2), (3, 77), (77, 2)])
+def test_only_a_parent_moves_a_node(child: int, parent: int) -> None:
     tracker = cold(2, 3, 4, 5)
     tracker.lags(child, parent)
     tracker.join(6)
@@ -229,16 +239,38 @@ def test_a_node_that_shares_its_parent_is_not_taken_for_slow() -> None:
     assert tracker.parents(11, 4, 5) == [3, 3, 4]
 
 
-@pytest.mark.parametrize("busy", [2, 3])
-def test_lag_proves_nothing_while_another_blob_shares_a_link(busy: int) -> None:
-    """This holds for the links of both the child and the parent."""
+@pytest.mark.parametrize(
+    ("layers", "share", "is_slow"),
+    [(1, 0.33, True), (3, 0.33, False), (3, 0.1, True), (8, 0.1, False), (8, 0.03, True)],
+)
+def test_a_childs_layers_share_its_link(layers: int, share: float, is_slow: bool) -> None:
     tracker = cold(2, 3, 4)
-    tracker.plan(busy, digest=blob("other"))
+    for layer, number in product(range(1, layers), (2, 3, 4)):
+        tracker.plan(number, digest=blob(f"layer {layer}"))
+    tracker.lags(3, 2, share=share)
+    assert tracker.parents(4) == [2 if is_slow else 3]
+
+
+def test_a_report_without_a_share_counts_only_for_a_child_with_one_blob() -> None:
+    """Release 0.2.0 sends none."""
+    tracker = cold(2, 3, 4)
+    tracker.plan(3, digest=blob("other"))
     tracker.lags(3, 2)
     assert chain(tracker, 4) == [2, 3, 4]
-    tracker.holds(busy, blob("other"))
+    tracker.holds(3, blob("other"))
     tracker.lags(3, 2)
     assert chain(tracker, 3) == [2, 4, 3]
+
+
+@pytest.mark.parametrize("other", [SEEDER, node(50)], ids=["seeder", "holder"])
+def test_a_node_that_falls_behind_a_holder_tries_one_other_source(other: NodeInfo) -> None:
+    """If it falls behind that one too, it is the slow end."""
+    tracker = Tracker(2, other)
+    tracker.join(3)
+    assert tracker.parents(3) == [2]
+    for parent in 2, number_of(other.node_id):
+        tracker.lags(3, parent)
+        assert tracker.parents(3) == [number_of(other.node_id)]
 
 
 @pytest.mark.parametrize("rate", [SLOW, FAST])
