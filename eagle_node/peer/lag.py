@@ -5,8 +5,8 @@ slow origin or ancestor slows both alike, so nobody below it lags. The tracker d
 the link is at fault (``docs/tracker.md``).
 
 A child should get a blob as fast as that arrives here. If the blob is whole, it should get an equal
-part of this node's link. The layers of an image share both links, so a report states the child's
-share: this node weighs that against its uploads, and the tracker against the child's transfers.
+part of this node's link. The layers of an image share the child's link too, so a report states the
+child's rate, and the tracker weighs that against the number of its transfers.
 
 A blob that passes through a window is not watched. The window waits for its children, and a child
 that moves back in its chain would find no parent that still has its next piece.
@@ -51,6 +51,8 @@ class Sample(Struct, frozen=True, kw_only=True):
     """What a child that keeps up would have got."""
     capacity: float = 0.0
     """What this node's link could have carried, of all blobs."""
+    others: float = 0.0
+    """What all other uploads have sent."""
 
 
 class LagDetector:
@@ -74,7 +76,8 @@ class LagDetector:
     def observe(self, sample: Sample) -> float | None:
         """The upload's share of the link while it has lagged, if a report is due; else None.
 
-        Each report doubles the time to the next one.
+        Each report doubles the time to the next one. None is due if other uploads have filled the
+        link: TCP may then starve one connection for seconds.
         """
         start = self._starts[-1]
         offered = sample.offered - start.offered
@@ -87,8 +90,11 @@ class LagDetector:
             return None
         first = self._starts[0]
         self._starts = [sample]
+        offered = sample.offered - first.offered
+        capacity = max(sample.capacity - first.capacity, offered)
+        if capacity - (sample.others - first.others) < LAG_SHARE * offered:
+            return None
         self._needed_intervals *= 2
-        capacity = max(sample.capacity - first.capacity, sample.offered - first.offered)
         return (sample.sent - first.sent) / capacity
 
 
@@ -150,8 +156,7 @@ class UploadWatch:
         samples = self._samples(reporter, file, child)
         detector = LagDetector(file.size, next(samples), request.batch_size)
         while _is_watched(file, request):
-            share = detector.observe(next(samples))
-            if share is not None and share * len(self._traffic.uploads) <= LAG_SHARE:
+            if (share := detector.observe(next(samples))) is not None:
                 await _report(reporter, file, child, share)
             relaxed_s = _RELAXED_S - ticks.now() % _RELAXED_S
             await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
@@ -172,8 +177,13 @@ class UploadWatch:
                 offered = sample.offered + carried / max(child.stripes, len(traffic.uploads))
             else:
                 offered = position.sent + _backlog(file, child, position.offset)
-            capacity = sample.capacity + carried
-            sample = Sample(at=now, sent=position.sent, offered=offered, capacity=capacity)
+            sample = Sample(
+                at=now,
+                sent=position.sent,
+                offered=offered,
+                capacity=sample.capacity + carried,
+                others=traffic.upload.taken - position.sent,
+            )
             yield sample
 
 

@@ -22,6 +22,8 @@ _RATE_CHANGE = 0.1
 """When the median rate changes by this share, all members are compared with it again."""
 _SLOW_CHILDREN = 3
 """If so many children have fallen behind one parent and no other, the parent is the slow one."""
+_MAX_LAG_REPORTS = 4
+"""Reports that move one node. Without a limit, slow nodes would pass each other for ever."""
 _ANCESTORS = 3
 """Ancestors above the parent that a plan lists, beside the topmost one."""
 _MAX_DEPTH = 64
@@ -60,7 +62,7 @@ class BlobSwarm:
     def is_lagging(self, node_id: NodeId) -> bool:
         """Whether a node has fallen behind, and its parent is not the cause."""
         member = self.members.get(node_id)
-        return member is not None and (self._is_suspect(member) or len(member.lagged_behind) > 1)
+        return member is not None and self._lag_reports(member) > 0
 
     def hold(
         self,
@@ -91,7 +93,7 @@ class BlobSwarm:
         if segments is None:
             member.segments_done = segment_count(self._size)
             member.throughput = None
-            member.lagged_behind = frozenset()
+            member.lagged_behind = ()
             if member.group is not None:
                 member.group.is_closed = True
             if member.is_downloading:  # its long poll ends, which frees the connection
@@ -193,9 +195,10 @@ class BlobSwarm:
         child = self.members[child_id]
         if not self._should_keep_up(child, parent, share):
             return
-        was_suspect = self._is_suspect(child)
-        earlier_parents = sorted(child.lagged_behind)
-        child.lagged_behind |= {parent_id}
+        was_lagging = self.is_lagging(child_id)
+        earlier_parents = child.lagged_behind
+        if was_lagging or parent_id not in earlier_parents:
+            child.lagged_behind += (parent_id,)
         child.throughput = None
         parent.lagging_children |= {child_id}
         hosts = child.record.info.host, parent.record.info.host
@@ -205,7 +208,7 @@ class BlobSwarm:
         else:
             log.info("%s: %s falls behind %s, and moves back", self._key[1], *hosts)
             affected = [child_id, *earlier_parents]
-        if was_suspect and not self._is_suspect(child) and child.group is not None:
+        if was_lagging and child.group is not None:
             self._groups.move_to_end(child_id, child.group)
         for member in filter(None, map(self.members.get, affected)):
             self._compare(member)
@@ -327,29 +330,36 @@ class BlobSwarm:
         parents = filter(None, map(self.members.get, member.lagged_behind))
         rates = [each.throughput.min_rate() for each in parents if each.throughput is not None]
         if 0 < SLOW * max(rates, default=0) <= min_rate:
-            member.lagged_behind = frozenset()
+            member.lagged_behind = ()
             self._compare(member)
 
     def _should_keep_up(self, child: SwarmMember, parent: SwarmMember, share: float) -> bool:
-        """It need not if it is known as slow, or if a border or other transfers limit its rate."""
+        """It need not if it is known as slow, or if a border or other transfers limit its rate.
+
+        The children of a node that has fallen behind may be healthy ones that were reported too.
+        """
+        may_delay_others = bool(child.children) and 0 < self._lag_reports(child) < _MAX_LAG_REPORTS
         return (
-            (self._is_suspect(child) or not self._is_slow(child))
+            (may_delay_others or self._is_suspect(child) or not self._is_slow(child))
             and child.record.info.zone == parent.record.info.zone
             and parent.load <= len(child.parents)
             and share * len(child.record.transfers) <= LAG_SHARE
         )
 
     def _is_suspect(self, member: SwarmMember) -> bool:
-        """Whether it has fallen behind one parent only. It may just have paused.
+        """Whether it has fallen behind only once. It may just have paused.
 
         Suspects come first in a slow group, so a healthy one keeps its rate.
         """
-        if len(member.lagged_behind) != 1:
-            return False
-        parent = self.members.get(next(iter(member.lagged_behind)))
-        return parent is None or not self._has_slow_uplink(parent)
+        return self._lag_reports(member) == 1
+
+    def _lag_reports(self, member: SwarmMember) -> int:
+        """How often it has fallen behind; 0 if one slow parent explains all reports."""
+        parents = member.lagged_behind
+        only = self.members.get(parents[0]) if len(set(parents)) == 1 else None
+        return 0 if only is not None and self._has_slow_uplink(only) else len(parents)
 
     def _has_slow_uplink(self, parent: SwarmMember) -> bool:
         children = filter(None, map(self.members.get, parent.lagging_children))
-        count = sum(child.lagged_behind == {parent.node_id} for child in children)
+        count = sum(set(child.lagged_behind) == {parent.node_id} for child in children)
         return count >= _SLOW_CHILDREN

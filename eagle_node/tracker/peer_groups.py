@@ -161,8 +161,8 @@ class SwarmMember(Struct):
     """Its part in the median rate."""
     throughput: ThroughputHistory | None = None
     """Its progress while it downloads, since it last fell behind."""
-    lagged_behind: frozenset[NodeId] = frozenset()
-    """The parents that have reported that it falls behind."""
+    lagged_behind: tuple[NodeId, ...] = ()
+    """The parent of each report that it falls behind."""
     lagging_children: frozenset[NodeId] = frozenset()
     """The children that it has reported."""
 

@@ -61,3 +61,15 @@ def test_a_report_has_the_share_of_the_link_since_the_child_lags(link: int, shar
         for t in range(1, 5)
     )
     assert list(map(detector.observe, samples)) == [None, None, None, pytest.approx(share)]
+
+
+@pytest.mark.parametrize(("others", "is_reported"), [(0, True), (2, True), (2.9, False)])
+def test_a_child_is_reported_only_if_the_link_has_room_for_it(
+    others: float, is_reported: bool
+) -> None:
+    detector = LagDetector(SIZE, START)
+    samples = (
+        Sample(at=t, offered=t * RATE, sent=0, capacity=3 * t * RATE, others=others * t * RATE)
+        for t in range(1, 20)
+    )
+    assert any(detector.observe(each) is not None for each in samples) is is_reported

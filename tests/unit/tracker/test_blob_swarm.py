@@ -201,6 +201,15 @@ def test_a_node_that_has_fallen_behind_once_comes_before_one_that_has_twice() ->
     assert chain(tracker, 3) == [2, 4, 6, 8, 5, 7, 3]
 
 
+def test_a_node_that_was_reported_by_mistake_passes_a_slow_one_but_not_for_ever() -> None:
+    tracker = cold(2, 3)
+    for first, second in [(2, 3), (3, 2)] * 4:
+        tracker.lags(first, 1)
+        assert chain(tracker, first) == [second, first]
+    tracker.lags(2, 1)
+    assert chain(tracker, 3) == [2, 3]
+
+
 def test_after_three_children_the_parent_moves_and_they_return() -> None:
     tracker = cold(*range(2, 9))
     for child in 4, 5, 6:
