@@ -3,6 +3,9 @@
 A command changes the settings by writing the copy of its host. A lease store that has lost them,
 as raft does when most voters are replaced, gets them back from any copy. So does one in which
 they lack the MAC of a present cluster key.
+
+Of two revisions with the same version, the one in the store stays: its command may have reported
+success already.
 """
 
 from __future__ import annotations
@@ -75,9 +78,9 @@ class SettingsSync:
             if (state := self._cluster.state) is not None:
                 self._read_store(state.settings, self._key_file.keys)
                 differs = self.stored.version > 0 and self.stored != self.own
-                if self.stored.revision >= self.own.revision and differs:
-                    await self._adopt()  # of the same revision, if the copy is damaged
-                if self.stored.revision >= self.own.revision:
+                if self.stored.version >= self.own.version and differs:
+                    await self._adopt()  # of the same version, if the copy is damaged or second
+                if self.stored.version >= self.own.version:
                     self._publish_at = math.inf
                 elif state.is_available:
                     await self._publish_when_due()

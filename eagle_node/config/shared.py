@@ -1,6 +1,6 @@
 """The settings that all hosts of a cluster share, and their two forms.
 
-They are one document with a revision; the higher revision wins. Each node has a copy in its data
+They are one document with a revision; the higher version wins. Each node has a copy in its data
 directory, and reads it at its start like a configuration file. The copies meet in the lease store
 (`app.shared_settings`), whose values are short, so there the document is cut into chunks.
 """
@@ -54,7 +54,7 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     version: Annotated[int, Meta(ge=0)] = 0
     """0: nothing was ever set."""
     writer: Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,16}\Z")] = ""
-    """Random. It orders two revisions that were made at the same time."""
+    """Random. It distinguishes two revisions that were made at the same time."""
     options: dict[str, Any] = {}
     """As in a configuration file. A ``ca-file`` is the `certificate_name` of a certificate."""
     certificates: tuple[str, ...] = ()

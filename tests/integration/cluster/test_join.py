@@ -22,7 +22,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
-from eagle_node.config.shared import FILE_NAME, SharedSettings, write_settings
+from eagle_node.config.shared import FILE_NAME, SharedSettings, read_settings, write_settings
 from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
@@ -265,6 +265,15 @@ async def test_a_damaged_copy_of_the_settings_is_replaced(hosts: Hosts) -> None:
     whole = path.read_text()
     path.write_text(whole.replace("3GB", "7GB"))
     await until_value(partial(asyncio.to_thread, path.read_text), whole.__eq__)
+
+
+async def test_a_change_made_at_the_same_time_does_not_undo_a_confirmed_one(hosts: Hosts) -> None:
+    (node,) = await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+    data = node.directory / "data"
+    confirmed = read_settings(data)
+    write_settings(data, SharedSettings(version=confirmed.version, writer="f" * 16))
+    await until(lambda: read_settings(data) == confirmed)
 
 
 async def test_a_host_brings_no_settings_or_imports_from_its_former_cluster(hosts: Hosts) -> None:
