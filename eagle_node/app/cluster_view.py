@@ -16,7 +16,7 @@ from eagle_node.cluster.swim.messages import MAX_MEMBERS, Member, MemberState, N
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.config.config import Config
-from eagle_node.config.shared import CHUNK_PREFIX, from_chunks
+from eagle_node.config.shared import CHUNK_PREFIX, SharedSettings
 
 
 class ClusterReport:
@@ -52,7 +52,7 @@ class ClusterReport:
             leases=tuple(map(self._lease, state.leases)),
             settings=tuple(
                 schema.Setting(key=key, value=value, scope="cluster", changeable=True, help="")
-                for key, value in sorted(_shown_settings(state).items())
+                for key, value in sorted(_shown_settings(state, self._shared).items())
             ),
             vip=None if vip is None else schema.VipStatus(address=str(vip), holder=vip_holder),
         )
@@ -132,10 +132,10 @@ class ClusterReport:
         return f"{member.meta.name} ({node_id[:8]})" if member and member.meta.name else node_id[:8]
 
 
-def _shown_settings(state: LeaseStatus) -> dict[str, str]:
+def _shown_settings(state: LeaseStatus, sync: SettingsSync | None) -> dict[str, str]:
     """The shared settings may name private images, so only their revision is shown."""
     shown = {key: text for key, text in state.settings.items() if not key.startswith(CHUNK_PREFIX)}
-    shared = from_chunks(state.settings)
+    shared = sync.verify(state.settings) if sync else SharedSettings()
     return shown | ({schema.SHARED_SETTINGS: shared.revision} if shared.version else {})
 
 

@@ -99,6 +99,11 @@ class SettingsSync:
                 text = f"a setting of the cluster is ignored: {error}"
                 yield warning("configuration", text, "upgrade this host, or unset it")
 
+    def verify(self, entries: Mapping[str, str]) -> SharedSettings:
+        """The settings in the store's entries; none without the MAC of a present key."""
+        keys = self._key_file.keys.ring()
+        return from_signed_chunks(entries, (each.derive(_KEY_LABEL) for each in keys))
+
     def _read_store(self, entries: Mapping[str, str], keys: KeyRing) -> None:
         if (entries, keys) == (self._entries, self._keys):
             return
@@ -108,7 +113,7 @@ class SettingsSync:
             self._publish_at = 0.0
         self._entries = dict(entries)
         self._keys = keys
-        self.stored = from_signed_chunks(entries, (each.derive(_KEY_LABEL) for each in keys.ring()))
+        self.stored = self.verify(entries)
 
     async def _read_copy(self) -> None:
         version = file_version(self._path)

@@ -239,6 +239,19 @@ async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Host
         assert (await settings_of(node))["cache-size"] == "3GB"
 
 
+async def test_settings_without_their_mac_confirm_no_change(hosts: Hosts) -> None:
+    """Two nodes that write at once can leave the MAC of one and the document of the other."""
+    async with etcd(hosts.site.directory / "etcd") as (store,):
+        await hosts.run("a", "init")
+        await hosts.run("a", "config", "set", "lease-store", f"etcd://127.0.0.1:{store.port}")
+        for name, text in (SharedSettings(version=1).chunks() | {"seeders": "2"}).items():
+            key = b64encode(f"eagle-node/default/setting/{name}".encode()).decode()
+            await store.call("kv/put", key=key, value=b64encode(text.encode()).decode())
+        node = await hosts.start("a")
+        status = await node.until_status(lambda status: status["cluster"]["settings"])
+        assert [each["key"] for each in status["cluster"]["settings"]] == ["seeders"]
+
+
 async def test_a_node_that_starts_does_not_overwrite_settings_that_are_being_written(
     hosts: Hosts,
 ) -> None:
