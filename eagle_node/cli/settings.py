@@ -332,6 +332,10 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
         print("each node applies this by itself; hosts that join later get it too")
 
 
+class SettingsConflict(Unavailable):
+    """Another change of the cluster's settings may have replaced this one."""
+
+
 async def change_shared(loaded: Config, change: Callable[[SharedSettings], SharedSettings]) -> bool:
     """Change the cluster's settings through this host's copy; returns whether they differ.
 
@@ -355,7 +359,7 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
     if is_member and not await until_shared(loaded):
         raise Unavailable("the cluster has no leader; it gets the change when it has one again")
     if read_settings(data_dir).revision != new.revision:
-        raise Unavailable("another host has changed the settings meanwhile; run this again")
+        raise SettingsConflict("another host has changed the settings meanwhile; run this again")
     return True
 
 

@@ -18,6 +18,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from eagle_node.cli.rotate import record_removal
+from eagle_node.cli.settings import ConfigFiles
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
@@ -366,6 +368,17 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     left = {each.name for each in hosts.config("c").parent.glob("*")} - {"node.log"}
     assert left == {"config.toml", "data"}
     assert not (removed.directory / "data" / "cache").exists()
+
+
+async def test_a_removal_that_another_has_replaced_is_recorded_again(hosts: Hosts) -> None:
+    """As when two hosts leave at once."""
+    await hosts.cluster("a")
+    config = ConfigFiles(str(hosts.config("a"))).load()
+    async with background(record_removal(config, ["own"]), name="removal") as removal:
+        await until(lambda: read_settings(config.data_dir).removed)
+        write_settings(config.data_dir, SharedSettings(version=2, removed=("other",)))
+        await removal
+    assert read_settings(config.data_dir).removed == ("other", "own")
 
 
 async def test_a_host_that_has_left_names_no_former_member(hosts: Hosts) -> None:
