@@ -20,13 +20,18 @@ from msgspec.structs import replace
 
 from eagle_node.api.schema import Status
 from eagle_node.app.identity import advertised_host, forget_membership, stored_node_id
-from eagle_node.app.reload import is_removed
 from eagle_node.cli import service
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.mirror import RuntimeSetUp, installed_set_up, prepare_set_up, set_up
 from eagle_node.cli.node_api import own_client, running_node
 from eagle_node.cli.output import Exit, print_json
-from eagle_node.cli.settings import INIT_FILE, ConfigFiles, change_shared, write_error
+from eagle_node.cli.settings import (
+    INIT_FILE,
+    ConfigFiles,
+    change_shared,
+    require_member,
+    write_error,
+)
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
@@ -57,7 +62,7 @@ def init(arguments: argparse.Namespace) -> Exit:
     config = host.config
     is_static = config.role is not None or config.seeder or config.tracker
     with redirect_stdout(sys.stderr if arguments.json else sys.stdout):
-        _require_member(config)
+        require_member(config)
         host.plan({} if is_static else {"role": "auto"})
         runtimes = host.choose_runtimes(read_settings(config.data_dir), follows_cluster=False)
         host.install(keys)
@@ -84,7 +89,7 @@ def token(arguments: argparse.Namespace) -> None:
         raise UsageError(
             "this host is in no cluster; run this on a host that is, or start one: eagle-node init"
         )
-    _require_member(config)
+    require_member(config)
     _print_invitation(arguments, files, load_key_file(path), None)
 
 
@@ -124,14 +129,6 @@ def join(arguments: argparse.Namespace) -> Exit:
         raise EagleError(
             f"this host has joined, but its runtimes are not set up: {error}; then run this again"
         ) from error
-
-
-def _require_member(config: Config) -> None:
-    if is_removed(config):
-        raise UsageError(
-            "this host was removed from its cluster; join again with a line of eagle-node token, "
-            "or end that first: eagle-node leave"
-        )
 
 
 def _with_set_up(settings: SharedSettings, runtimes: RuntimeSetUp) -> SharedSettings:

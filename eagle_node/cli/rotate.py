@@ -20,7 +20,7 @@ from msgspec import Struct
 from eagle_node.app.identity import stored_node_id
 from eagle_node.cli.node_api import local_address, own_client, own_config, running_node
 from eagle_node.cli.output import Exit, print_json
-from eagle_node.cli.settings import SettingsConflict, change_shared, until_shared
+from eagle_node.cli.settings import SettingsConflict, change_shared, require_member, until_shared
 from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body
@@ -111,11 +111,12 @@ async def record_removal(config: Config, node_ids: Sequence[str]) -> None:
 def rotate(arguments: argparse.Namespace) -> Exit:
     """Rotate the key. FAILURE if a node has not followed, unless the user has allowed that.
 
-    Raises `UsageError` if this host has no key, and `NoAnswer` if its node does not run.
+    Raises `UsageError` if this host has no key or was removed, and `NoAnswer` if no node runs.
     """
     config = own_config(arguments)
     if config.cluster_key_file is None:
         raise UsageError(f"this host has no cluster key; {GET_A_KEY}, or name its --config")
+    require_member(config)
     old = load_key_file(config.cluster_key_file)
     running = running_node(config.data_dir)
     if running is None or not running.ports:

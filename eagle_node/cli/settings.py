@@ -17,7 +17,7 @@ from typing import Any
 from msgspec import Struct
 
 from eagle_node.api.schema import SHARED_SETTINGS, Status
-from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences
+from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences, is_removed
 from eagle_node.cli import service
 from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
@@ -302,6 +302,15 @@ def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
         print_moved_proxy(before, after)
 
 
+def require_member(config: Config) -> None:
+    """Raise `UsageError` if the cluster has removed this host."""
+    if is_removed(config):
+        raise UsageError(
+            "this host was removed from its cluster; join again with a line of eagle-node token, "
+            "or end that first: eagle-node leave"
+        )
+
+
 def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     loaded = files.load()
     if loaded.cluster_key_file is None:
@@ -310,6 +319,7 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
         raise UsageError("nodes with static roles share no settings; leave out --cluster")
     if not os.access(loaded.data_dir, os.W_OK):
         raise UsageError(f"cannot write in {loaded.data_dir}; run this as root")
+    require_member(loaded)
     if running_node(loaded.data_dir) is None:
         raise Unavailable("this host's node does not run; start it, or run this on another host")
     changes: dict[str, Any] = {}
@@ -378,8 +388,8 @@ async def until_shared(loaded: Config) -> bool:
 
 def _has_shared(status: Status, own: SharedSettings) -> bool:
     """A node that was started without the key, or was removed, exchanges no settings."""
-    is_removed = status.node.id in own.removed and len(status.cluster.members) == 1
-    if is_removed or not status.node.key_id:
+    is_alone = status.node.id in own.removed and len(status.cluster.members) == 1
+    if is_alone or not status.node.key_id:
         return True
     revisions = [each.value for each in status.cluster.settings if each.key == SHARED_SETTINGS]
     is_ready = not any(each.level == "error" for each in status.problems)

@@ -360,6 +360,8 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
         await node.until_status(lambda x: states(x) == expected and not x["problems"], timeout=90)
     status = await removed.until_status(lambda status: states(status) == [("c", "alive")])
     assert ["was removed" in each["text"] for each in status["problems"]] == [True]
+    for words in ("config set --cluster cache-size 4GB", "keys rotate"):
+        assert "this host was removed" in await hosts.refused("c", *words.split())
     await pull_blob(removed, hosts.site.registry.add_random(MIB))
     await hosts.run("c", "join", *await hosts.invitation("b"))
     await removed.restart()
