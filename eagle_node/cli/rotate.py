@@ -240,7 +240,10 @@ class _Rotation:
         for text in self._excluded:
             named = [each for each in nodes if text in _names(each)]
             if not named:
-                remedy = "eagle-node status lists names and addresses"
+                remedy = (
+                    "eagle-node status lists names and addresses. A host that is down and no "
+                    "longer listed keeps a valid key until: eagle-node keys rotate"
+                )
                 raise UsageError(f"the cluster has no host {text!r}; {remedy}")
             present = [each for each in named if each.id not in self._gone]
             if len(present) > 1:

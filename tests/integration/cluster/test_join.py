@@ -343,6 +343,7 @@ def states(status: dict[str, Any]) -> list[tuple[str, str]]:
 async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: Hosts) -> None:
     first, second, removed, leaving = await hosts.cluster("a", "b", "c", "d")
     assert "is this host" in await hosts.refused("a", "remove", "a")
+    assert "eagle-node keys rotate" in await hosts.refused("a", "remove", "forgotten")
     assert "has left its cluster" in await hosts.run("d", "leave")
     assert await leaving.process.wait() == 0
     assert not hosts.key_file("d").exists()
