@@ -502,11 +502,12 @@ class Transport:
         except (RefusedAddress, Overloaded):
             raise
         except Unavailable as error:
+            cause = error.__cause__
             host = (proxy.address if proxy else target).host
             if isinstance(error, NoResponse) and self._resolver.is_resolving(host):
                 error = NoResponse(f"{name}: {dns_timeout_text(host)}")
             self.note_failure(request, error)
-            raise error from error.__cause__
+            raise error from cause
         if self._unreachable.pop(target, False):
             log.info("%s answers again", target)
         if _head_length(response) > MAX_HEAD:

@@ -30,7 +30,7 @@ from tests.support.images import (
 )
 from tests.support.node import EAGLE_NODE
 from tests.support.origin import NAME, Behaviour
-from tests.support.process import run
+from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, traffic
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site, site
@@ -239,7 +239,7 @@ mount --bind "$0" /etc/resolv.conf && exec "$@"
 
 @pytest.mark.slow
 async def test_errors_name_a_frozen_dns_server(tmp_path: Path) -> None:
-    """By the mirror and by the proxy. A second server is asked after 5 s, which is in time."""
+    """By mirror, proxy and doctor. A second server is asked after 5 s, which is in time."""
     image = files_image(tmp_path / "image", [20 * KIB])
 
     async def curl(*arguments: str) -> str:
@@ -265,6 +265,9 @@ async def test_errors_name_a_frozen_dns_server(tmp_path: Path) -> None:
         for answer in await asyncio.gather(curl(manifest), curl(*tunnel)):
             assert "host name registry.lan cannot be looked up" in answer
             assert f"DNS server {dns}" in answer
+        doctor = [*enter, *EAGLE_NODE, "doctor", "--no-runtimes", f"--data-dir={tmp_path}", flag]
+        with pytest.raises(CommandFailed, match=r"cannot be looked up.*\n +→ check DNS"):
+            await run(doctor, namespace=node.namespace)
         conf.write_text(f"nameserver {dns}\nnameserver {here.net['other'].address}\n")
         await until_value(
             lambda: curl("--header", f"Accept: {MANIFEST_TYPE}", manifest),
