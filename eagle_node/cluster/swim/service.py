@@ -92,7 +92,10 @@ _REJECTIONS: Mapping[RejectReason, tuple[str, str]] = {
         "correct address and port, or upgrade it",
     ),
     "cluster": ("a node of a cluster with another name", "give all nodes the same --cluster"),
-    "key": ("a node with another cluster key", _SAME_KEY),
+    "key": (
+        "a node with another cluster key",
+        f"{_SAME_KEY}; after a missed rotation: eagle-node join --force ADDRESS TOKEN",
+    ),
     "clear": ("a node without a cluster key", "give it this node's --cluster-key-file"),
     "sealed": ("a node with a cluster key", "give this node the same --cluster-key-file"),
     "forged": (

@@ -502,6 +502,14 @@ async def test_a_host_that_becomes_a_member_during_a_rotation_follows_it(hosts: 
     assert (await late.status())["node"]["key_id"] == result["key"]
 
 
+async def test_a_host_that_has_missed_a_rotation_names_the_way_back(hosts: Hosts) -> None:
+    await hosts.cluster("a")
+    await hosts.run("b", "join", *await hosts.invitation("a"))
+    await hosts.rotate("a")
+    late = await hosts.start("b")
+    await late.until_status(lambda status: "join --force" in str(status["problems"]))
+
+
 async def test_an_interrupted_rotation_says_what_to_do(hosts: Hosts, tmp_path: Path) -> None:
     (node,) = await hosts.cluster("a")
     invitation = await hosts.invitation("a")
