@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain, islice, takewhile
+from itertools import chain, islice, product, takewhile
 from operator import attrgetter
 
 from msgspec import Struct
@@ -214,9 +214,9 @@ class CompleteHolders:
         return _in_zone(self._idle, node)
 
     def near(self, node: NodeInfo) -> Iterator[SwarmMember]:
-        """The other holders: idle ones, then busy ones, each nearest first."""
-        for index in (self._idle, self._busy):
-            some = islice(chain(_in_zone(index, node), _in_other_zones(index, node)), _MAX_COMPARED)
+        """The other holders: those of the node's zone first, then idle ones, then the nearest."""
+        for select, index in product((_in_zone, _in_other_zones), (self._idle, self._busy)):
+            some = islice(select(index, node), _MAX_COMPARED)
             yield from sorted(some, key=lambda holder: distance(holder.record.info, node))
 
     def far(self, node: NodeInfo) -> Iterator[SwarmMember]:

@@ -93,7 +93,7 @@ def holder(info: NodeInfo, *, is_busy: bool = False, segments: bytes | None = No
         ([holder(node(9)), holder(node(1), segments=b"")], [], [], []),
         ([holder(node(2, seeder=True))], [], [], []),
         ([replace(holder(node(2, seeder=True)), has_joined=True)], [2], [], [2]),
-        ([holder(node(1), is_busy=True), holder(node(2, zone="b"))], [2, 1], [2], []),
+        ([holder(node(1), is_busy=True), holder(node(2, zone="b"))], [1, 2], [2], []),
         ([holder(node(1, zone="c"), is_busy=True), holder(node(2, zone="b"))], [2, 1], [2, 1], []),
         (
             [*map(holder, (node(8, zone="b"), node(7, rack="r"), node(200)))],
@@ -104,7 +104,7 @@ def holder(info: NodeInfo, *, is_busy: bool = False, segments: bytes | None = No
         ([*map(holder, (node(1, host="::1"), node(99), node(8)))], [8, 99, 1], [], [1, 99, 8]),
     ],
 )
-def test_holders_are_idle_first_then_by_labels_then_by_address(
+def test_holders_are_ordered_by_zone_idleness_rack_and_address(
     members: list[SwarmMember], near: list[int], far: list[int], idle_in_zone: list[int]
 ) -> None:
     """The asking node, incomplete members and seeders that use the registry are not listed."""
@@ -214,6 +214,15 @@ def test_a_local_peer_group_is_preferred_to_an_idle_holder_in_another_zone() -> 
     tracker.holds(node(50, zone="c"))
     tracker.join(node(5, zone="b"))
     assert tracker.parents(5) == [4]
+
+
+def test_a_busy_local_holder_is_preferred_to_many_idle_ones_in_another_zone() -> None:
+    tracker = Tracker(node(50, zone="b"))
+    tracker.join(node(2, zone="c"))
+    for number in range(100, 140):
+        tracker.holds(number)
+    tracker.join(node(3, zone="b"))
+    assert tracker.parents(2, 3) == [50, 50]
 
 
 @pytest.mark.parametrize("count", [16, 64])
