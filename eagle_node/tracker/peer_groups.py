@@ -440,16 +440,22 @@ class GroupScheduler:
         first = root.record
         near = islice(self.holders.near(first.info), _MAX_CANDIDATES)
         holders = [each for each in near if each.node_id not in group.trees]
-        earlier = (g for g in reversed(self._groups) if g.order < group.order)
         ranks: dict[PeerGroup | NodeId, SourceRank] = {}
         for holder in (*holders, *self.holders.seeders.values()):
             if self.may_use_zone(root, holder.record.info.zone):
                 ranks[holder.node_id] = self._rank_holder(holder, group, root)
-        for other in islice(earlier, _MAX_CANDIDATES):
+        for other in self._earlier_groups(group):
             if self.may_use_zone(root, other.zone):
                 ranks[other] = self._rank_group(other, group, first)
         group.set_upstream(min(ranks, key=ranks.__getitem__, default=None))
         self._refresh(group, group.trees.roots())
+
+    def _earlier_groups(self, group: PeerGroup) -> list[PeerGroup]:
+        """The latest groups before ``group``, and the next one of its zone."""
+        earlier = (each for each in reversed(self._groups) if each.order < group.order)
+        latest = list(islice(earlier, _MAX_CANDIDATES))
+        in_zone = (each for each in earlier if each.zone == group.zone)
+        return [*latest, *islice(in_zone, 1)]
 
     def _rank_holder(self, holder: SwarmMember, group: PeerGroup, root: SwarmMember) -> SourceRank:
         load = holder.load

@@ -225,6 +225,14 @@ def test_a_busy_local_holder_is_preferred_to_many_idle_ones_in_another_zone() ->
     assert tracker.parents(2, 3) == [50, 50]
 
 
+def test_late_nodes_find_the_peer_groups_of_their_zones_among_many() -> None:
+    zones = [f"shop-{number}" for number in range(40)]
+    tracker = cold(*(node(number, zone=zone) for number, zone in enumerate(zones, start=100)))
+    tracker.now = LATE
+    tracker.join(*(node(number, zone=zone) for number, zone in enumerate(zones, start=200)))
+    assert tracker.parents(*range(200, 240)) == list(range(100, 140))
+
+
 @pytest.mark.parametrize("count", [16, 64])
 @pytest.mark.parametrize("dead", [2, 3, 4, 8, 9, 16, 17])
 def test_a_dead_members_place_is_filled(dead: int, count: int) -> None:
