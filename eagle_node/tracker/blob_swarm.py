@@ -171,6 +171,8 @@ class BlobSwarm:
             self._groups.reassign(member.node_id)  # its children took it for complete
             self._withdraw_fallback(member)
             self._groups.enter(member, now, is_slow=self._is_slow(member))
+        elif (seeder := self._holders.seeders.get(NodeId(request.seeder))) is not None:
+            self._groups.return_to_zone(member, seeder)
 
     def demote(self, member: SwarmMember) -> None:
         """After one complaint a downloader moves to the end of its group, after two to a slow one.

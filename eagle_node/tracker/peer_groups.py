@@ -311,6 +311,21 @@ class GroupScheduler:
         for group in [group for group in self._groups if group.upstream == upstream]:
             self._choose_upstream(group)
 
+    def return_to_zone(self, member: SwarmMember, seeder: SwarmMember) -> None:
+        """Replace a group's source in another zone, if its root has a ``seeder`` in its own.
+
+        A group gets such a source between the death of one seeder and the answer of the next.
+        """
+        group = member.group
+        if group is None or group.upstream is None or member.node_id not in group.trees.roots():
+            return
+        if isinstance(group.upstream, PeerGroup):
+            zone = group.upstream.zone
+        else:
+            zone = self.members[group.upstream].record.info.zone
+        if zone != group.zone == seeder.record.info.zone and not seeder.record.complaints:
+            self._choose_upstream(group)
+
     def may_use_zone(self, member: SwarmMember, zone: str) -> bool:
         """Whether ``member`` may get a source in ``zone``.
 

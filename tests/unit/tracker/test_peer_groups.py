@@ -279,6 +279,22 @@ def test_after_the_seeders_death_members_exchange_what_they_have_until_the_next_
     assert tracker.parents(2, 3, 4) == [40, 2, 3]
 
 
+@pytest.mark.parametrize("others", [(), (2, 3)], ids=["seeder", "peer group"])
+def test_a_peer_group_leaves_another_zone_for_the_next_seeder_of_its_own(
+    others: tuple[int, ...],
+) -> None:
+    tracker = cold(*others)
+    tracker.holds(1, from_registry=True)
+    for each in nodes((10, 11), zone="b"):
+        tracker.announce(each)
+    for each in nodes((12, 13), zone="b"):
+        tracker.plan(each, seeder=node_id(10))
+    tracker.plan(12, seeder=node_id(10), unreachable=[10])
+    assert entering_zones(tracker, (12, 13)) == ["b"]
+    tracker.plan(12, seeder=node_id(11), unreachable=[10])
+    assert tracker.parents(12, 13) == [11, 12]
+
+
 def test_a_tracker_that_takes_over_a_wave_orders_nodes_by_their_progress() -> None:
     tracker = cold()
     for number, segments in ((2, 20), (3, 41), (4, 40), (5, 0), (6, 60)):
