@@ -99,7 +99,7 @@ class Roots:
                         return
                     call.note_reply(clock.now())
                     if isinstance(reply, Referral) and request.accepts_referral and not has_header:
-                        swarm.add_holders(reply.holders)
+                        swarm.follow_referral(call.source, reply.holders)
                         self._may_holders_wait = reply.may_wait
                         self._choice.call_again()
                     elif isinstance(reply, Header) and not has_header:
@@ -181,7 +181,7 @@ class Roots:
             start=self._start(),
             stop=self.run.stop if self.run else None,
             wants_all_roots=self._has_holders and not (file and file.is_verified),
-            accepts_referral=swarm.may_use_holders and swarm.sources.accepts_referral,
+            accepts_referral=swarm.may_use_holders and swarm.sources.accepts_referral(source.kind),
             accepts_untrusted=not swarm.trusts(source),
             only_cached=source.kind is Kind.HOLDER,
             may_wait=self._may_holders_wait,

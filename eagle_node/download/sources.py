@@ -7,7 +7,8 @@ gets the bytes from **parents**. Each source has a successor, and the last one i
     calls     the seeders that rank before this node ─▶ holders ─▶ a newly elected seeder
               ─▶ two fallback seeders, the same for all nodes ─▶ the origin
 
-A seeder that lacks the blob refers to holders, which then come first.
+A seeder that lacks the blob refers to holders, which then come first. A holder that has sent a
+small blob to this zone refers to the nodes that have got it.
 
 `download.fetch` reports what happens, and runs the calls and transfers that `Choice` names:
 
@@ -182,6 +183,8 @@ class Sources:
         """The latest last."""
         self._holders: list[Source] | None = None
         """None until a seeder has referred to them, or a tracker was asked."""
+        self._near_holders: list[Source] | None = None
+        """None until a holder has referred to them."""
         self._election: _Election | None = None
         self._fallback_seeders: Sequence[Address] | None = None
         """None until all seeders have failed."""
@@ -263,10 +266,9 @@ class Sources:
 
     # Calls
 
-    @property
-    def accepts_referral(self) -> bool:
-        """Whether no holder has been named yet."""
-        return self._holders is None
+    def accepts_referral(self, kind: Kind) -> bool:
+        """Whether a called node may name holders. Seeders may once, and so may holders."""
+        return (self._near_holders if kind is Kind.HOLDER else self._holders) is None
 
     @property
     def is_own_turn(self) -> bool:
@@ -282,6 +284,10 @@ class Sources:
         new = [each for each in holders if Source(Kind.SEEDER, each) not in self._failures]
         self._holders = [Source(Kind.HOLDER, each) for each in (*new[:MAX_HOLDERS], *replicas)]
 
+    def add_near_holders(self, holders: Sequence[Address]) -> None:
+        """Call some of these nodes before the holder that has referred to them."""
+        self._near_holders = [Source(Kind.HOLDER, each) for each in holders[:MAX_HOLDERS]]
+
     def call_failed(self, now: float, source: Source, error: Unavailable) -> None:
         """Do not call ``source`` again, unless it was `Unreachable` and no other node is left."""
         self._add(source, _Failure(now, error))
@@ -290,7 +296,8 @@ class Sources:
         """Raises `Unavailable` if no node is left, and `NotShared` if there was none."""
         before = takewhile(lambda each: not self.roles.is_self(each), self._seeders())
         seeders = [Source(Kind.SEEDER, each) for each in self._health.live_first(list(before))]
-        holders = (self._holders or []) if need.may_use_holders else []
+        named = (self._near_holders or []) + (self._holders or [])
+        holders = named if need.may_use_holders else []
         for source in (*holders, *seeders):
             if source not in self._failures:
                 return source

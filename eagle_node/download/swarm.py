@@ -81,9 +81,18 @@ class Swarm:
 
     def add_holders(self, holders: Sequence[PeerAddress]) -> None:
         """These nodes have the whole blob, so they can be called; and so can its replicas."""
-        addresses = [each.address for each in self.peers.dialable(holders)]
         replicas = self.peers.replicas_of(self.request.blob)
-        self.sources.add_holders(self._roles.permitted(addresses), replicas)
+        self.sources.add_holders(self._permitted(holders), replicas)
+
+    def follow_referral(self, source: Source, holders: Sequence[PeerAddress]) -> None:
+        """Call the ``holders`` that ``source`` has named next."""
+        if source.kind is Kind.HOLDER:
+            self.sources.add_near_holders(self._permitted(holders))
+        else:
+            self.add_holders(holders)
+
+    def _permitted(self, holders: Sequence[PeerAddress]) -> list[Address]:
+        return self._roles.permitted([each.address for each in self.peers.dialable(holders)])
 
     async def look_up_holders(self) -> None:
         """`add_holders` with those that a tracker names. A seeder takes only those of its zone."""

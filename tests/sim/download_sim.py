@@ -422,7 +422,7 @@ class Node:
             self._open_call = _OpenCall(
                 *(call, self.wave.by_address[call.source.address], self.now),
                 start=_first(~self.have),
-                may_refer=self._sources.accepts_referral,
+                may_refer=self._sources.accepts_referral(Kind.SEEDER),
             )
         try:
             return self._read_replies(choice, self._open_call)

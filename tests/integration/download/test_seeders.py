@@ -394,6 +394,23 @@ async def test_a_small_blob_that_is_still_arriving_goes_to_another_zone_once(
     assert total(seeder.metrics.peer_upload_bytes) == len(small)
 
 
+async def test_a_holder_sends_a_small_blob_to_another_zone_once(nodes: Nodes) -> None:
+    """The seeder lacks it. The holder sends it again when that zone has lost it."""
+    small = DATA[:5000]
+    holder = await nodes.start(is_seeder=False)
+    await holder.add(small)
+    seeder = await nodes.start()
+    seeder.tracker.add_holders(holder)
+    *far, late = [await nodes.start(seeder, is_seeder=False, zone="far") for _ in range(4)]
+    assert await asyncio.gather(*(each.read(blob_of(small)) for each in far)) == [small] * 3
+    assert holder.uploaded == len(small)
+
+    for each in far:
+        await each.close_port()
+    assert await late.read(blob_of(small)) == small
+    assert holder.uploaded == 2 * len(small)
+
+
 @pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)], ids=["whole", "range"])
 async def test_of_two_seeders_that_call_each_other_one_fetches(
     nodes: Nodes, wanted: ByteRange | None

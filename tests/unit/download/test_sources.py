@@ -77,7 +77,8 @@ class Fetch:
         if (error := self.choice.stall(self.now, need)) is not None:
             self.fail_call(error)
         self.choice.update(self.now, need)
-        if self.choice.call is None and self.sources.accepts_referral and self.choice.wait:
+        lacks_holders = self.sources.accepts_referral(Kind.SEEDER)
+        if self.choice.call is None and lacks_holders and self.choice.wait:
             self.sources.add_holders(addresses(self.holders))
             return self.called()
         call = self.choice.call
