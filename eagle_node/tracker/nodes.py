@@ -41,6 +41,8 @@ _NEIGHBOURS = 16
 """Predecessors among which a node's probe targets are chosen."""
 SEEDER_BIT = 1 << 32
 """Zero in every location. Setting it sorts a seeder behind the other nodes of its rack."""
+_WITHIN_ZONE = (1 << 45) - 1
+"""The bits of a location that follow those of its zone."""
 
 SwarmKey = tuple[str, Digest, int]
 """Isolation group, digest and size. Nodes that disagree on the size are in different swarms."""
@@ -82,6 +84,17 @@ def location_of(node: NodeInfo) -> int:
     if bits > 32:
         address = (address >> 64 & 0xFFFFFF) << 8 | address & 0xFF
     return (group & 0xFF) << 55 | (zone & 0x3FF) << 45 | (rack & 0xFFF) << 33 | address
+
+
+def location_distance(holder: int, caller: int) -> int:
+    """Sort key for the locations of holders, nearest first.
+
+    Those of other zones have one order for all callers of a zone. So these call the same holder,
+    which sends a small blob or a range across the border once.
+    """
+    if holder ^ caller > _WITHIN_ZONE:
+        return holder ^ (caller & ~_WITHIN_ZONE)
+    return holder ^ caller
 
 
 def _number(host: str) -> tuple[int, int]:

@@ -26,7 +26,7 @@ from eagle_node.common.threads import settle
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker import tables
 from eagle_node.tracker.messages import Announcement, Holder, NodeInfo, address_of, encode
-from eagle_node.tracker.nodes import SEEDER_BIT, location_of
+from eagle_node.tracker.nodes import SEEDER_BIT, location_distance, location_of
 from eagle_node.tracker.state import MAX_NODES, Holding
 from eagle_node.tracker.tables import (
     Engine,
@@ -194,7 +194,7 @@ class HolderStorage:
         found = await self._look_ups.find(blob_keys([digest])[0], location)
         parsed = self._parsed.get
         holdings = [each for text in found if (each := parsed(text) or self._parse(text))]
-        holdings.sort(key=lambda each: each.location ^ location)
+        holdings.sort(key=lambda each: location_distance(each.location, location))
         return holdings
 
     async def count_holders(self, digests: Collection[Digest]) -> int:

@@ -18,7 +18,14 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.values import Digest
 from eagle_node.tracker import tables
-from eagle_node.tracker.messages import MAX_BLOBS, Announcement, HeldBlob, checksum_of, pack
+from eagle_node.tracker.messages import (
+    MAX_BLOBS,
+    Announcement,
+    HeldBlob,
+    NodeInfo,
+    checksum_of,
+    pack,
+)
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.state import Holding
 from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
@@ -67,11 +74,13 @@ async def store(table: HolderStorage, *announcements: Announcement) -> None:
         await table.flush()
 
 
-async def look_up(table: HolderStorage, digest: Digest = BLOB) -> list[Holding]:
+async def look_up(
+    table: HolderStorage, digest: Digest = BLOB, near: NodeInfo | None = None
+) -> list[Holding]:
     """Asks again while a busy machine misses the short timeout of look-ups."""
     while True:
         try:
-            return await table.holders(digest, node(0, zone="z0", rack="r0"))
+            return await table.holders(digest, near or node(0, zone="z0", rack="r0"))
         except Unavailable as error:
             if "no answer within" not in str(error):
                 raise
@@ -217,6 +226,15 @@ async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderSto
     assert all(number % 3 == 0 for number in found[6 : tables.MAX_NEAR])
     assert len(found) <= 2 * tables.MAX_NEAR
     assert await table.count_holders({BLOB}) == 300
+
+
+async def test_all_nodes_of_a_zone_get_the_holders_of_another_in_one_order(
+    table: HolderStorage,
+) -> None:
+    await store(table, *(replace(FULL, node=node(number)) for number in range(4)))
+    for number in range(8, 12):
+        found = await look_up(table, near=node(number, zone="b"))
+        assert [number_of(row.node_id) for row in found] == [0, 1, 2, 3]
 
 
 async def test_a_lost_change_is_noticed(table: HolderStorage) -> None:
