@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from functools import partial
 from typing import Self, TypeVar
 
 import aiohttp
@@ -293,7 +292,12 @@ class SeederClient:
         headers = {"Content-Type": "application/json", **trace_headers()}
         if identifier := request_id.get():
             headers[REQUEST_ID_HEADER] = identifier
-        post = partial(self._session.post, url, data=body, headers=headers, allow_redirects=False)
+
+        async def post() -> aiohttp.ClientResponse:
+            if self._session.closed:  # a request that several clients share may outlast them
+                raise Unavailable("this node is stopping")
+            return await self._session.post(url, data=body, headers=headers, allow_redirects=False)
+
         try:
             response = await post()
         except aiohttp.ClientConnectorError:

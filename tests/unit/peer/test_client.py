@@ -332,3 +332,15 @@ async def test_a_seeder_is_unreachable_only_until_its_restart(
     async with serving(Seeder(FIRST), port=at.port):
         assert await fetch_all(client, at) == [FIRST]
         assert client.health.live_first([at, OTHER]) == [at, OTHER]
+
+
+async def test_a_call_that_outlasts_its_client_is_not_repeated() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        loop = asyncio.get_running_loop()
+        async with SeederClient("caller") as client:
+            call = asyncio.create_task(fetch_all(client, Address(*server.getsockname())))
+            accepted, _ = await loop.sock_accept(server)
+            await loop.sock_recv(accepted, 1)
+        with accepted, pytest.raises(Unavailable, match="this node is stopping"):
+            await call
