@@ -338,8 +338,12 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
             "cluster key", f"the service cannot read {path}", f"chown {SERVICE_USER} {path}"
         )
         return
-    others = f", {len(keys.others)} more accepted" if keys.others else ""
-    yield ok("cluster key", f"{path}: key {keys.key_id()} is in use{others}")
+    text = f"{path}: key {keys.key_id()} is in use"
+    if keys.others:
+        remedy = "finish the change of keys: eagle-node keys rotate, or keys remove on each host"
+        yield warning("cluster key", f"{text}, {len(keys.others)} more accepted", remedy)
+    else:
+        yield ok("cluster key", text)
     if path.stat().st_mode & stat.S_IWGRP:
         yield warning("cluster key", f"{path} is writable by its group", f"chmod g-w {path}")
 

@@ -126,6 +126,14 @@ def test_the_cluster_key_is_named_by_its_id() -> None:
     assert (finding.level, finding.text) == ("ok", f"key: key {key.key_id()} is in use")
 
 
+def test_an_unfinished_change_of_keys_is_a_warning() -> None:
+    create_key_file(Path("key"))
+    Path("key").write_text(f"{'01' * 32}\n{'02' * 32}\n")
+    (finding,) = about("cluster key", cluster_key_file=Path("key"))
+    assert finding.level == "warning"
+    assert "keys rotate" in finding.remedy
+
+
 @pytest.mark.parametrize(("days", "level"), [(-40, "ok"), (0, "warning"), (40, "error")])
 def test_a_certificate_is_a_warning_in_its_last_month(days: int, level: str) -> None:
     registry = replace(REGISTRY, ca_file=issue(Path("tls")).authority)
