@@ -125,5 +125,8 @@ class KeyService:
             await self._file.store(keys)
         except UsageError as error:
             self._rotation = Rotation()
-            remedy = "where others manage the file, change it there (eagle-node keys --help)"
+            remedy = (
+                "if its disk is full, make room; if others manage the file, change it there "
+                "(eagle-node keys --help)"
+            )
             raise UsageError(f"{error}; {remedy}") from error

@@ -181,8 +181,9 @@ def _leader(status: Status, readiness: Readiness) -> str:
         return f"{name} leads in term {cluster.term}"
     if not cluster.term and cluster.leases:
         return "roles are elected by etcd"
-    # A node that is still joining is not ready.
-    return "no leader at this moment" if cluster.term or not readiness.ready else "roles are static"
+    # A node that is still joining is not ready. One with a full disk cannot store a term.
+    has_elections = cluster.term or len(cluster.members) > 1 or not readiness.ready
+    return "no leader at this moment" if has_elections else "roles are static"
 
 
 def _short(node: str) -> str:

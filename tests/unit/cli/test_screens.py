@@ -140,11 +140,17 @@ def test_a_stale_screen_shows_its_age() -> None:
     assert output == "✖ not reachable since 09:30:00: what you see is 1 min 15 s old\n\nold\n"
 
 
-@pytest.mark.parametrize(("ready", "expected"), [(True, "roles are static"), (False, "no leader")])
+@pytest.mark.parametrize(
+    ("ready", "count", "expected"),
+    [(True, 1, "roles are static"), (False, 1, "no leader"), (True, 2, "no leader")],
+)
 def test_a_joining_node_does_not_show_static_roles(
-    status: Status, ready: bool, expected: str
+    status: Status, ready: bool, count: int, expected: str
 ) -> None:
-    output = printed(status, replace(READY, ready=ready), leader=None, term=0, leases=())
+    members = status.cluster.members[:count]
+    output = printed(
+        status, replace(READY, ready=ready), leader=None, term=0, leases=(), members=members
+    )
     assert expected in " ".join(output.split())
 
 
