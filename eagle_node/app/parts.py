@@ -291,6 +291,7 @@ class Parts:
             self.downloads,
             interval_s=config.announce_interval,
             measured=lambda: self.probe.results,
+            received=lambda: self.traffic.download.taken,
         )
         self.file_resolver = FileResolver(
             self.upstreams,

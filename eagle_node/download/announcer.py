@@ -21,6 +21,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.ticks import until_tick
 from eagle_node.common.values import Digest
 from eagle_node.download.downloads import Downloads
+from eagle_node.peer.lag import ReceiveMeter
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
     MAX_BLOBS,
@@ -65,11 +66,15 @@ class Announcer:
         *,
         interval_s: float,
         measured: Callable[[], tuple[MeasuredRate, ...]] = tuple,
+        received: Callable[[], int] = int,
         clock: Clock = monotonic,
     ) -> None:
-        """``measured`` returns the results of bandwidth probes."""
+        """``measured`` returns the results of probes, ``received`` all downloaded bytes."""
         self._cache = cache
         self._measured = measured
+        self._received = received
+        self._meter = ReceiveMeter()
+        self._announced_rate: int | None = None
         self._clock = clock
         self._node = node
         self._tracker = tracker
@@ -163,6 +168,7 @@ class Announcer:
     async def _report(self, summary: Callable[[], str], *, soon: bool = False) -> None:
         """Send an announcement if one is due. The caller holds the lock."""
         now = self._clock()
+        self._meter.observe(now, self._received(), len(self._downloads.running()))
         resync = self._resync_due is not None and now >= self._resync_due
         full = self._wants_full or resync
         progress = soon or full or now >= self._progress_due
@@ -187,6 +193,8 @@ class Announcer:
         """New blobs count as progress while others arrive, unless this node seeds them now."""
         if announcement.removed or announcement.unreachable or announcement.measured_rates:
             return True
+        if self._meter.differs_from(self._announced_rate):
+            return True
         files = (each.file for each in self._downloads.running() if each.file is not None)
         if is_progress_due or not any(file.window.wants_all for file in files):
             return bool(announcement.blobs)
@@ -206,6 +214,7 @@ class Announcer:
 
     def _note_sent(self, announcement: Announcement, now: float) -> None:
         self._announced = announcement.measured_rates or self._announced
+        self._announced_rate = announcement.receive_rate
         self._checksum = announcement.checksum
         self._has_announced_seeder = announcement.node.seeder
         interval_s = self._tracker.interval_s() or self._interval_s
@@ -243,6 +252,7 @@ class Announcer:
             previous=self._checksum,
             unreachable=self._tracker.take_unreachable(),
             measured_rates=measured if full or measured != self._announced else (),
+            receive_rate=self._meter.rate,
         )
 
     async def _send(self, announcement: Announcement) -> bool:

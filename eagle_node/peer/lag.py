@@ -5,8 +5,8 @@ slow origin or ancestor slows both alike, so nobody below it lags. The tracker d
 the link is at fault (``docs/tracker.md``).
 
 A child should get a blob as fast as that arrives here. If the blob is whole, it should get an equal
-part of this node's link. The layers of an image share the child's link too, so a report states the
-child's rate, and the tracker weighs that against the number of its transfers.
+part of this node's link. The layers of an image share the child's link too, so the tracker needs
+the rate at which the child receives all of them. The child measures that (`ReceiveMeter`).
 
 A blob that passes through a window is not watched. The window waits for its children, and a child
 that moves back in its chain would find no parent that still has its next piece.
@@ -37,6 +37,8 @@ _MIN_INTERVAL_S = 0.08
 """A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
 _RELAXED_S = ticks.TICK_S / 2
 """An upload that keeps up is looked at only so often. All uploads share these moments."""
+_METER_S = 0.75
+"""A node's own rate is measured over at least this time: the announcer's shortest pause."""
 _INTERVALS = 3
 """Intervals in a row before a report. Together they are longer than a TCP retransmission timeout
 (0.2 s on Linux), and than one burst from the origin."""
@@ -73,8 +75,8 @@ class LagDetector:
         """Whether the child has lagged in the latest interval."""
         return len(self._starts) > 1
 
-    def observe(self, sample: Sample) -> float | None:
-        """The upload's share of the link while it has lagged, if a report is due; else None.
+    def observe(self, sample: Sample) -> int | None:
+        """`LagReport.link_rate` if a report is due; else None.
 
         Each report doubles the time to the next one. None is due if other uploads have filled the
         link: TCP may then starve one connection for seconds.
@@ -95,7 +97,34 @@ class LagDetector:
         if capacity - (sample.others - first.others) < LAG_SHARE * offered:
             return None
         self._needed_intervals *= 2
-        return (sample.sent - first.sent) / capacity
+        return int(capacity / (sample.at - first.at))
+
+
+class ReceiveMeter:
+    """Measures `Announcement.receive_rate`. No I/O."""
+
+    def __init__(self) -> None:
+        self.rate: int | None = None
+        self._start: tuple[float, int] | None = None
+
+    def observe(self, now: float, received: int, downloads: int) -> None:
+        """So many bytes have arrived in all, and so many downloads run."""
+        if downloads <= 1:
+            self.rate = None
+            self._start = None
+            return
+        if self._start is not None:
+            began, before = self._start
+            if now - began < _METER_S:
+                return
+            self.rate = int((received - before) / (now - began))
+        self._start = now, received
+
+    def differs_from(self, announced: int | None) -> bool:
+        """Whether the rate is new, or has more than doubled or halved."""
+        if self.rate is None:
+            return False
+        return announced is None or not announced / 2 <= self.rate <= announced * 2
 
 
 class LagReporter(Struct, frozen=True):
@@ -156,8 +185,8 @@ class UploadWatch:
         samples = self._samples(reporter, file, child)
         detector = LagDetector(file.size, next(samples), request.batch_size)
         while _is_watched(file, request):
-            if (share := detector.observe(next(samples))) is not None:
-                await _report(reporter, file, child, share)
+            if (link_rate := detector.observe(next(samples))) is not None:
+                await _report(reporter, file, child, link_rate)
             relaxed_s = _RELAXED_S - ticks.now() % _RELAXED_S
             await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
         self._watched = None
@@ -193,14 +222,14 @@ def _capacity(seconds: float, received: int, link_rate: int, upload_limit: int) 
     return min(capacity, upload_limit * seconds) if upload_limit else capacity
 
 
-async def _report(reporter: LagReporter, file: BlobFile, child: Child, share: float) -> None:
+async def _report(reporter: LagReporter, file: BlobFile, child: Child, link_rate: int) -> None:
     log.debug("%s: node %s falls behind", file.digest, child.node_id)
     report = LagReport(
         parent=reporter.node_id,
         child=child.node_id,
         digest=file.digest,
         size=file.size,
-        share=min(LAG_SHARE, share * child.stripes),
+        link_rate=link_rate,
     )
     with suppress(Unavailable):  # the client logs it, and a later report follows
         await reporter.tracker.report_lag(report)

@@ -9,7 +9,7 @@ from itertools import islice
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import LAG_SHARE, MAX_PEERS, PeerAddress, PlanRequest, address_of
+from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, PlanRequest, address_of
 from eagle_node.tracker.nodes import SLOW, NodeRecord, SwarmKey, ThroughputHistory
 from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, SwarmMember
 from eagle_node.tracker.trees import batch_size_for
@@ -186,16 +186,22 @@ class BlobSwarm:
         else:
             self._groups.move_to_end(member.node_id, member.group)
 
-    def report_lag(self, parent_id: NodeId, child_id: NodeId, share: float) -> None:
+    def report_lag(self, parent_id: NodeId, child_id: NodeId) -> None:
         """A child has fallen behind its parent: move the one that is probably slow, but no seeder.
 
-        ``share`` is `LagReport.share`.
+        A child without children delays nobody. It moves only to try another holder.
+
+        After timeouts on its full link, a child may have left its plan. Another parent than the
+        planned one is believed if the child has announced its low rate.
         """
         parent = self.members.get(parent_id)
-        if parent is None or child_id not in parent.children:
+        child = self.members.get(child_id)
+        if parent is None or child is None or not child.is_downloading:
             return
-        child = self.members[child_id]
-        if not self._should_keep_up(child, parent, share):
+        if child_id not in parent.children and child.record.receive_rate is None:
+            return
+        may_gain = bool(child.children) or parent.segments is None
+        if not (may_gain and self._should_keep_up(child, parent)):
             return
         was_lagging = self.is_lagging(child_id)
         earlier_parents = child.lagged_behind
@@ -335,8 +341,8 @@ class BlobSwarm:
             member.lagged_behind = ()
             self._compare(member)
 
-    def _should_keep_up(self, child: SwarmMember, parent: SwarmMember, share: float) -> bool:
-        """It need not if it is known as slow, or if a border or other transfers limit its rate.
+    def _should_keep_up(self, child: SwarmMember, parent: SwarmMember) -> bool:
+        """It need not if it is known as slow, or if a border or other children limit its rate.
 
         The children of a node that has fallen behind may be healthy ones that were reported too.
         """
@@ -345,7 +351,6 @@ class BlobSwarm:
             (may_delay_others or self._is_suspect(child) or not self._is_slow(child))
             and child.record.info.zone == parent.record.info.zone
             and parent.load <= len(child.parents)
-            and share * len(child.record.transfers) <= LAG_SHARE
         )
 
     def _is_suspect(self, member: SwarmMember) -> bool:

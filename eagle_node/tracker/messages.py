@@ -191,8 +191,8 @@ class LagReport(Struct, frozen=True, kw_only=True):
     child: CheckedNodeId
     digest: CheckedDigest
     size: Size
-    share: Annotated[float, Meta(ge=0)] = LAG_SHARE
-    """The child's rate for this blob, as a share of the parent's link."""
+    link_rate: Rate = 0
+    """Bytes/s that the parent's link can carry; 0 from release 0.2.0."""
 
 
 class MeasuredRate(Struct, frozen=True, kw_only=True):
@@ -220,6 +220,8 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     unreachable: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
     measured_rates: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_MEASURED)] = ()
     """Its recent bandwidth probes."""
+    receive_rate: Rate | None = None
+    """Bytes/s of all its downloads together; None unless several run."""
     summary: Annotated[str, Meta(max_length=MAX_SUMMARY)] = ""
     """Its traffic and health, for the dashboard. Trackers do not parse it."""
 

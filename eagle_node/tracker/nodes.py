@@ -129,6 +129,8 @@ class NodeRecord(Struct, gc=False):
     """The times of its own recent complaints."""
     measured: dict[tuple[NodeId, bool], tuple[int, float]] = {}
     """Bytes/s and the time of the report, by peer and direction (True: received from the peer)."""
+    receive_rate: int | None = None
+    """That of its latest announcement."""
 
     @property
     def rate(self) -> int:

@@ -19,6 +19,7 @@ from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.tracker.blob_swarm import BlobSwarm
 from eagle_node.tracker.messages import (
+    LAG_SHARE,
     MAX_INTERVAL_S,
     Announcement,
     LagReport,
@@ -192,6 +193,7 @@ class TrackerState:
         record = self._register(node, now)
         is_new = not record.has_announced
         record.has_announced = True
+        record.receive_rate = announcement.receive_rate
         self._report_unreachable(record, announcement.unreachable, now)
         for each in announcement.measured_rates:
             peer = self.record_in(node.group, each.node_id)
@@ -208,13 +210,14 @@ class TrackerState:
         return is_new and not announcement.replaces_all
 
     def report_lag(self, report: LagReport) -> None:
-        """Apply a parent's report. It counts only for a child that the plan has given to it."""
+        """Apply a parent's report, unless the child's link is busy with other blobs."""
         record = self.nodes.by_id.get(report.parent)
-        if record is None:
+        child = self.nodes.by_id.get(report.child)
+        if record is None or child is None or self._may_be_busy(child, report.link_rate):
             return
         swarm = self.swarms.get((record.info.group, report.digest, report.size))
         if swarm is not None:
-            swarm.report_lag(report.parent, report.child, report.share)
+            swarm.report_lag(report.parent, report.child)
 
     def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
         """The peers with which a node should measure its bandwidth."""
@@ -248,6 +251,13 @@ class TrackerState:
         members = {(key, n, key[0]) for key, swarm in self.swarms.items() for n in swarm.members}
         records = self.nodes.by_id.items()
         assert members == {(key, n, each.info.group) for n, each in records for key in each.swarms}
+
+    def _may_be_busy(self, record: NodeRecord, link_rate: int) -> bool:
+        """Whether other downloads may be the reason why a node lags in one."""
+        if record.receive_rate is not None:
+            return record.receive_rate >= LAG_SHARE * link_rate
+        members = (self.swarms[key].members[record.info.node_id] for key in record.transfers)
+        return sum(each.is_downloading for each in members) > 1
 
     def _plan_of(self, request: PlanRequest) -> Plan:
         """The revision is a checksum of the parents, their addresses, and the lost fallbacks."""

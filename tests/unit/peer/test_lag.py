@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from eagle_node.peer.lag import LagDetector, Sample
+from eagle_node.peer.lag import LagDetector, ReceiveMeter, Sample
 
 SIZE = 4 << 30
 RATE = 1_250_000_000
@@ -52,15 +52,13 @@ def test_a_child_whose_batches_are_larger_than_a_segment_is_not_reported() -> No
         assert detector.observe(sample) is None
 
 
-@pytest.mark.parametrize(("link", "share"), [(3 * RATE, 0.1), (RATE, 0.3), (0, 0.3)])
-def test_a_report_has_the_share_of_the_link_since_the_child_lags(link: int, share: float) -> None:
-    """The child keeps up for a second. An unknown link carries at least this blob."""
+@pytest.mark.parametrize(("link", "reported"), [(3 * RATE, 3 * RATE), (0, RATE)])
+def test_a_report_has_the_links_rate_and_at_least_that_of_the_blob(
+    link: int, reported: int
+) -> None:
     detector = LagDetector(SIZE, START)
-    samples = (
-        Sample(at=t, offered=t * RATE, sent=(0.7 + 0.3 * t) * RATE, capacity=t * link)
-        for t in range(1, 5)
-    )
-    assert list(map(detector.observe, samples)) == [None, None, None, pytest.approx(share)]
+    samples = (Sample(at=t, offered=t * RATE, sent=0, capacity=t * link) for t in range(1, 4))
+    assert list(map(detector.observe, samples)) == [None, None, reported]
 
 
 @pytest.mark.parametrize(("others", "is_reported"), [(0, True), (2, True), (2.9, False)])
@@ -73,3 +71,19 @@ def test_a_child_is_reported_only_if_the_link_has_room_for_it(
         for t in range(1, 20)
     )
     assert any(detector.observe(each) is not None for each in samples) is is_reported
+
+
+def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
+    meter = ReceiveMeter()
+    for now, received, downloads, rate, is_news in [
+        (0, 0, 1, None, False),
+        (1, 50, 3, None, False),
+        (2, 1050, 3, 1000, False),
+        (2.1, 1050, 3, 1000, False),
+        (3, 1650, 2, 600, False),
+        (4, 1950, 2, 300, True),
+        (5, 4950, 2, 3000, True),
+        (6, 5000, 1, None, False),
+    ]:
+        meter.observe(now, received, downloads)
+        assert (meter.rate, meter.differs_from(1000)) == (rate, is_news)

@@ -160,14 +160,6 @@ def test_a_node_that_falls_behind_moves_behind_all_others() -> None:
     assert chain(tracker, 3) == [2, 4, 5, 6, 3]
 
 
-def test_a_slow_last_node_gets_no_child_and_displaces_no_ancestor() -> None:
-    tracker = cold(2, 3, 4)
-    tracker.lags(4, 3)
-    tracker.plan(4, unreachable=[3, 2])
-    tracker.join(5)
-    assert chain(tracker, 4) == [2, 3, 5, 4]
-
-
 @pytest.mark.parametrize("is_stalled", [False, True], ids=["unreachable", "stalled"])
 def test_the_reports_of_a_node_that_has_fallen_behind_change_only_its_own_plan(
     is_stalled: bool,
@@ -225,8 +217,8 @@ def test_a_seeder_with_a_slow_uplink_keeps_one_child_and_makes_nobody_slow() -> 
     assert chain(tracker, 7) == [4, 5, 6, 2, 3, 7]
 
 
-@pytest.mark.parametrize(("child", "parent"), [(3, 4), (4, 2), (3, 77), (77, 2)])
-def test_only_a_parent_moves_a_node(child: int, parent: int) -> None:
+@pytest.mark.parametrize(("child", "parent"), [(3, 4), (4, 2), (3, 77), (77, 2), (5, 4)])
+def test_only_a_parent_moves_a_node_and_only_one_with_children(child: int, parent: int) -> None:
     tracker = cold(2, 3, 4, 5)
     tracker.lags(child, parent)
     tracker.join(6)
@@ -249,18 +241,29 @@ def test_a_node_that_shares_its_parent_is_not_taken_for_slow() -> None:
 
 
 @pytest.mark.parametrize(
-    ("layers", "share", "is_slow"),
-    [(1, 0.33, True), (3, 0.33, False), (3, 0.1, True), (8, 0.1, False), (8, 0.03, True)],
+    ("layers", "rate", "is_slow"),
+    [(3, SLOW, True), (3, 0, True), (3, FAST // 2, False), (3, None, False), (1, FAST, False)],
 )
-def test_a_childs_layers_share_its_link(layers: int, share: float, is_slow: bool) -> None:
+def test_a_child_with_several_layers_is_slow_only_if_all_together_are(
+    layers: int, rate: int | None, is_slow: bool
+) -> None:
+    """This tracker plans so many ``layers``. Another one may plan more."""
     tracker = cold(2, 3, 4)
     for layer, number in product(range(1, layers), (2, 3, 4)):
         tracker.plan(number, digest=blob(f"layer {layer}"))
-    tracker.lags(3, 2, share=share)
+    tracker.announce(3, receive_rate=rate)
+    tracker.lags(3, 2, link_rate=FAST)
     assert tracker.parents(4) == [2 if is_slow else 3]
 
 
-def test_a_report_without_a_share_counts_only_for_a_child_with_one_blob() -> None:
+def test_a_slow_child_that_has_left_its_planned_parent_is_moved_too() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.announce(3, receive_rate=SLOW)
+    tracker.lags(3, 1, link_rate=FAST)
+    assert chain(tracker, 3) == [2, 4, 3]
+
+
+def test_a_report_without_rates_counts_only_for_a_child_with_one_blob() -> None:
     """Release 0.2.0 sends none."""
     tracker = cold(2, 3, 4)
     tracker.plan(3, digest=blob("other"))
