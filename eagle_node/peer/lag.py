@@ -37,6 +37,8 @@ _MIN_INTERVAL_S = 0.08
 """A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
 _RELAXED_S = ticks.TICK_S / 2
 """An upload that keeps up is looked at only so often. All uploads share these moments."""
+_MAX_REPEAT_S = 4.0
+"""Reports become no rarer than this. The tracker ignores them while the child's link is busy."""
 _METER_S = 0.75
 """A node's own rate is measured over at least this time: the announcer's shortest pause."""
 _INTERVALS = 3
@@ -92,12 +94,14 @@ class LagDetector:
             return None
         first = self._starts[0]
         self._starts = [sample]
+        seconds = sample.at - first.at
         offered = sample.offered - first.offered
         capacity = max(sample.capacity - first.capacity, offered)
         if capacity - (sample.others - first.others) < LAG_SHARE * offered:
             return None
-        self._needed_intervals *= 2
-        return int(capacity / (sample.at - first.at))
+        if 2 * seconds <= _MAX_REPEAT_S:
+            self._needed_intervals *= 2
+        return int(capacity / seconds)
 
 
 class ReceiveMeter:

@@ -205,8 +205,9 @@ class BlobSwarm:
             return
         was_lagging = self.is_lagging(child_id)
         earlier_parents = child.lagged_behind
-        if was_lagging or parent_id not in earlier_parents:
-            child.lagged_behind += (parent_id,)
+        if parent_id in earlier_parents and not was_lagging:  # the parent is known as slow
+            return
+        child.lagged_behind += (parent_id,)
         child.throughput = None
         parent.lagging_children |= {child_id}
         hosts = child.record.info.host, parent.record.info.host
@@ -345,12 +346,13 @@ class BlobSwarm:
         """It need not if it is known as slow, or if a border or other children limit its rate.
 
         The children of a node that has fallen behind may be healthy ones that were reported too.
+        A parent with the whole blob has allowed for its other children itself.
         """
         may_delay_others = bool(child.children) and 0 < self._lag_reports(child) < _MAX_LAG_REPORTS
         return (
             (may_delay_others or self._is_suspect(child) or not self._is_slow(child))
             and child.record.info.zone == parent.record.info.zone
-            and parent.load <= len(child.parents)
+            and (parent.load <= len(child.parents) or parent.segments is None)
         )
 
     def _is_suspect(self, member: SwarmMember) -> bool:

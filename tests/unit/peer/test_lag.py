@@ -87,3 +87,10 @@ def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
     ]:
         meter.observe(now, received, downloads)
         assert (meter.rate, meter.differs_from(1000)) == (rate, is_news)
+
+
+def test_reports_are_repeated_every_few_seconds_however_long_the_child_lags() -> None:
+    detector = LagDetector(SIZE, START)
+    samples = (Sample(at=step / 10, offered=step * RATE, sent=0) for step in range(1000))
+    times = [each.at for each in samples if detector.observe(each) is not None]
+    assert 2 <= times[-1] - times[-2] <= 4

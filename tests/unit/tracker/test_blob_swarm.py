@@ -263,6 +263,16 @@ def test_a_slow_child_that_has_left_its_planned_parent_is_moved_too() -> None:
     assert chain(tracker, 3) == [2, 4, 3]
 
 
+def test_a_holder_with_several_children_is_believed() -> None:
+    tracker = Tracker(2)
+    tracker.join(node(11, zone="b"))
+    tracker.now = 10.0
+    tracker.join(3, 4)
+    assert tracker.parents(11, 3, 4) == [2, 2, 3]
+    tracker.lags(3, 2)
+    assert tracker.parents(4, 3) == [2, 4]
+
+
 def test_a_report_without_rates_counts_only_for_a_child_with_one_blob() -> None:
     """Release 0.2.0 sends none."""
     tracker = cold(2, 3, 4)
