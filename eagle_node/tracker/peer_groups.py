@@ -319,12 +319,15 @@ class GroupScheduler:
         group = member.group
         if group is None or group.upstream is None or member.node_id not in group.trees.roots():
             return
-        if isinstance(group.upstream, PeerGroup):
-            zone = group.upstream.zone
+        former = group.upstream
+        if isinstance(former, PeerGroup):
+            zone = former.zone
         else:
-            zone = self.members[group.upstream].record.info.zone
+            zone = self.members[former].record.info.zone
         if zone != group.zone == seeder.record.info.zone and not seeder.record.complaints:
             self._choose_upstream(group)
+            if isinstance(former, PeerGroup):
+                self._refresh(former, ())  # its other groups move up to the free position
 
     def may_use_zone(self, member: SwarmMember, zone: str) -> bool:
         """Whether ``member`` may get a source in ``zone``.

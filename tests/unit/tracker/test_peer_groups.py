@@ -295,6 +295,16 @@ def test_a_peer_group_leaves_another_zone_for_the_next_seeder_of_its_own(
     assert tracker.parents(12, 13) == [11, 12]
 
 
+def test_a_peer_group_that_returns_to_its_zone_leaves_its_parents_to_the_next_group() -> None:
+    tracker = cold(*nodes(range(2, 14), upload_rate=10**9), node(50, zone="b"))
+    tracker.now = 20.0
+    tracker.join(30)
+    assert tracker.parents(50, 30) == [12, 13, 12, 12]
+    tracker.announce(node(60, zone="b"))
+    tracker.plan(50, seeder=node_id(60))
+    assert tracker.parents(50, 30) == [60, 12, 13]
+
+
 def test_a_tracker_that_takes_over_a_wave_orders_nodes_by_their_progress() -> None:
     tracker = cold()
     for number, segments in ((2, 20), (3, 41), (4, 40), (5, 0), (6, 60)):
