@@ -192,7 +192,7 @@ class LagReport(Struct, frozen=True, kw_only=True):
     digest: CheckedDigest
     size: Size
     link_rate: Rate = 0
-    """Bytes/s that the parent's link can carry; 0 from release 0.2.0."""
+    """Bytes/s that the parent's link can carry; releases up to 0.3.0 send none."""
 
 
 class MeasuredRate(Struct, frozen=True, kw_only=True):

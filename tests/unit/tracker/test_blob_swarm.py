@@ -274,7 +274,7 @@ def test_a_holder_with_several_children_is_believed() -> None:
 
 
 def test_a_report_without_rates_counts_only_for_a_child_with_one_blob() -> None:
-    """Release 0.2.0 sends none."""
+    """Releases up to 0.3.0 send none."""
     tracker = cold(2, 3, 4)
     tracker.plan(3, digest=blob("other"))
     tracker.lags(3, 2)
