@@ -53,8 +53,8 @@ class Sample(Struct, frozen=True, kw_only=True):
     sent: float
     offered: float
     """What a child that keeps up would have got."""
-    capacity: float = 0.0
-    """What this node's link could have carried, of all blobs."""
+    capacity: float
+    """What this node's link could have carried of all blobs, within its upload limit."""
     others: float = 0.0
     """What all other uploads have sent."""
 
@@ -96,7 +96,7 @@ class LagDetector:
         self._starts = [sample]
         seconds = sample.at - first.at
         offered = sample.offered - first.offered
-        capacity = max(sample.capacity - first.capacity, offered)
+        capacity = sample.capacity - first.capacity
         if capacity - (sample.others - first.others) < LAG_SHARE * offered:
             return None
         if 2 * seconds <= _MAX_REPEAT_S:
@@ -198,7 +198,7 @@ class UploadWatch:
     def _samples(self, reporter: LagReporter, file: BlobFile, child: Child) -> Iterator[Sample]:
         """Each sample is taken when it is asked for."""
         traffic = self._traffic
-        sample = Sample(at=monotonic(), sent=0, offered=0)
+        sample = Sample(at=monotonic(), sent=0, offered=0, capacity=0)
         received = traffic.download.taken
         while True:
             now = monotonic()

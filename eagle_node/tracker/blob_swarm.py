@@ -196,7 +196,7 @@ class BlobSwarm:
         """
         parent = self.members.get(parent_id)
         child = self.members.get(child_id)
-        if parent is None or child is None or not child.is_downloading:
+        if parent is None or child is None or child is parent or not child.is_downloading:
             return
         if child_id not in parent.children and child.record.receive_rate is None:
             return

@@ -213,7 +213,12 @@ class Simulation:
         offered = np.where(is_whole[self.parent], self.offered + self._parts(is_watched), arrived)
         self.offered[is_watched] = offered[is_watched]
         for at, stripe in np.argwhere(is_watched).tolist():
-            sample = Sample(at=self.now, sent=sent[at, stripe], offered=offered[at, stripe])
+            sample = Sample(
+                at=self.now,
+                sent=sent[at, stripe],
+                offered=offered[at, stripe],
+                capacity=self.now * self.network.rate,
+            )
             self._observe(at, stripe, sample)
         while self.reports and self.reports[0][0] <= self.now:
             self.tracker.report_lag(self.reports.popleft()[1])

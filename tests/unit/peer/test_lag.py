@@ -10,7 +10,7 @@ from eagle_node.peer.lag import LagDetector, ReceiveMeter, Sample
 
 SIZE = 4 << 30
 RATE = 1_250_000_000
-START = Sample(at=0.0, sent=0, offered=0)
+START = Sample(at=0.0, sent=0, offered=0, capacity=0)
 Progress = Callable[[float], float]
 """Seconds of the link's rate that have passed a point, at a time."""
 
@@ -19,7 +19,10 @@ def reports(arrived: Progress, sent: Progress) -> list[float]:
     """The times of the reports within three seconds."""
     detector = LagDetector(SIZE, START)
     times = (step / 100 for step in range(300))
-    samples = (Sample(at=t, offered=arrived(t) * RATE, sent=sent(t) * RATE) for t in times)
+    samples = (
+        Sample(at=t, offered=arrived(t) * RATE, sent=sent(t) * RATE, capacity=t * RATE)
+        for t in times
+    )
     return [each.at for each in samples if detector.observe(each) is not None]
 
 
@@ -48,13 +51,15 @@ def test_a_child_whose_batches_are_larger_than_a_segment_is_not_reported() -> No
     """Segments of 512 KiB arrive one by one, and leave four at a time."""
     detector = LagDetector(32 << 20, START, batch_size=2 << 20)
     for count in range(1, 64):
-        sample = Sample(at=count / 10, offered=count << 19, sent=count // 4 << 21)
+        sample = Sample(
+            at=count / 10, offered=count << 19, sent=count // 4 << 21, capacity=count << 19
+        )
         assert detector.observe(sample) is None
 
 
-@pytest.mark.parametrize(("link", "reported"), [(3 * RATE, 3 * RATE), (0, RATE)])
-def test_a_report_has_the_links_rate_and_at_least_that_of_the_blob(
-    link: int, reported: int
+@pytest.mark.parametrize(("link", "reported"), [(3 * RATE, 3 * RATE), (RATE // 4, None)])
+def test_a_report_has_the_links_rate_and_a_low_upload_limit_causes_none(
+    link: int, reported: int | None
 ) -> None:
     detector = LagDetector(SIZE, START)
     samples = (Sample(at=t, offered=t * RATE, sent=0, capacity=t * link) for t in range(1, 4))
@@ -91,6 +96,9 @@ def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
 
 def test_reports_are_repeated_every_few_seconds_however_long_the_child_lags() -> None:
     detector = LagDetector(SIZE, START)
-    samples = (Sample(at=step / 10, offered=step * RATE, sent=0) for step in range(1000))
+    samples = (
+        Sample(at=step / 10, offered=step * RATE, sent=0, capacity=step * RATE)
+        for step in range(1000)
+    )
     times = [each.at for each in samples if detector.observe(each) is not None]
     assert 2 <= times[-1] - times[-2] <= 4

@@ -259,6 +259,8 @@ def test_a_child_with_several_layers_is_slow_only_if_all_together_are(
 def test_a_slow_child_that_has_left_its_planned_parent_is_moved_too() -> None:
     tracker = cold(2, 3, 4)
     tracker.announce(3, receive_rate=SLOW)
+    tracker.lags(3, 3, link_rate=FAST)
+    assert chain(tracker, 4) == [2, 3, 4]
     tracker.lags(3, 1, link_rate=FAST)
     assert chain(tracker, 3) == [2, 4, 3]
 
