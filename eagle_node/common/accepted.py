@@ -24,6 +24,8 @@ _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 _TCP_INFO = struct.Struct("=4xB19xI92xQQ8xI")
 """``tcpi_backoff``, ``_unacked``, ``_bytes_acked``, ``_bytes_received`` and ``_notsent_bytes``."""
+_DATA_SEGS_IN = struct.Struct("=152xI")
+"""``tcpi_data_segs_in``, since Linux 4.6."""
 _NETLINK_SOCK_DIAG = 4
 _NLM_F_REQUEST = 1
 _DIAG_BY_FAMILY = 20
@@ -46,18 +48,24 @@ class TcpPace(Pace):
         self._connection = connection
 
     def _moved(self) -> int:
-        _, _, acked, received, _ = self._info()
+        _, _, acked, received, _ = _tcp_info(self._connection, _TCP_INFO)
         return acked + received
 
     def _is_stalled(self) -> bool:
-        backoff, unacked, _, _, unsent = self._info()
+        backoff, unacked, _, _, unsent = _tcp_info(self._connection, _TCP_INFO)
         return unsent > 0 and (not unacked or backoff > 0)
 
-    def _info(self) -> tuple[int, ...]:
-        info = b""
-        with suppress(OSError):  # it is closed, or is not TCP
-            info = self._connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        return _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+
+def data_packets_received(connection: socket.socket) -> int:
+    """The packets with data that have arrived, also behind a lost one; 0 once it is closed."""
+    return _tcp_info(connection, _DATA_SEGS_IN)[0]
+
+
+def _tcp_info(connection: socket.socket, fields: struct.Struct) -> tuple[int, ...]:
+    info = b""
+    with suppress(OSError):  # it is closed, or is not TCP
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size)
+    return fields.unpack(info.ljust(fields.size, b"\0"))
 
 
 def limit_unread_time(connection: socket.socket, timeout_s: float = UNREAD_S) -> None:

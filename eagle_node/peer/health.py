@@ -194,7 +194,8 @@ class StallDetector:
         sends less than `MIN_PROGRESS`    `check`           3 s: ``timeout_s``      `Stalled`
         says that it waits for a piece    `note_waiting`    6 s: twice that         `Missing`
 
-    A ping is an empty connection, which a running node closes at once.
+    A ping is an empty connection, which a running node closes at once. Data packets that arrive
+    meanwhile count as an answer.
     """
 
     def __init__(self, sender: Address, timeout_s: float) -> None:

@@ -38,7 +38,8 @@ _MIN_INTERVAL_S = 0.08
 _RELAXED_S = ticks.TICK_S / 2
 """An upload that keeps up is looked at only so often. All uploads share these moments."""
 _MAX_REPEAT_S = 4.0
-"""Reports become no rarer than this. The tracker ignores them while the child's link is busy."""
+"""The time between reports is not doubled beyond this. The tracker ignores them while the child's
+link is busy, and needs one soon afterwards."""
 _METER_S = 0.75
 """A node's own rate is measured over at least this time: the announcer's shortest pause."""
 _INTERVALS = 3

@@ -22,6 +22,7 @@ from msgspec.structs import asdict
 from eagle_node.cache.blob_file import BlobFile, Writer, WrongPiece
 from eagle_node.cache.hashes import HASH_SIZE, root_of, slots_of
 from eagle_node.common import clock
+from eagle_node.common.accepted import data_packets_received
 from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
 from eagle_node.common.buffers import MAX_BATCH, Buffer
 from eagle_node.common.errors import Unavailable, Unreachable
@@ -598,14 +599,19 @@ class _Replies:
         """Raise `Unreachable` unless the peer's process ends a connection that says nothing.
 
         To connect proves nothing: the kernel also accepts for a stopped process. A peer for which
-        ``is_alive`` vouches is only short of CPU, so its time starts anew.
+        ``is_alive`` vouches is only short of CPU, so its time starts anew. A timeout proves
+        nothing while the transfer's own packets arrive: they may fill this node's link.
         """
         self._receiver.health.suspect(self.peer)
+        packets = data_packets_received(self._connection.socket)
         try:
             with socket.create_connection((self.peer.host, self.peer.port), PING_S) as probe:
                 probe.shutdown(socket.SHUT_WR)
                 self._wait_for_end(probe)
         except OSError as error:
+            is_sending = data_packets_received(self._connection.socket) > packets
+            if is_sending and isinstance(error, TimeoutError):
+                return
             raise Unreachable(f"node {self.peer} does not answer: {error_text(error)}") from error
 
     def _wait_for_end(self, probe: socket.socket) -> None:

@@ -196,6 +196,22 @@ async def test_a_frozen_peer_and_a_dead_one_are_unreachable(peers: Peers) -> Non
 
 
 @only_plain
+async def test_a_peer_whose_bytes_arrive_during_a_lost_ping_is_reachable(peers: Peers) -> None:
+    node = await peers.add(timeout_s=3600)
+    file = await node.begin(DATA)
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        fetch = asyncio.create_task(node.fetch(Address(*listener.getsockname()), file, DATA))
+        transfer, _ = await loop.sock_accept(listener)
+        ping, _ = await loop.sock_accept(listener)
+        with transfer, ping:
+            transfer.send(frame(Frame.MISSING, b"its answer"))
+            with pytest.raises(Missing, match="its answer"):
+                await fetch
+
+
+@only_plain
 async def test_all_requests_are_sent_before_the_first_answer(peers: Peers) -> None:
     data = content(1 << 20)
     requests: list[TransferRequest] = []
