@@ -73,7 +73,7 @@ CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
     ),
     "sudden": (Scenario(rate=10, slow=0.1, sudden=True), {Figure.FAST: 1.5, Figure.SLOW: 1.15}),
     "sudden-14": (
-        Scenario(nodes=10, sizes=REAL_IMAGE, runtime="containerd", slow=0.2, sudden=True),
+        Scenario(nodes=10, sizes=REAL_IMAGE, slow=0.2, sudden=True),
         {Figure.FAST: 1.5},
     ),
     # D goes through the border.
