@@ -47,7 +47,8 @@ from eagle_node.download.roots import Roots
 from eagle_node.download.sources import Call, Choice, Kind, Need, NotShared, Wait
 from eagle_node.download.swarm import Swarm
 from eagle_node.download.trace import SourceUse
-from eagle_node.peer.protocol import Child, Header
+from eagle_node.peer.health import Missing
+from eagle_node.peer.protocol import HEARTBEAT_S, Child, Header
 from eagle_node.peer.receiver import TransferTerms
 from eagle_node.peer.seeder_calls import Refusals
 from eagle_node.tracker.messages import PeerAddress
@@ -382,14 +383,18 @@ class _Fetch:
         file = self._download.file
         if self._run is not None or file is None or file.missing(file.range):
             return
-        if (call := self._choice.call) is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_END_S + file.size / _DIGEST_RATE):
-                    async for _ in self._download.changed.changes():
-                        if self._choice.call is not call:
-                            break
+        await self._wait_for_end_of_call(_END_S + file.size / _DIGEST_RATE)
         if self._roots.verdict is not None and not file.is_verified:
             await file.run(file.accept_verdict, self._roots.verdict)
+
+    async def _wait_for_end_of_call(self, timeout_s: float) -> None:
+        if (call := self._choice.call) is None:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                async for _ in self._download.changed.changes():
+                    if self._choice.call is not call:
+                        return
 
     # The plan
 
@@ -470,7 +475,18 @@ class _Fetch:
                 async with transfer:
                     await receive_stripe(self._swarm, self._roots, file, transfer, stripe)
         except (Unavailable, WrongPiece) as error:
+            if self._may_call_fail_too(parent, error):
+                await self._wait_for_end_of_call(HEARTBEAT_S)
             self._parent_failed(file, began_at, parent, error)
+
+    def _may_call_fail_too(self, parent: PeerAddress, error: EagleError) -> bool:
+        """A seeder whose download fails refuses its transfers before its calls get the reason.
+
+        A new call would lose that reason, and make the seeder fetch the blob again.
+        """
+        called = self._choice.called_node
+        is_called = called is not None and called.address == parent.address
+        return is_called and self._run is None and isinstance(error, Missing)
 
     def _terms(self, stripe: Stripe) -> TransferTerms:
         accepts_unverified = not self._swarm.sources.must_verify(clock.now(), stripe.parent)

@@ -326,5 +326,5 @@ class OpenBlob:
         if not self.request.may_use_peers:
             return False
         if isinstance(error, DigestMismatch):
-            return self.file.source == "peers" and not has_served
+            return self.file.has_used_peers and not has_served
         return isinstance(error, NoProgress)

@@ -566,11 +566,13 @@ class Choice:
         One `CallInterrupted` in a minute is excused: the removal of a cluster key ends all
         connections, and another seeder would fetch the blob again.
 
-        Raises ``error`` if it is a seeder's `DigestMismatch`, and so about the bytes so far too.
+        Raises a seeder's `DigestMismatch` if it may be about this node's pieces too: those that
+        it has ``received``, or that are on their way since a header.
         """
         assert self.call is not None
         source = self.call.source
-        if isinstance(error, DigestMismatch) and source.kind is Kind.SEEDER and received:
+        may_have_pieces = received > 0 or self._answer is not None
+        if isinstance(error, DigestMismatch) and source.kind is Kind.SEEDER and may_have_pieces:
             raise error
         text = str(error) if str(source.address) in str(error) else f"{source}: {error}"
         reason = Unreachable(text) if isinstance(error, Unreachable) else Unavailable(text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from typing import Any
 
 import pytest
@@ -110,6 +111,54 @@ async def test_a_digest_mismatch_before_a_client_has_a_byte_leads_to_the_origin(
     child.origins.add(DATA[:size])
     await child.manager.fetch(blob_of(DATA[:size]), RIGHT)
     assert child.cache.is_whole(blob_of(DATA[:size]).digest)
+
+
+async def test_wrong_pieces_of_a_seeder_that_has_died_are_fetched_again(nodes: Nodes) -> None:
+    """The origin sends the rest, so it is the last source before the digest mismatch."""
+    seeder = await cold(nodes, hold_at=MIB)
+    seeder.origins.sources[BLOB].data = bytes(SIZE)
+    child = await cold(nodes, seeder)
+    fetching = asyncio.create_task(child.manager.fetch(BLOB, RIGHT))
+    await child.until_received(BLOB, MIB)
+    await seeder.close_port()
+    await fetching
+    assert child.cache.is_whole(BLOB.digest)
+
+
+@by_spans
+async def test_a_wrong_blob_is_fetched_from_the_origin_once_after_a_seeder(nodes: Nodes) -> None:
+    seeder = await warm(nodes)
+    seeder.answer = cut_short(seeder, 0, DigestMismatch("wrong bytes"))
+    seeder.serve_transfer = silent
+    child = await cold(nodes, seeder)
+    child.origins.sources[BLOB].data = bytes(SIZE)
+    with pytest.raises(DigestMismatch):
+        await child.manager.fetch(BLOB, RIGHT)
+    assert from_origin(child) == SIZE
+
+
+@by_spans
+async def test_a_refusal_that_overtakes_its_reason_causes_no_second_call(nodes: Nodes) -> None:
+    """The seeder would fetch the wrong blob again."""
+    seeder = await warm(nodes)
+    was_refused = asyncio.Event()
+
+    async def refuse(connection: socket.socket) -> None:
+        try:
+            await sending(Frame.MISSING)(connection)
+        finally:
+            was_refused.set()
+
+    async def answer(call: FetchCall, caller: Caller) -> Replies:
+        async for reply in seeder.roots.fetch(call, caller):
+            yield reply
+        await was_refused.wait()
+        raise DigestMismatch("wrong bytes")
+
+    seeder.answer = answer
+    seeder.serve_transfer = refuse
+    assert await (await cold(nodes, seeder)).read(BLOB) == DATA
+    assert len(seeder.calls) == 1
 
 
 async def test_a_failing_seeder_is_replaced_by_the_next_and_the_last_by_the_origin(

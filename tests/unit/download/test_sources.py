@@ -237,12 +237,11 @@ def test_a_former_seeder_is_left_soon_unless_bytes_arrive(gain: int, called: int
     assert fetch.called() == called
 
 
-def test_wrong_bytes_at_a_seeder_end_a_download_that_has_some_of_them() -> None:
+def test_wrong_bytes_at_a_seeder_end_a_download_that_may_have_some_of_them() -> None:
     fetch = Fetch(0, 1)
     fetch.called()
     fetch.fail_call(DigestMismatch())
     fetch.answer()
-    fetch.received = 1
     with pytest.raises(DigestMismatch):
         fetch.fail_call(DigestMismatch())
 
