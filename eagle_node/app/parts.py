@@ -144,6 +144,7 @@ class Parts:
         await self._build_origins()
         await self._build_clients()
         await self._build_downloads()
+        await self._build_models()
         await self._follow_key_removals()
 
     async def _build_node(self) -> None:
@@ -293,6 +294,10 @@ class Parts:
             measured=lambda: self.probe.results,
             received=lambda: self.traffic.download.taken,
         )
+
+    async def _build_models(self) -> None:
+        """The parts that resolve models and files to blobs."""
+        config = self.config
         self.file_resolver = FileResolver(
             self.upstreams,
             self.cache,
