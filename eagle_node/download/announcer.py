@@ -21,7 +21,6 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.ticks import until_tick
 from eagle_node.common.values import Digest
 from eagle_node.download.downloads import Downloads
-from eagle_node.peer.lag import ReceiveMeter
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
     MAX_BLOBS,
@@ -40,6 +39,8 @@ _MAX_WHOLE = MAX_BLOBS - 192
 """Whole blobs that are announced. The rest of a tracker's limit is for running downloads."""
 _BATCH_S = 1.0
 """Changes are collected for so long, so the layers of an image share few announcements."""
+_METER_S = 0.75 * _BATCH_S
+"""The receive rate is measured over at least this time. Every pause with jitter is longer."""
 _PROGRESS_S = 4.0
 """Seconds between announcements that only add segments, or layers of an image that is still being
 pulled. In a wave, all nodes send them."""
@@ -52,6 +53,33 @@ _JITTER_S = 2.0
 """The first call to a new tracker is spread over this time. All nodes learn of it at once."""
 _LAST_ANNOUNCEMENT_S = 0.5
 """How long a stopping node waits for the trackers. A dead one must not delay a restart."""
+
+
+class ReceiveMeter:
+    """Measures `Announcement.receive_rate`. No I/O."""
+
+    def __init__(self) -> None:
+        self.rate: int | None = None
+        self._start: tuple[float, int] | None = None
+
+    def observe(self, now: float, received: int, downloads: int) -> None:
+        """So many bytes have arrived in all, and so many downloads run."""
+        if downloads <= 1:
+            self.rate = None
+            self._start = None
+            return
+        if self._start is not None:
+            began, before = self._start
+            if now - began < _METER_S:
+                return
+            self.rate = int((received - before) / (now - began))
+        self._start = now, received
+
+    def differs_from(self, announced: int | None) -> bool:
+        """Whether the rate is new, or has more than doubled or halved."""
+        if self.rate is None:
+            return False
+        return announced is None or not announced / 2 <= self.rate <= announced * 2
 
 
 class Announcer:

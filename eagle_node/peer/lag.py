@@ -6,7 +6,7 @@ the link is at fault (``docs/tracker.md``).
 
 A child should get a blob as fast as that arrives here. If the blob is whole, it should get an equal
 part of this node's link. The layers of an image share the child's link too, so the tracker needs
-the rate at which the child receives all of them. The child measures that (`ReceiveMeter`).
+the rate at which the child receives all of them. The child announces that rate.
 
 A blob that passes through a window is not watched. The window waits for its children, and a child
 that moves back in its chain would find no parent that still has its next piece.
@@ -40,8 +40,6 @@ _RELAXED_S = ticks.TICK_S / 2
 _MAX_REPEAT_S = 4.0
 """The time between reports is not doubled beyond this. The tracker ignores them while the child's
 link is busy, and needs one soon afterwards."""
-_METER_S = 0.75
-"""A node's own rate is measured over at least this time: the announcer's shortest pause."""
 _INTERVALS = 3
 """Intervals in a row before a report. Together they are longer than a TCP retransmission timeout
 (0.2 s on Linux), and than one burst from the origin."""
@@ -103,33 +101,6 @@ class LagDetector:
         if 2 * seconds <= _MAX_REPEAT_S:
             self._needed_intervals *= 2
         return int(capacity / seconds)
-
-
-class ReceiveMeter:
-    """Measures `Announcement.receive_rate`. No I/O."""
-
-    def __init__(self) -> None:
-        self.rate: int | None = None
-        self._start: tuple[float, int] | None = None
-
-    def observe(self, now: float, received: int, downloads: int) -> None:
-        """So many bytes have arrived in all, and so many downloads run."""
-        if downloads <= 1:
-            self.rate = None
-            self._start = None
-            return
-        if self._start is not None:
-            began, before = self._start
-            if now - began < _METER_S:
-                return
-            self.rate = int((received - before) / (now - began))
-        self._start = now, received
-
-    def differs_from(self, announced: int | None) -> bool:
-        """Whether the rate is new, or has more than doubled or halved."""
-        if self.rate is None:
-            return False
-        return announced is None or not announced / 2 <= self.rate <= announced * 2
 
 
 class LagReporter(Struct, frozen=True):

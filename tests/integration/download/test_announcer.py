@@ -13,6 +13,7 @@ from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
 from eagle_node.common.values import NodeId, digest_of
+from eagle_node.download.announcer import ReceiveMeter
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import RIGHT, LocalNode, MemorySource, Nodes, blob_of, once
 from tests.integration.tracker.support import tracker
@@ -179,3 +180,19 @@ async def test_an_old_blob_of_a_huge_cache_is_announced_when_a_wave_needs_it(
     await node.announcer.report_soon(old)
     sent = node.tracker.announcements
     await until(lambda: any(row.digest == old for each in sent for row in each.blobs))
+
+
+def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
+    meter = ReceiveMeter()
+    for now, received, downloads, rate, is_news in [
+        (0, 0, 1, None, False),
+        (1, 50, 3, None, False),
+        (2, 1050, 3, 1000, False),
+        (2.1, 1050, 3, 1000, False),
+        (3, 1650, 2, 600, False),
+        (4, 1950, 2, 300, True),
+        (5, 4950, 2, 3000, True),
+        (6, 5000, 1, None, False),
+    ]:
+        meter.observe(now, received, downloads)
+        assert (meter.rate, meter.differs_from(1000)) == (rate, is_news)

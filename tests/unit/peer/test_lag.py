@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from eagle_node.peer.lag import LagDetector, ReceiveMeter, Sample
+from eagle_node.peer.lag import LagDetector, Sample
 
 SIZE = 4 << 30
 RATE = 1_250_000_000
@@ -76,22 +76,6 @@ def test_a_child_is_reported_only_if_the_link_has_room_for_it(
         for t in range(1, 20)
     )
     assert any(detector.observe(each) is not None for each in samples) is is_reported
-
-
-def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
-    meter = ReceiveMeter()
-    for now, received, downloads, rate, is_news in [
-        (0, 0, 1, None, False),
-        (1, 50, 3, None, False),
-        (2, 1050, 3, 1000, False),
-        (2.1, 1050, 3, 1000, False),
-        (3, 1650, 2, 600, False),
-        (4, 1950, 2, 300, True),
-        (5, 4950, 2, 3000, True),
-        (6, 5000, 1, None, False),
-    ]:
-        meter.observe(now, received, downloads)
-        assert (meter.rate, meter.differs_from(1000)) == (rate, is_news)
 
 
 def test_reports_are_repeated_every_few_seconds_however_long_the_child_lags() -> None:
