@@ -5,6 +5,7 @@ The caller adds the stored holders of a blob (`TrackerState.load`) before it ask
 
 from __future__ import annotations
 
+import logging
 import math
 import zlib
 from collections.abc import Collection, Iterable
@@ -33,6 +34,7 @@ from eagle_node.tracker.messages import (
 )
 from eagle_node.tracker.nodes import LiveNodes, NodeRecord, SwarmKey
 
+log = logging.getLogger(__name__)
 SLOW_NODE_DELAY_S = 0.5
 """The delay of a slow node's first plan. Most nodes of a wave ask within it. It is shorter than a
 node waits before it downloads from the seeder."""
@@ -213,7 +215,11 @@ class TrackerState:
         """Apply a parent's report, unless the child's link is busy with other blobs."""
         record = self.nodes.by_id.get(report.parent)
         child = self.nodes.by_id.get(report.child)
-        if record is None or child is None or self._may_be_busy(child, report.link_rate):
+        if record is None or child is None:
+            return
+        if self._may_be_busy(child, report.link_rate):
+            text = "%s: %s stays behind %s: other downloads may fill its link"
+            log.debug(text, report.digest, child.info.host, record.info.host)
             return
         swarm = self.swarms.get((record.info.group, report.digest, report.size))
         if swarm is not None:
