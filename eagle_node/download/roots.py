@@ -10,6 +10,7 @@ from contextlib import aclosing
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import peer_attributes, span
@@ -48,7 +49,8 @@ class Roots:
         self._choice = choice
         self._has_holders = has_holders
         self._may_stream = run is None and swarm.peers.can_stream
-        self._may_holders_wait = False
+        self._expected_holders: set[Address] = set()
+        """The nodes to which the blob may still be on its way, by a referral. They may wait."""
         self._available = 0
         """For a stream or a range: a called node has had the bytes before this offset."""
 
@@ -99,9 +101,7 @@ class Roots:
                         return
                     call.note_reply(clock.now())
                     if isinstance(reply, Referral) and request.accepts_referral and not has_header:
-                        swarm.follow_referral(call.source, reply.holders)
-                        self._may_holders_wait = reply.may_wait
-                        self._choice.call_again()
+                        self._follow_referral(call.source, reply)
                     elif isinstance(reply, Header) and not has_header:
                         has_header = True
                         await self._begin(call, request, reply)
@@ -118,6 +118,12 @@ class Roots:
             self._choice.call_ended()
         else:
             raise Unavailable("it has not sent all roots")
+
+    def _follow_referral(self, source: Source, referral: Referral) -> None:
+        self._swarm.follow_referral(source, referral.holders)
+        if referral.may_wait:
+            self._expected_holders.update(each.address for each in referral.holders)
+        self._choice.call_again()
 
     def _needs_new_call(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
         return self._lacks_earlier_root(request) or self._has_overtaken(request, heartbeat)
@@ -184,7 +190,7 @@ class Roots:
             accepts_referral=swarm.may_use_holders and swarm.sources.accepts_referral(source.kind),
             accepts_untrusted=not swarm.trusts(source),
             only_cached=source.kind is Kind.HOLDER,
-            may_wait=self._may_holders_wait,
+            may_wait=source.address in self._expected_holders,
             accepts_stream=self._may_stream,
             accepts_body=self.run is None,
         )

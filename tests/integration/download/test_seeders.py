@@ -458,6 +458,7 @@ async def test_a_holder_sends_a_small_blob_to_another_zone_once(nodes: Nodes) ->
         await each.close_port()
     assert await late.read(blob_of(small)) == small
     assert holder.uploaded == 2 * len(small)
+    assert not any(call.may_wait for call in holder.calls), "only a tracker has named it"
 
 
 @pytest.mark.parametrize("wanted", [None, ByteRange(MIB, MIB + 9)], ids=["whole", "range"])
