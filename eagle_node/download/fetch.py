@@ -475,18 +475,20 @@ class _Fetch:
                 async with transfer:
                     await receive_stripe(self._swarm, self._roots, file, transfer, stripe)
         except (Unavailable, WrongPiece) as error:
-            if self._may_call_fail_too(parent, error):
+            if isinstance(error, Missing) and self._may_call_explain_refusal(file, parent):
                 await self._wait_for_end_of_call(HEARTBEAT_S)
             self._parent_failed(file, began_at, parent, error)
 
-    def _may_call_fail_too(self, parent: PeerAddress, error: EagleError) -> bool:
+    def _may_call_explain_refusal(self, file: BlobFile, parent: PeerAddress) -> bool:
         """A seeder whose download fails refuses its transfers before its calls get the reason.
 
-        A new call would lose that reason, and make the seeder fetch the blob again.
+        A new call would lose that reason, and make the seeder fetch the blob again. With a range or
+        a window, a refusal is usual, and only a new call brings the piece.
         """
         called = self._choice.called_node
-        is_called = called is not None and called.address == parent.address
-        return is_called and self._run is None and isinstance(error, Missing)
+        if called is None or called.address != parent.address:
+            return False
+        return self._run is None and not (file.window.is_sliding or self._roots.has_paused)
 
     def _terms(self, stripe: Stripe) -> TransferTerms:
         accepts_unverified = not self._swarm.sources.must_verify(clock.now(), stripe.parent)
