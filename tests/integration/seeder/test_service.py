@@ -101,7 +101,9 @@ async def test_the_header_comes_first_and_each_root_when_its_segment_is_here(
     assert (header.size, header.node) == (SIZE, node.peer)
     await until(lambda: node.tracker.announcements)
     assert node.tracker.announcements[0].blobs[0].from_registry
-    assert await anext(replies) == Roots(roots=(ALL[0],))
+    while isinstance(reply := await anext(replies), Heartbeat):
+        pass
+    assert reply == Roots(roots=(ALL[0],))
     source.may_send.set()
     assert await roots_in(replies) == ALL[1:]
     assert node.origins.checked == []
