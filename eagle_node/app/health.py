@@ -68,6 +68,11 @@ class _Fault(enum.Enum):
         "UDP is blocked between this host and {}, while TCP passes",
         "open the peer port for UDP in the firewalls of both hosts, and between them",
     )
+    FOREIGN = (
+        "the cluster key, cluster name or protocol version differs between this host and {}",
+        "eagle-node status on the host that is alone says which; after a missed rotation, run "
+        "there: eagle-node join --force ADDRESS TOKEN",
+    )
     DOWN = (
         "no TCP connection can be made to {}",
         "start the node there, open its peer port for TCP, or correct --seeder here or --advertise "
@@ -195,7 +200,7 @@ class NetworkMonitor:
     async def _check(self, node: Address, path: _Path) -> None:
         check = await check_path(node, self._own.ports["peer"])
         before = path.confirmed
-        fault = self._fault_of(node, check)
+        fault = await self._fault_of(node, check, before)
         path.is_checking = False
         path.check = check
         path.checked_at = monotonic()
@@ -209,7 +214,9 @@ class NetworkMonitor:
             log.info("the path to %s works again", node)
         self._publish()
 
-    def _fault_of(self, node: Address, check: PathCheck) -> _Fault | None:
+    async def _fault_of(
+        self, node: Address, check: PathCheck, confirmed: _Fault | None
+    ) -> _Fault | None:
         """None also for a member that has failed: the gossip reports that."""
         own = self._own
         match check.outcome:
@@ -219,7 +226,9 @@ class NetworkMonitor:
                 return _Fault.DOWN
             case Outcome.REFUSED | Outcome.NO_CONNECTION if own.cluster is not None:
                 return _Fault.TCP if own.cluster.answers_gossip(node) else None
-            case Outcome.WORKS if node in self._silent():
+            case Outcome.WORKS if own.cluster is not None and node in self._silent():
+                if confirmed is not _Fault.UDP and await own.cluster.is_foreign(node):
+                    return _Fault.FOREIGN
                 return _Fault.UDP
             case Outcome.WORKS if check.seen_as == own.host and not check.is_reached:
                 return _Fault.INBOUND

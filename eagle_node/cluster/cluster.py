@@ -364,6 +364,10 @@ class Cluster:
         """The members, live or dead, that have answered none of the latest probes over UDP."""
         return self._membership.silent_addresses()
 
+    async def is_foreign(self, address: Address) -> bool:
+        """Whether the node at ``address`` rejects this node's gossip, as with another key."""
+        return await self._membership.is_foreign(address)
+
     @property
     def is_unreachable(self) -> bool:
         """Whether other members get no reply at this node's advertised address."""

@@ -235,6 +235,17 @@ class Membership:
         """The members, live or dead, that have answered none of the latest probes."""
         return self._swim.silent_addresses(ticks.now())
 
+    async def is_foreign(self, address: Address) -> bool:
+        """Whether the node at ``address`` rejects a push-pull. No member list changes."""
+        request = replace(self._swim.push_pull_request(is_full=False), members=())
+        try:
+            await dial(address, request, self._cipher, self._count_tcp)
+        except RejectedPacket:
+            return True
+        except Unavailable as error:
+            log.debug("no member answers at %s: %s", address, error)
+        return False
+
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
         if self._members is None:

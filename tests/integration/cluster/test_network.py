@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from eagle_node.security.cluster_key import load_key_file, new_key, replace_key_file
 from tests.support import KIB
 from tests.support.fleet import fleet, until_converged
 from tests.support.images import random_image
@@ -83,6 +84,21 @@ async def test_a_seeder_behind_a_broken_network_is_named_and_replaced(
         await drop(nodes.host(victim), rule, "-D")
         for node in nodes.nodes.values():
             await node.until_status(lambda status: not problems(status), timeout=90)
+
+
+@pytest.mark.slow
+async def test_a_member_with_another_key_is_not_taken_for_blocked_udp(tmp_path: Path) -> None:
+    """As after ``keys rotate --force``: it answers no probe, while TCP passes."""
+    keys = {name: cluster_key(tmp_path / f"{name}.key") for name in "ab"}
+    replace_key_file(tmp_path / "b.key", load_key_file(tmp_path / "a.key"))
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, UNMEASURED, hosts=[*keys]) as here:
+        join = f"--join={here.net['a'].address}"
+        nodes = [await here.node(name, join, *key) for name, key in keys.items()]
+        await until_converged(*nodes)
+        replace_key_file(tmp_path / "a.key", new_key())
+        for node in nodes:
+            problem = await until_problem(node, "between this host and")
+            assert "the cluster key" in problem["text"]
 
 
 @pytest.mark.slow
