@@ -428,6 +428,8 @@ class Cluster:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""
             failures = self._membership.join_failures
+            if self._saved.have_all_left:
+                failures = {at: why for at, why in failures.items() if why.is_foreign}
             at_targets = why_alone(addresses, discovery.errors, failures, vip)
             found += at_targets or self._saved.why_alone(failures)
         return found

@@ -66,7 +66,7 @@ class SavedMembers:
         self._unheard: frozenset[Address] = frozenset()
         """Addresses from the file, of which gossip has said nothing yet."""
         self._successors: frozenset[Address] | None = None
-        """None until the first `update`."""
+        """None until the first `update`, unless the file says that all others have left."""
         self._changed = Signal()
         self._write_error = ""
 
@@ -74,6 +74,11 @@ class SavedMembers:
     def addresses(self) -> frozenset[Address]:
         """Where to look for the cluster, beside the join targets."""
         return self._unheard.union(self._successors or ())
+
+    @property
+    def have_all_left(self) -> bool:
+        """Whether this node has known other members, and each of them has left."""
+        return self._successors is not None and not self.addresses
 
     def problems(self) -> Iterator[Finding]:
         """A warning while the latest write has failed."""
@@ -95,11 +100,14 @@ class SavedMembers:
     async def load(self, own_host: str) -> None:
         """Read the file, and keep the addresses that a node at ``own_host`` may dial."""
         try:
-            found = await start_thread(self._read)
+            join, found = await start_thread(self._read)
         except (OSError, Overloaded) as error:
             log.warning("cannot read the saved members: %s; only --join finds the cluster", error)
-        else:
+            return
+        if join & self._join:
             self._unheard = frozenset(each for each in found if is_peer(each.host, own_host))
+            if join == self._join and not found:
+                self._successors = frozenset()
 
     def update(self, own: Member, members: Collection[Member]) -> None:
         """Follow a change of ``members``, which include the departed ones."""
@@ -125,16 +133,16 @@ class SavedMembers:
                 written = wanted
                 self._write_error = ""
 
-    def _read(self) -> set[Address]:
+    def _read(self) -> tuple[frozenset[str], set[Address]]:
+        """The file's join targets and members."""
         try:
             content = json.decode(self._path.read_bytes(), _Content)
-            addresses = set(map(parse_address, content.members))
+            return content.join, set(map(parse_address, content.members))
         except FileNotFoundError:
-            return set()
+            return frozenset(), set()
         except ValueError:
             set_aside(self._path, "it holds no list of addresses")
-            return set()
-        return addresses if content.join & self._join else set()
+            return frozenset(), set()
 
     def _write(self, addresses: Iterable[Address]) -> None:
         content = _Content(join=self._join, members=frozenset(map(str, addresses)))

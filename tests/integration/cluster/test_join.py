@@ -111,6 +111,15 @@ async def test_a_first_host_that_reaches_no_saved_member_says_so(hosts: Hosts) -
     await first.until_status(lambda status: not status["problems"])
 
 
+async def test_the_last_host_does_not_warn_of_those_that_have_left(hosts: Hosts) -> None:
+    _, last = await hosts.cluster("a", "b")
+    await hosts.run("a", "leave")
+    await last.until_logged("no other node answers")
+    await last.until_status(lambda status: "is alone" not in str(status["problems"]))
+    await last.restart()
+    assert "is alone" not in str((await last.status())["problems"])
+
+
 async def test_a_second_join_gives_new_addresses_only_to_a_host_that_is_alone(hosts: Hosts) -> None:
     first, second, third = await hosts.cluster("a", "b", "c")
     await first.terminate()

@@ -66,6 +66,17 @@ async def test_a_node_with_only_new_join_targets_forgets_its_members(tmp_path: P
     assert not (await loaded(path, MdnsTarget())).addresses
 
 
+async def test_that_all_have_left_holds_until_the_join_targets_change(tmp_path: Path) -> None:
+    path = tmp_path / "members.json"
+    assert not (await loaded(path)).have_all_left
+    await save(path, member(2, MemberState.LEFT))
+    assert not (await loaded(path, JOIN, MdnsTarget())).have_all_left
+    saved = await loaded(path)
+    assert saved.have_all_left
+    saved.update(member(1), [member(2, MemberState.DEAD)])
+    assert not saved.have_all_left
+
+
 async def test_only_the_addresses_of_possible_peers_are_dialled(tmp_path: Path) -> None:
     path = tmp_path / "members.json"
     await save(path, member(2, host="127.0.0.1"), member(3, host="2001:db8::3"))
