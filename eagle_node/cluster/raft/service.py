@@ -289,7 +289,8 @@ class RaftLeases(LeaseStore):
             self._failures.append(uptime())
         self._node = None
         self._held = {}
-        self._publish(LeaseStatus(last_error=str(error) or type(error).__name__))
+        term = self.state.term
+        self._publish(LeaseStatus(term=term, last_error=str(error) or type(error).__name__))
         for number in self._responses:
             self._perform(Response(number, "unknown"))
         while True:
@@ -305,7 +306,7 @@ class RaftLeases(LeaseStore):
                 await self._restore()
                 break
             except (Unavailable, StartError) as failure:
-                self._publish(LeaseStatus(last_error=str(failure)))
+                self._publish(LeaseStatus(term=term, last_error=str(failure)))
         log.info("the disk works again: this node votes")
         self._resume()
 

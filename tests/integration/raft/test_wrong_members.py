@@ -54,6 +54,7 @@ async def test_a_node_recovers_from_a_message_that_violates_its_log(leader: Raft
         envelope = wire.Envelope(view.cluster_id, member(2), view.leader.member, append)
         writer.write(wire.frame(envelope))
         await leader.wait_for(lambda state: state.last_error)
+        assert leader.state.term == view.term, "without a term, status says that roles are static"
     await leader.wait_for(lambda state: state.settings == {"colour": "green"})
 
 
