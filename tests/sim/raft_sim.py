@@ -173,6 +173,8 @@ class Simulation:
             view = host.node.client.view if host.node else None
             if view is None or self.by_id[view.leader.node] is not leaders[0]:
                 return f"{host} does not follow the leader"
+            if host.node is not None and host.node.client.leader is None:
+                return f"{host} looks for the leader"
         size = len(self.hosts)
         if len(self.voters()) != min(5, size - (size + 1) % 2):
             return f"{len(self.voters())} voters"

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from eagle_node.cluster.fitness import MAX_GRACE_S
 from eagle_node.cluster.raft.timing import RaftTiming
-from tests.sim.raft_sim import Simulation, run_scenario
+from tests.sim.raft_sim import Checks, Simulation, run_scenario
 from tests.support.examples import seeds
 from tests.unit.cluster.raft.builders import node
 
@@ -103,6 +103,40 @@ def test_a_voter_that_has_lost_its_log_votes_again_as_a_new_member() -> None:
     assert not sim.why_unhealthy()
     assert host.raft is not None
     assert host.raft.is_voter(host.raft.me)
+
+
+@pytest.mark.parametrize("stall_s", [1.25, 1.5, 1.75, 2.0])
+def test_the_second_of_two_hosts_finds_its_leader_again_after_a_stall(stall_s: float) -> None:
+    """The term stays the same, and no third host can name the leader."""
+    sim = Simulation(1, size=2, formed=1, timing=RaftTiming())
+    sim.run(5.0)
+    leader, other = sim.hosts
+    sim.stall(leader, stall_s)
+    sim.run(5.0)
+    key = sim.write(other)
+    sim.run(1.0)
+    assert key in sim.settings()
+
+
+@pytest.mark.parametrize("restarts", [1, 3])
+def test_a_host_follows_the_only_voter_after_that_is_restored_from_a_backup(restarts: int) -> None:
+    """The voter repeats a term, or leads in a lower one."""
+    sim = Simulation(1, size=2, formed=1, timing=RaftTiming())
+    sim.run(5.0)
+    leader, other = sim.hosts
+    backup = leader.disk
+    for _ in range(restarts):
+        sim.kill(leader, restart_in_s=0.1)
+        sim.run(5.0)
+    sim.kill(leader, restart_in_s=3.0)
+    leader.disk = backup
+    sim.checks = Checks()  # committed entries are lost
+    sim.run(8.0)
+    key = sim.write(other)
+    sim.run(1.0)
+    assert other.node is not None
+    assert other.node.client.view is not None
+    assert key in other.node.client.view.state.settings
 
 
 @pytest.mark.parametrize("writes", [1, 2 * RaftTiming().compact_after])

@@ -49,6 +49,8 @@ class LeaderClient:
         self._held: dict[str, HeldLease] = {}
         self._session = rng.getrandbits(62)
         self._sequence = 0
+        self._view_sequence = 0
+        """That of the last heartbeat before ``view`` arrived."""
         self._sent_at: dict[int, float] = {}
         """Of each unanswered heartbeat."""
         self._heartbeat_at = now
@@ -131,13 +133,17 @@ class LeaderClient:
         before = self.view
         if before is not None and (view.term, view.version) <= (before.term, before.version):
             return
-        self.view = view
-        self.set_leader(view.leader, now)
+        self._set_view(view, now)
         known_epoch = before.state.epoch if before else 0
         me = self._outbox.node_id
         is_granted = any(e.holder == me and e.epoch > known_epoch for e in view.state.leases)
         if is_granted or (before is not None and view.term > before.term):
             self._heartbeat_at = now
+
+    def _set_view(self, view: ClusterView, now: float) -> None:
+        self.view = view
+        self._view_sequence = self._sequence
+        self.set_leader(view.leader, now)
 
     def view_after(self, delta: ViewDelta) -> ClusterView | None:
         """The whole new view; None if this node has missed one, and waits for a heartbeat reply."""
@@ -182,7 +188,8 @@ class LeaderClient:
         oldest = now - self._timing.lease_s - self._grace_s
         self._sent_at = {sequence: at for sequence, at in self._sent_at.items() if at >= oldest}
         self._sent_at[self._sequence] = now
-        version = self.view.version if self.view is not None else 0
+        # Version 0 asks for the view, which names the leader.
+        version = self.view.version if self.view is not None and self.leader is not None else 0
         self._outbox.send(
             target,
             Heartbeat(
@@ -202,9 +209,15 @@ class LeaderClient:
         return reply.session == self._session and reply.sequence in self._sent_at
 
     def handle_reply(self, reply: HeartbeatReply, now: float) -> None:
-        """Extend the leases that the leader has confirmed."""
+        """Extend the leases that the leader has confirmed.
+
+        Its view replaces one that arrived before the heartbeat was sent, whatever their terms: the
+        voters may have been restored from a backup.
+        """
         if not self.awaits(reply):
             return
+        if reply.view is not None and reply.sequence > self._view_sequence:
+            self._set_view(reply.view, now)
         sent_at = self._sent_at.pop(reply.sequence)
         until = sent_at + min(self._timing.lease_s, reply.lease_s) * (1 - self._timing.drift)
         for lease, epoch in reply.epochs.items():
