@@ -313,4 +313,5 @@ async def test_a_stream_does_not_wait_for_what_a_range_has_fetched(nodes: Nodes)
             await fill(file, data, ByteRange(6 * MIB, 8 * MIB))
             await fill(file, data, ByteRange(MIB, 2 * MIB))
             assert await asyncio.wait_for(whole, 20) == data
+    await until(lambda: seeder.uploaded >= 4 * MIB)  # it counts a batch after sending it
     assert seeder.uploaded == 4 * MIB
