@@ -5,7 +5,7 @@ as raft does when most voters are replaced, gets them back from any copy. So doe
 they lack the MAC of a present cluster key.
 
 Of two revisions with the same version, the one in the store stays: its command may have reported
-success already.
+success already. Each write is a compare-and-swap, because a node may not have heard of that one.
 """
 
 from __future__ import annotations
@@ -156,8 +156,18 @@ class SettingsSync:
         if not is_due:
             return
         try:
-            for key, value in self.own.signed_chunks(self._keys.derive(_KEY_LABEL)).items():
-                if self._entries.get(key) != value:
-                    await self._cluster.set_setting(key, value)
+            if not await self._publish():
+                self._publish_at = 0.0
         except EagleError as error:
             log.warning("the cluster's settings are not sent yet: %s; trying again", error)
+
+    async def _publish(self) -> bool:
+        """Write the copy into the store; False if another node has written since it was read."""
+        entries = dict(self._entries)
+        for key, value in self.own.signed_chunks(self._keys.derive(_KEY_LABEL)).items():
+            if entries.get(key) == value:
+                continue
+            if not await self._cluster.set_setting(key, value, expected=entries):
+                return False
+            entries[key] = value
+        return True

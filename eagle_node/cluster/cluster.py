@@ -434,11 +434,13 @@ class Cluster:
             found += at_targets or self._saved.why_alone(failures)
         return found
 
-    async def set_setting(self, key: str, value: str) -> None:
-        """Set a setting of the whole cluster, such as ``seeders``; `Unavailable` without leader."""
+    async def set_setting(
+        self, key: str, value: str, *, expected: Mapping[str, str] | None = None
+    ) -> bool:
+        """Set a setting of the whole cluster, such as ``seeders``; see `LeaseStore.set_setting`."""
         if self._leases is None:
             raise Unavailable("this node is still looking for its cluster; ask again")
-        await self._leases.set_setting(key, value)
+        return await self._leases.set_setting(key, value, expected=expected)
 
     def note_link_rate(self, rate: int) -> None:
         """Gossip this node's link rate in bytes/s. Slow nodes get no roles."""

@@ -13,7 +13,7 @@ import logging
 import secrets
 import ssl
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, aclosing, suppress
 
 import msgspec
@@ -213,14 +213,24 @@ class EtcdLeases(LeaseStore):
         text = f"roles cannot move: {self._failure or 'etcd was not asked yet'}"
         return warning("cluster", text, "start etcd, or correct --lease-store")
 
-    async def _set(self, key: str, value: str) -> None:
-        name = f"{self._prefix}setting/{key}".encode()
+    async def _set(self, key: str, value: str, expected: Mapping[str, str] | None) -> bool:
+        prefix = f"{self._prefix}setting/"
+        conditions = []
+        if expected is not None:
+            revision = await self._read()
+            if self._settings != expected:
+                return False
+            not_written_since = {"target": "MOD", "result": "LESS", "mod_revision": revision + 1}
+            conditions.append(_key_range(prefix) | not_written_since)
+        name = f"{prefix}{key}".encode()
         if value:
-            await self._etcd.call("kv/put", key=name, value=value.encode())
+            write = {"request_put": {"key": name, "value": value.encode()}}
         else:
-            await self._etcd.call("kv/deleterange", key=name)
+            write = {"request_delete_range": {"key": name}}
+        response = await self._etcd.call("kv/txn", compare=conditions, success=[write])
         await self._read()
         self._publish(replace(self.state, settings=self._settings))
+        return response.succeeded
 
     async def _run(self) -> None:
         while True:
@@ -256,11 +266,10 @@ class EtcdLeases(LeaseStore):
                 for name in held:
                     await self._write(name, None)
 
-    async def _read(self) -> None:
-        """Read all leases and settings."""
-        # "0" follows "/": all keys that begin with the prefix.
-        start, end = self._prefix.encode(), f"{self._prefix[:-1]}0".encode()
-        found = (await self._etcd.call("kv/range", key=start, range_end=end)).kvs
+    async def _read(self) -> int:
+        """Read all leases and settings; returns the revision of etcd that has them."""
+        response = await self._etcd.call("kv/range", **_key_range(self._prefix))
+        found = response.kvs
         settings = _below(f"{self._prefix}setting/", found)
         self._settings = {name: _text(each.value) for name, each in settings.items()}
         leases = _below(f"{self._prefix}lease/", found)
@@ -271,6 +280,7 @@ class EtcdLeases(LeaseStore):
             if key.mod_revision != before.revision:
                 value = _value(key, before.value.epoch)
                 self._leases[name] = _LeaseKey(now, key.mod_revision, value)
+        return response.header.revision
 
     def _cluster(self) -> ClusterState:
         """The state that was read, without the holders of expired leases."""
@@ -320,6 +330,11 @@ class EtcdLeases(LeaseStore):
             self._leases[name] = _LeaseKey(uptime(), response.header.revision, value)
             if holder is not None:
                 self._held[name] = HeldLease(epoch, sent_at + HELD_S)
+
+
+def _key_range(prefix: str) -> dict[str, object]:
+    """All keys that begin with ``prefix``. It ends with "/", and the next character is "0"."""
+    return {"key": prefix.encode(), "range_end": f"{prefix[:-1]}0".encode()}
 
 
 def _text(written: bytes) -> str:

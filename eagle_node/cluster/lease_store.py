@@ -153,8 +153,13 @@ class LeaseStore(ABC):
                 while not predicate(self.state):
                     await self._changed.wait()
 
-    async def set_setting(self, key: str, value: str) -> None:
+    async def set_setting(
+        self, key: str, value: str, *, expected: Mapping[str, str] | None = None
+    ) -> bool:
         """Set a cluster setting; an empty value removes it.
+
+        With ``expected`` this is a compare-and-swap: it returns False unless the store has exactly
+        these settings. A raft leader of release 0.3.0 does not compare.
 
         The text of `Unavailable` says whether the write may have succeeded. It is not retried.
         Raises `UsageError` for an empty key, or for text that is too long or not printable.
@@ -163,7 +168,7 @@ class LeaseStore(ABC):
             raise UsageError(f"a setting's name and value have at most {MAX_TEXT} bytes each")
         if not (key + value).isprintable():
             raise UsageError(f"the setting {key!r} must be printable text")
-        await self._set(key, value)
+        return await self._set(key, value, expected)
 
     @abstractmethod
     def why_unavailable(self) -> Finding:
@@ -174,8 +179,8 @@ class LeaseStore(ABC):
         """Start the store. ``stack`` is closed on exit."""
 
     @abstractmethod
-    async def _set(self, key: str, value: str) -> None:
-        """Write a validated setting."""
+    async def _set(self, key: str, value: str, expected: Mapping[str, str] | None) -> bool:
+        """`set_setting` for a validated setting."""
 
     def _held_epochs(self) -> dict[str, int]:
         return {name: each.epoch for name, each in self.held().items()}

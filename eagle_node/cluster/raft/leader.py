@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.cluster.raft.events import Outbox
+from eagle_node.cluster.raft.log import merge_settings
 from eagle_node.cluster.raft.messages import (
     ChangeVoters,
     ClusterState,
@@ -25,6 +26,7 @@ from eagle_node.cluster.raft.messages import (
     SetSetting,
     ViewDelta,
     Voter,
+    settings_digest,
 )
 from eagle_node.cluster.raft.planner import Planner
 from eagle_node.cluster.raft.raft import Raft
@@ -93,10 +95,24 @@ class Leader:
                 max_age_s = self._timing.fresh_round_s
             number, age_s = self.leadership.read_round(now, max_age_s)
             self._heartbeats.append(_Unanswered(message, now, number, age_s))
-        elif (index := self._raft.propose(SetSetting(message.key, message.value), now)) is None:
-            self._outbox.send(sender, Response(message.number, "refused"))
         else:
-            self._writes[index] = (sender, message)
+            self._propose_write(sender, message, now)
+
+    def _propose_write(self, sender: NodeId, request: Request, now: float) -> None:
+        """The leader compares the settings, so that voters of any release can apply the entry."""
+        if request.expected and request.expected != settings_digest(self._proposed_settings()):
+            self._outbox.send(sender, Response(request.number, "refused", is_conflict=True))
+        elif (index := self._raft.propose(SetSetting(request.key, request.value), now)) is None:
+            self._outbox.send(sender, Response(request.number, "refused"))
+        else:
+            self._writes[index] = (sender, request)
+
+    def _proposed_settings(self) -> dict[str, str]:
+        """The settings after all writes in the log, committed or not."""
+        settings = self._raft.state.settings
+        for _, request in self._writes.values():
+            settings = merge_settings(settings, {request.key: request.value})
+        return settings
 
     def advance(self, applied: Sequence[tuple[Entry, ClusterState]], now: float) -> None:
         """Answer the writes that are applied and the heartbeats that are confirmed."""

@@ -7,6 +7,8 @@ a message. Unknown messages are skipped. An unknown `Command` is not: all voters
 from __future__ import annotations
 
 import functools
+import hashlib
+from collections.abc import Mapping
 from contextlib import suppress
 from random import Random
 from typing import Annotated, Any, Literal, NewType
@@ -348,6 +350,13 @@ class Request(Tagged, frozen=True):
     number: Count
     key: Text
     value: Text
+    expected: Text = ""
+    """The `settings_digest` that the cluster must have; empty: any."""
+
+
+def settings_digest(settings: Mapping[str, str]) -> str:
+    """A SHA-256 of all settings, in hex. Their order does not count."""
+    return hashlib.sha256(msgspec.msgpack.encode(sorted(settings.items()))).hexdigest()
 
 
 class Response(Tagged, frozen=True):
@@ -357,6 +366,8 @@ class Response(Tagged, frozen=True):
     status: Literal["done", "refused", "full", "unknown"]
     """``refused``: not carried out, and it will not be; ``full``: there is no room for the
     setting; ``unknown``: perhaps done."""
+    is_conflict: bool = False
+    """Whether it was refused because the settings are not the expected ones."""
 
 
 Message = (

@@ -8,7 +8,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -26,7 +26,14 @@ from eagle_node.cluster.raft.events import (
     Ticked,
 )
 from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES
-from eagle_node.cluster.raft.messages import Message, PersistentState, Request, Response, new_member
+from eagle_node.cluster.raft.messages import (
+    Message,
+    PersistentState,
+    Request,
+    Response,
+    new_member,
+    settings_digest,
+)
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -131,35 +138,39 @@ class RaftLeases(LeaseStore):
 
     # Requests
 
-    async def _set(self, key: str, value: str) -> None:
+    async def _set(self, key: str, value: str, expected: Mapping[str, str] | None) -> bool:
         """Send a request, and again while it is refused."""
         deadline = uptime() + _REQUEST_TIMEOUT_S
-        while (status := await self._ask(key, value, deadline)) == "refused":
+        digest = "" if expected is None else settings_digest(expected)
+        while (response := await self._ask(key, value, digest, deadline)).status == "refused":
+            if response.is_conflict:
+                return False
             await asyncio.sleep(_RETRY_S)
             if uptime() >= deadline:
                 raise Unavailable("the cluster has no leader; nothing was changed")
-        if status == "full":
+        if response.status == "full":
             raise UsageError(
                 f"there is no room for the setting {key}: a cluster has at most {MAX_SETTINGS}, of "
                 f"together {MAX_SETTINGS_BYTES >> 10} KiB; remove one by setting it to nothing"
             )
-        if status != "done":
+        if response.status != "done":
             raise Unavailable(f"no answer from the leader: {key} may be set or not; ask again")
+        return True
 
-    async def _ask(self, key: str, value: str, deadline: float) -> str:
-        """Send one request; returns the status of its `Response`."""
+    async def _ask(self, key: str, value: str, digest: str, deadline: float) -> Response:
+        """Send one request, and wait for its outcome."""
         number = next(self._numbers)
         future = asyncio.get_running_loop().create_future()
         self._responses[number] = future
-        self._put(Request(number, key, value))
+        self._put(Request(number, key, value, digest))
         try:
             async with asyncio.timeout(deadline - uptime()):
                 response: Response = await future
         except TimeoutError:
-            return "unknown"
+            return Response(number, "unknown")
         finally:
             del self._responses[number]
-        return response.status
+        return response
 
     # Events
 

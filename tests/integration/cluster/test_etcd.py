@@ -15,6 +15,7 @@ from eagle_node.cluster.etcd import HELD_S, EtcdLeases
 from eagle_node.cluster.lease_store import uptime
 from eagle_node.common.tasks import background
 from eagle_node.config.load import load
+from tests.integration.raft.test_settings import assert_compare_and_swap
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
@@ -115,6 +116,14 @@ async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(
         async with nodes_of(f"etcds://root:wrong@{at}", f"etcds://root:right@{at}") as nodes:
             await until(lambda: "invalid user ID or password" in nodes[0].why_unavailable().text)
             await until_held(nodes[1:], 3)
+
+
+async def test_one_of_several_writes_that_expect_the_same_settings_succeeds(tmp_path: Path) -> None:
+    async with (
+        etcd(tmp_path) as [server],
+        nodes_of(*[f"etcd://127.0.0.1:{server.port}"] * 3) as nodes,
+    ):
+        await assert_compare_and_swap(nodes)
 
 
 @pytest.mark.slow

@@ -251,7 +251,7 @@ async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Host
 
 
 async def test_settings_without_their_mac_confirm_no_change(hosts: Hosts) -> None:
-    """Two nodes that write at once can leave the MAC of one and the document of the other."""
+    """Two nodes of release 0.3.0 can leave the MAC of one and the document of the other."""
     async with etcd(hosts.site.directory / "etcd") as (store,):
         await hosts.run("a", "init")
         await hosts.run("a", "config", "set", "lease-store", f"etcd://127.0.0.1:{store.port}")
@@ -298,6 +298,25 @@ async def test_a_change_made_at_the_same_time_does_not_undo_a_confirmed_one(host
     confirmed = read_settings(data)
     write_settings(data, SharedSettings(version=confirmed.version, writer="f" * 16))
     await until(lambda: read_settings(data) == confirmed)
+
+
+async def test_a_node_that_has_missed_a_confirmed_change_does_not_undo_it(hosts: Hosts) -> None:
+    async with etcd(hosts.site.directory / "etcd") as (store,):
+        flags = (f"--lease-store=etcd://127.0.0.1:{store.port}",)
+        await hosts.run("a", "init")
+        first = await hosts.start("a", *flags)
+        await hosts.run("b", "join", *await hosts.invitation("a"))
+        paused = await hosts.start("b", *flags)
+        data = paused.directory / "data"
+        paused.process.signal(signal.SIGSTOP)
+        await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+        confirmed = read_settings(first.directory / "data")
+        write_settings(data, SharedSettings(version=confirmed.version, writer="f" * 16))
+        store.process.signal(signal.SIGSTOP)
+        paused.process.signal(signal.SIGCONT)
+        await paused.status()
+        store.process.signal(signal.SIGCONT)
+        await until(lambda: read_settings(data) == confirmed)
 
 
 async def test_a_host_brings_no_settings_or_imports_from_its_former_cluster(hosts: Hosts) -> None:
