@@ -20,7 +20,7 @@ from msgspec import Struct
 from eagle_node.app.identity import stored_node_id
 from eagle_node.cli.node_api import local_address, own_client, own_config, running_node
 from eagle_node.cli.output import Exit, print_json
-from eagle_node.cli.settings import SettingsConflict, change_shared, require_member, until_shared
+from eagle_node.cli.settings import change_shared, require_member, until_shared
 from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body
@@ -102,10 +102,7 @@ async def record_removal(config: Config, node_ids: Sequence[str]) -> None:
     def add(settings: SharedSettings) -> SharedSettings:
         return settings.changed(removed=tuple(dict.fromkeys((*settings.removed, *node_ids))))
 
-    while True:
-        with suppress(SettingsConflict):  # of hosts that leave at once, one succeeds in each round
-            await change_shared(config, add)
-            return
+    await change_shared(config, add)
 
 
 def rotate(arguments: argparse.Namespace) -> Exit:

@@ -11,6 +11,7 @@ import time
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -286,7 +287,7 @@ def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     before = None
     with suppress(UsageError):  # the change may be the repair
         before = files.load()
-    changes = _changes(arguments, files.options_in(SET_FILE))
+    changes = _changes(arguments, files.options_in(SET_FILE), read_file)
     files.plan(SET_FILE, changes)
     after = files.load()
     check_usable(after)
@@ -323,10 +324,12 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     if running_node(loaded.data_dir) is None:
         raise Unavailable("this host's node does not run; start it, or run this on another host")
     changes: dict[str, Any] = {}
+    read_once = cache(read_file)  # a file may be a pipe
 
     def change(settings: SharedSettings) -> SharedSettings:
-        changes.update(_changes(arguments, settings.options))
-        certificates = _embed_certificates(changes, settings)
+        nonlocal changes
+        changes = _changes(arguments, settings.options, read_once)
+        certificates = _embed_certificates(changes, settings, read_once)
         options = {k: v for k, v in (settings.options | changes).items() if v is not None}
         new = settings.changed(options=options, certificates=certificates)
         for name, value in changes.items():
@@ -342,15 +345,14 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
         print("each node applies this by itself; hosts that join later get it too")
 
 
-class SettingsConflict(Unavailable):
-    """Another change of the cluster's settings may have replaced this one."""
-
-
 async def change_shared(loaded: Config, change: Callable[[SharedSettings], SharedSettings]) -> bool:
     """Change the cluster's settings through this host's copy; returns whether they differ.
 
     If the node runs as a member, it waits until the cluster has them. Raises `Unavailable` if that
     fails, and `UsageError` if the copy cannot be written.
+
+    Of several changes at once, one succeeds in each round. The others are made again on top of it,
+    so ``change`` must be idempotent.
     """
     data_dir = loaded.data_dir
     is_member = loaded.in_cluster and running_node(data_dir) is not None
@@ -360,17 +362,19 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
             "eagle-node status says why"
         )
     old = read_settings(data_dir)
-    if (new := change(old)) == old:
-        return False
-    try:
-        write_settings(data_dir, new)
-    except OSError as error:
-        raise write_error(error) from error
-    if is_member and not await until_shared(loaded):
-        raise Unavailable("the cluster has no leader; it gets the change when it has one again")
-    if read_settings(data_dir).revision != new.revision:
-        raise SettingsConflict("another host has changed the settings meanwhile; run this again")
-    return True
+    has_changed = False
+    while (new := change(old)) != old:
+        has_changed = True
+        try:
+            write_settings(data_dir, new)
+        except OSError as error:
+            raise write_error(error) from error
+        if is_member and not await until_shared(loaded):
+            raise Unavailable("the cluster has no leader; it gets the change when it has one again")
+        old = read_settings(data_dir)
+        if old.revision == new.revision:
+            break
+    return has_changed
 
 
 async def until_shared(loaded: Config) -> bool:
@@ -396,14 +400,17 @@ def _has_shared(status: Status, own: SharedSettings) -> bool:
     return is_ready and revisions == ([own.revision] if own.version else [])
 
 
-def _changes(arguments: argparse.Namespace, current: Mapping[str, Any]) -> dict[str, Any]:
+def _changes(
+    arguments: argparse.Namespace, current: Mapping[str, Any], read: Callable[[Path], str]
+) -> dict[str, Any]:
     """The TOML values that the command gives options; None removes one. They are valid."""
     if arguments.action == "unset":
         return _unset(_option(arguments.key), arguments.values, current)
     if arguments.source is not None:
         if arguments.key is not None:
             raise UsageError("--from takes the place of KEY and VALUE")
-        return dict.fromkeys(current) | _read_options(Path(arguments.source))
+        path = Path(arguments.source)
+        return dict.fromkeys(current) | _parse_options(read(path), path)
     if not arguments.values:
         raise UsageError("KEY and VALUE are missing; see eagle-node config set --help")
     option = _option(arguments.key)
@@ -488,9 +495,8 @@ def _validate(name: str, value: object) -> None:
         raise UsageError(str(error).partition(": ")[2]) from None
 
 
-def _read_options(path: Path) -> dict[str, Any]:
-    """The options of a file, with absolute paths."""
-    text = read_file(path)
+def _parse_options(text: str, path: Path) -> dict[str, Any]:
+    """The options in the text of a file, with absolute paths."""
     parsed = parse_toml(text, path.absolute())
     options = tomllib.loads(text)
 
@@ -510,7 +516,9 @@ def _read_options(path: Path) -> dict[str, Any]:
     return options
 
 
-def _embed_certificates(changes: dict[str, Any], settings: SharedSettings) -> tuple[str, ...]:
+def _embed_certificates(
+    changes: dict[str, Any], settings: SharedSettings, read: Callable[[Path], str]
+) -> tuple[str, ...]:
     """Replace each ``ca-file`` in ``changes`` by a certificate of the cluster, and return all."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
@@ -524,7 +532,7 @@ def _embed_certificates(changes: dict[str, Any], settings: SharedSettings) -> tu
             table["ca-file"] = name  # as ``config show`` has printed it
             continue
         try:  # only certificates travel, even if the file has a key too
-            found = x509.load_pem_x509_certificates(read_file(Path(path)).encode())
+            found = x509.load_pem_x509_certificates(read(Path(path)).encode())
         except ValueError:
             raise UsageError(f"ca-file: {path} holds no PEM certificate") from None
         pem = b"".join(each.public_bytes(Encoding.PEM) for each in found).decode()

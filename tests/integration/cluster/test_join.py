@@ -300,6 +300,17 @@ async def test_a_change_made_at_the_same_time_does_not_undo_a_confirmed_one(host
     await until(lambda: read_settings(data) == confirmed)
 
 
+async def test_all_of_several_changes_at_once_take_effect(hosts: Hosts) -> None:
+    nodes = await hosts.cluster("a", "b")
+    changes = [("a", "cache-size"), ("a", "upload-limit"), ("b", "download-limit")]
+    await asyncio.gather(
+        *(hosts.run(host, "config", "set", "--cluster", key, "3GB") for host, key in changes)
+    )
+    options = {key: "3GB" for _, key in changes}
+    copies = [node.directory / "data" for node in nodes]
+    await until(lambda: all(read_settings(each).options == options for each in copies))
+
+
 async def test_a_node_that_has_missed_a_confirmed_change_does_not_undo_it(hosts: Hosts) -> None:
     async with etcd(hosts.site.directory / "etcd") as (store,):
         flags = (f"--lease-store=etcd://127.0.0.1:{store.port}",)
