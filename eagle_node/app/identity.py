@@ -151,8 +151,12 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
             why = f"data directory {directory} is in use by process {holder}"
             raise StartError(f"{why}; stop it or {remedy}") from error
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, str(os.getpid()).encode(), 0)
+        try:
+            os.ftruncate(descriptor, 0)
+            os.pwrite(descriptor, str(os.getpid()).encode(), 0)
+        except OSError as error:
+            why = f"cannot write in data directory {directory}: {error.strerror}"
+            raise StartError(f"{why}; make room there, or {remedy}") from error
         stack.callback(os.umask, os.umask(0o077 & ~mode))
         yield
 

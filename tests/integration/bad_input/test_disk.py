@@ -14,6 +14,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.api.client import ApiClient
+from eagle_node.app.identity import lock_data_dir
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.tracker.client import TrackerClient
@@ -104,6 +105,12 @@ async def test_a_start_on_a_full_disk_asks_for_room(disk: Path) -> None:
     with pytest.raises(StartError, match="its disk is full: make room there"):
         async with Database(disk / "x.sqlite", ()):
             pass
+
+
+def test_a_data_directory_without_room_for_its_lock_is_named(disk: Path) -> None:
+    fill(disk)
+    with pytest.raises(StartError, match=f"{disk}/data: .*make room"), lock_data_dir(disk / "data"):
+        pass
 
 
 async def test_a_tracker_writes_once_there_is_room(
