@@ -356,12 +356,12 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
     """
     data_dir = loaded.data_dir
     is_member = loaded.in_cluster and running_node(data_dir) is not None
-    if is_member and not await until_shared(loaded):
+    old = await until_shared(loaded) if is_member else read_settings(data_dir)
+    if old is None:
         raise Unavailable(
             "this host's node has not got the cluster's settings, so nothing was changed; "
             "eagle-node status says why"
         )
-    old = read_settings(data_dir)
     has_changed = False
     while (new := change(old)) != old:
         has_changed = True
@@ -369,25 +369,26 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
             write_settings(data_dir, new)
         except OSError as error:
             raise write_error(error) from error
-        if is_member and not await until_shared(loaded):
+        old = await until_shared(loaded) if is_member else read_settings(data_dir)
+        if old is None:
             raise Unavailable("the cluster has no leader; it gets the change when it has one again")
-        old = read_settings(data_dir)
         if old.revision == new.revision:
             break
     return has_changed
 
 
-async def until_shared(loaded: Config) -> bool:
-    """Whether this host's copy becomes the cluster's revision within `_SHARE_S`."""
+async def until_shared(loaded: Config) -> SharedSettings | None:
+    """This host's copy, once it is the cluster's revision; None after `_SHARE_S`."""
     deadline = time.monotonic() + _SHARE_S
     while time.monotonic() < deadline:
         with suppress(EagleError):
             async with own_client(loaded) as api:
                 status = await api.status()
-            if _has_shared(status, read_settings(loaded.data_dir)):
-                return True
+            own = read_settings(loaded.data_dir)
+            if _has_shared(status, own):
+                return own
         await asyncio.sleep(_POLL_S)
-    return False
+    return None
 
 
 def _has_shared(status: Status, own: SharedSettings) -> bool:
