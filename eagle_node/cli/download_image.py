@@ -20,7 +20,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
@@ -35,7 +35,7 @@ from eagle_node.catalog.contents import collect_image, descriptor_of, stored_man
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
@@ -397,7 +397,7 @@ class RemoteImage(Struct, frozen=True):
         with writing(directory):
             _create_layout(directory)
             await self.download_blobs(blobs, bars)
-            with _locked(directory):
+            with locked_directory(directory):
                 for each in (*self.indexes, *self.unlisted, *self.manifests):
                     write_atomically(blobs / digest_hex(each.digest), each.body)
                 write_atomically(index, self._index(index))
@@ -600,23 +600,11 @@ def _create_layout(directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
     except FileExistsError:
         raise EagleError(refusal) from None
-    with _locked(directory):
+    with locked_directory(directory):
         if any(directory.iterdir()) and not marker.exists():
             raise EagleError(refusal)
         (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
         write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')
-
-
-@contextmanager
-def _locked(layout: Path) -> Iterator[None]:
-    """Commands that add to one layout take turns at its small files; blocks for that time."""
-    descriptor = os.open(layout, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        with suppress(OSError):  # not every network file system locks directories
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def _is_complete(path: Path, blob: BlobDescriptor) -> bool:

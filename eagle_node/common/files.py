@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import logging
 import os
 import shutil
 import stat
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -39,7 +41,7 @@ def write_atomically(
 
     The file gets the user and group of ``owner`` if this process is root. A ``template`` file gives
     it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it is synced
-    before the rename.
+    before the rename. Several writers of one file need `locked_directory`.
     """
     part = path.with_name(f".{path.name}.part")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -64,6 +66,18 @@ def write_atomically(
         with suppress(OSError):
             part.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from error
+
+
+@contextmanager
+def locked_directory(path: Path) -> Iterator[None]:
+    """Take turns with others that write the same files there. Blocks, and raises `OSError`."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with suppress(OSError):  # not every network file system locks directories
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def set_aside(

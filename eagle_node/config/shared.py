@@ -22,7 +22,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from eagle_node.common.errors import UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import locked_directory, write_atomically
 from eagle_node.config.values import parse_registry_name
 
 FILE_NAME = "cluster-settings.json"
@@ -82,7 +82,7 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     def changed(self, **fields: Any) -> SharedSettings:
         """The next revision, or this one if no field differs.
 
-        Raises `UsageError` if it is too large for the lease store.
+        Raises `UsageError` if it is too large for the lease store, or nodes could not read it.
         """
         new = replace(self, **fields)
         named = json.dumps(new.options)
@@ -96,6 +96,8 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
                 f"the cluster's settings would exceed {_MAX_CHUNKS * _CHUNK_LENGTH} bytes; unset "
                 "one, or give long lists and CA bundles to each host"
             )
+        if parse_settings(new.text()).revision != new.revision:
+            raise UsageError("nodes could not read this change; give its values as UTF-8 text")
         return new
 
     def check_option(self, name: str, value: object) -> None:
@@ -188,8 +190,11 @@ def write_settings(data_dir: Path, settings: SharedSettings) -> None:
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     owner = data_dir.stat()
     files = {certificate_name(pem): pem for pem in settings.certificates}
-    for name, text in (*files.items(), (FILE_NAME, settings.text())):
-        write_atomically(data_dir / name, text.encode(), mode=0o600, owner=owner, is_durable=True)
+    with locked_directory(data_dir):
+        for name, text in (*files.items(), (FILE_NAME, settings.text())):
+            write_atomically(
+                data_dir / name, text.encode(), mode=0o600, owner=owner, is_durable=True
+            )
 
 
 def settings_files(data_dir: Path) -> list[Path]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -16,6 +18,8 @@ from eagle_node.config.shared import (
     from_chunks,
     from_signed_chunks,
     parse_settings,
+    read_settings,
+    write_settings,
 )
 
 
@@ -85,3 +89,21 @@ def test_a_certificate_goes_with_the_last_table_that_names_it() -> None:
     settings = SharedSettings().changed(options={"registry": [table]}, certificates=("pem",))
     assert settings.certificates == ("pem",)
     assert settings.changed(options={}).certificates == ()
+
+
+def test_a_revision_that_nodes_could_not_read_is_refused() -> None:
+    """Python passes a byte of an argument that is not UTF-8 as a lone surrogate."""
+    with pytest.raises(UsageError, match="UTF-8"):
+        SharedSettings().changed(options={"hub-url": "https://hub.example/\udce4"})
+
+
+def test_a_copy_stays_whole_while_several_write_it(tmp_path: Path) -> None:
+    """The node writes it, and so does each command."""
+    revisions = [keeping(count) for count in range(1, 50)]
+
+    def write_and_read(settings: SharedSettings) -> SharedSettings:
+        write_settings(tmp_path, settings)
+        return read_settings(tmp_path)
+
+    with ThreadPoolExecutor(4) as writers:
+        assert all(each in revisions for each in writers.map(write_and_read, revisions))
