@@ -165,7 +165,7 @@ class _LeaseKey(Struct, frozen=True):
     """A lease's key as this node saw it last."""
 
     since: float
-    """When this node first saw this revision."""
+    """When this node first saw this revision, or saw it again after a failed read."""
     revision: int = 0
     """The revision of its last change; 0 if the key does not exist."""
     value: _LeaseValue = _LeaseValue(None, 0, "")
@@ -201,6 +201,7 @@ class EtcdLeases(LeaseStore):
         self._grace = Grace()
         self._failure = ""
         """The error of the last attempt."""
+        self._has_read_failed = False
 
     async def _start(self, stack: AsyncExitStack) -> None:
         self._etcd = await stack.enter_async_context(aclosing(_EtcdClient(self._option)))
@@ -268,7 +269,11 @@ class EtcdLeases(LeaseStore):
 
     async def _read(self) -> int:
         """Read all leases and settings; returns the revision of etcd that has them."""
-        response = await self._etcd.call("kv/range", **_key_range(self._prefix))
+        try:
+            response = await self._etcd.call("kv/range", **_key_range(self._prefix))
+        except Unavailable:
+            self._has_read_failed = True
+            raise
         found = response.kvs
         settings = _below(f"{self._prefix}setting/", found)
         self._settings = {name: _text(each.value) for name, each in settings.items()}
@@ -280,6 +285,10 @@ class EtcdLeases(LeaseStore):
             if key.mod_revision != before.revision:
                 value = _value(key, before.value.epoch)
                 self._leases[name] = _LeaseKey(now, key.mod_revision, value)
+            elif self._has_read_failed:
+                # If etcd was down, the holder could not renew. It gets the whole time again.
+                self._leases[name] = replace(before, since=now)
+        self._has_read_failed = False
         return response.header.revision
 
     def _cluster(self) -> ClusterState:

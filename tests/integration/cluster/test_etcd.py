@@ -144,3 +144,22 @@ async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
             epoch = store.state.held["vip"]
             await put(b"lease/vip", b"{}")
             await store.wait_for(lambda state: state.held.get("vip", 0) > epoch)
+
+
+@pytest.mark.slow
+async def test_the_first_node_to_reach_etcd_again_takes_no_lease_of_another(tmp_path: Path) -> None:
+    async with etcd(tmp_path) as [server], link(server.port) as first, link(server.port) as second:
+        urls = [f"etcd://127.0.0.1:{each.port}" for each in (first, second)]
+        async with nodes_of(*urls) as nodes:
+            await until_held(nodes, 5)
+            await nodes[0].wait_for(lambda state: all(each.holder for each in state.leases))
+            await first.set(Fault.SILENT)
+            await second.set(Fault.SILENT)
+            await nodes[0].wait_for(lambda state: not state.is_available)
+            before = nodes[0].state.leases
+            for _ in range(2):  # in the second outage, it knows the other's last renewal
+                await first.set(Fault.SILENT)
+                await nodes[0].wait_for(lambda state: not state.is_available and not state.held)
+                await first.set(Fault.NONE)
+                await nodes[0].wait_for(lambda state: state.is_available)
+                assert nodes[0].state.leases == before
