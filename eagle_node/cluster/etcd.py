@@ -134,6 +134,7 @@ class _EtcdClient:
                 self._urls.rotate(-1)
             else:
                 raise _LoginRefused(failure) if method == _LOG_IN else Unavailable(failure)
+        self._token = ""
         raise Unavailable(failure)
 
     async def _authorization(self) -> dict[str, str]:

@@ -28,6 +28,12 @@ class Etcd:
         response = await http.request("POST", f"{self.url}/v3/{method}", json=message, ssl=False)
         assert response.status == 200, response.text
 
+    async def require_password(self, password: str) -> None:
+        """Enable authentication, with the user ``root``."""
+        await self.call("auth/user/add", name="root", password=password)
+        await self.call("auth/user/grant", user="root", role="root")
+        await self.call("auth/enable")
+
 
 @asynccontextmanager
 async def etcd(

@@ -109,9 +109,7 @@ async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(
 ) -> None:
     tls = issue(tmp_path / "tls")
     async with etcd(tmp_path, tls=tls) as [server]:
-        await server.call("auth/user/add", name="root", password="right")
-        await server.call("auth/user/grant", user="root", role="root")
-        await server.call("auth/enable")
+        await server.require_password("right")
         at = f"127.0.0.1:{server.port}?ca-file={getattr(tls, trusted)}"
         async with nodes_of(f"etcds://root:wrong@{at}", f"etcds://root:right@{at}") as nodes:
             await until(lambda: "invalid user ID or password" in nodes[0].why_unavailable().text)
