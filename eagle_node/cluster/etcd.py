@@ -60,6 +60,9 @@ _DEADLINE_EXCEEDED = 4
 _INTERNAL = 13
 _UNAVAILABLE = 14
 _UNAUTHENTICATED = 16
+# Errors of etcd that have no status code of their own
+_AUTH_DISABLED = "etcdserver: authentication is not enabled"
+_AUTH_CHANGED = ("etcdserver: revision of auth store is old", "etcdserver: user name is empty")
 
 
 class _KeyValue(Struct, frozen=True):
@@ -101,6 +104,7 @@ class _EtcdClient:
         self._option = option
         self._urls = deque(option.urls)
         self._token = ""
+        self._is_logged_in = False
         is_tls = option.urls[0].startswith("https")
         self._session = new_session(TCPConnector(ssl=_tls(option) if is_tls else True))
 
@@ -128,21 +132,24 @@ class _EtcdClient:
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
                 refusal = _EtcdError(error_text(error), _UNAVAILABLE)
             failure = f"etcd at {member}: {refusal.message}"
-            if refusal.code == _UNAUTHENTICATED:
-                self._token = ""
+            if refusal.message == _AUTH_DISABLED:
+                return _EtcdResponse(_Header())  # a login without a token
+            if refusal.code == _UNAUTHENTICATED or refusal.message in _AUTH_CHANGED:
+                self._is_logged_in = False
             elif refusal.code in (_DEADLINE_EXCEEDED, _INTERNAL, _UNAVAILABLE):
                 self._urls.rotate(-1)
             else:
                 raise _LoginRefused(failure) if method == _LOG_IN else Unavailable(failure)
-        self._token = ""
+        self._is_logged_in = False
         raise Unavailable(failure)
 
     async def _authorization(self) -> dict[str, str]:
         user = self._option.user
         password = self._option.password
-        if user and not self._token:
+        if user and not self._is_logged_in:
             self._token = (await self.call(_LOG_IN, name=user, password=password)).token
-        return {"Authorization": self._token} if user else {}
+            self._is_logged_in = True
+        return {"Authorization": self._token} if self._token else {}
 
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
@@ -23,10 +25,13 @@ class Etcd:
     port: int
     url: str
 
-    async def call(self, method: str, **message: object) -> None:
+    async def call(self, method: str, token: str = "", **message: object) -> Any:
         """Call the JSON gateway."""
-        response = await http.request("POST", f"{self.url}/v3/{method}", json=message, ssl=False)
+        url = f"{self.url}/v3/{method}"
+        headers = {"Authorization": token} if token else {}
+        response = await http.request("POST", url, json=message, headers=headers, ssl=False)
         assert response.status == 200, response.text
+        return json.loads(response.text)
 
     async def require_password(self, password: str) -> None:
         """Enable authentication, with the user ``root``."""
@@ -37,7 +42,7 @@ class Etcd:
 
 @asynccontextmanager
 async def etcd(
-    directory: Path, count: int = 1, *, tls: TlsFiles | None = None
+    directory: Path, count: int = 1, *, tls: TlsFiles | None = None, flags: tuple[str, ...] = ()
 ) -> AsyncIterator[list[Etcd]]:
     """``count`` members of one cluster that answer clients."""
     scheme = "https" if tls else "http"
@@ -47,7 +52,7 @@ async def etcd(
         for name, peer in peers.items():
             port = free_port()
             url = f"{scheme}://127.0.0.1:{port}"
-            argv = ["etcd", "--name", name, "--data-dir", str(directory / name)]
+            argv = ["etcd", "--name", name, "--data-dir", str(directory / name), *flags]
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
             argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             argv += ["--initial-cluster", ",".join(f"{n}={url}" for n, url in peers.items())]

@@ -16,6 +16,7 @@ from eagle_node.cluster.lease_store import uptime
 from eagle_node.common.tasks import background
 from eagle_node.config.load import load
 from tests.integration.raft.test_settings import assert_compare_and_swap
+from tests.support import write
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
@@ -161,3 +162,20 @@ async def test_the_first_node_to_reach_etcd_again_takes_no_lease_of_another(tmp_
                 await first.set(Fault.NONE)
                 await nodes[0].wait_for(lambda state: state.is_available)
                 assert nodes[0].state.leases == before
+
+
+@pytest.mark.slow
+async def test_leases_are_renewed_while_the_authentication_of_etcd_changes(tmp_path: Path) -> None:
+    """It is enabled, gets another user, and is disabled. Each change outdates a JWT."""
+    jwt = f"--auth-token=jwt,sign-method=HS256,priv-key={write(tmp_path / 'key', 'secret')}"
+    async with (
+        etcd(tmp_path, flags=(jwt,)) as [server],
+        nodes_of(f"etcd://root:right@127.0.0.1:{server.port}") as nodes,
+    ):
+        await until_held(nodes, 3)
+        await server.require_password("right")
+        await until_held(nodes, 3, since=uptime())
+        for method, message in (("user/add", {"name": "other", "password": "x"}), ("disable", {})):
+            login = await server.call("auth/authenticate", name="root", password="right")
+            await server.call(f"auth/{method}", login["token"], **message)
+            await until_held(nodes, 3, since=uptime())
