@@ -60,7 +60,8 @@ _DEADLINE_EXCEEDED = 4
 _INTERNAL = 13
 _UNAVAILABLE = 14
 _UNAUTHENTICATED = 16
-# Errors of etcd that have no status code of their own
+# Error messages of etcd
+_NO_SPACE = "database space exceeded"
 _AUTH_DISABLED = "etcdserver: authentication is not enabled"
 _AUTH_CHANGED = ("etcdserver: revision of auth store is old", "etcdserver: user name is empty")
 
@@ -220,7 +221,13 @@ class EtcdLeases(LeaseStore):
     def why_unavailable(self) -> Finding:
         """A warning with the last failure of a call to etcd."""
         text = f"roles cannot move: {self._failure or 'etcd was not asked yet'}"
-        return warning("cluster", text, "start etcd, or correct --lease-store")
+        remedy = "start etcd, or correct --lease-store"
+        if _NO_SPACE in self._failure:
+            remedy = (
+                "run etcdctl compact REVISION, etcdctl defrag --cluster and etcdctl alarm disarm; "
+                "start etcd with --auto-compaction-retention=1h"
+            )
+        return warning("cluster", text, remedy)
 
     async def _set(self, key: str, value: str, expected: Mapping[str, str] | None) -> bool:
         prefix = f"{self._prefix}setting/"

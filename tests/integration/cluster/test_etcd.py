@@ -179,3 +179,13 @@ async def test_leases_are_renewed_while_the_authentication_of_etcd_changes(tmp_p
             login = await server.call("auth/authenticate", name="root", password="right")
             await server.call(f"auth/{method}", login["token"], **message)
             await until_held(nodes, 3, since=uptime())
+
+
+@pytest.mark.slow
+async def test_a_full_etcd_is_reported_with_the_way_out(tmp_path: Path) -> None:
+    async with (
+        etcd(tmp_path, flags=("--quota-backend-bytes=1",)) as [server],
+        nodes_of(f"etcd://127.0.0.1:{server.port}") as [store],
+    ):
+        await until(lambda: "space exceeded" in store.why_unavailable().text)
+        assert "--auto-compaction-retention" in store.why_unavailable().remedy
