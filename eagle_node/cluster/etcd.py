@@ -129,7 +129,7 @@ class _EtcdClient:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)
-                refusal = msgspec.json.decode(answer, type=_EtcdError)
+                refusal = _refusal(response.status, answer)
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
                 refusal = _EtcdError(error_text(error), _UNAVAILABLE)
             failure = f"etcd at {member}: {refusal.message}"
@@ -151,6 +151,14 @@ class _EtcdClient:
             self._token = (await self.call(_LOG_IN, name=user, password=password)).token
             self._is_logged_in = True
         return {"Authorization": self._token} if self._token else {}
+
+
+def _refusal(status: int, body: bytes) -> _EtcdError:
+    """Parse an error. The gateway's own errors are plain text."""
+    try:
+        return msgspec.json.decode(body, type=_EtcdError)
+    except msgspec.MsgspecError:
+        return _EtcdError(f"it answers {status}: {_text(body[:200].strip())}", _UNAVAILABLE)
 
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:

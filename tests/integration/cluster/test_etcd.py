@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from eagle_node.cluster.etcd import HELD_S, EtcdLeases
 from eagle_node.cluster.lease_store import uptime
@@ -20,6 +21,7 @@ from tests.support import write
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
+from tests.support.http import web_server
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import node
 
@@ -189,3 +191,16 @@ async def test_a_full_etcd_is_reported_with_the_way_out(tmp_path: Path) -> None:
     ):
         await until(lambda: "space exceeded" in store.why_unavailable().text)
         assert "--auto-compaction-retention" in store.why_unavailable().remedy
+
+
+async def test_an_error_in_plain_text_is_shown() -> None:
+    """As etcd's gateway refuses a client certificate with a Common Name."""
+
+    async def refuse(_: web.Request) -> web.Response:
+        return web.Response(status=400, text="CommonName will be ignored\n")
+
+    async with (
+        web_server(web.post("/v3/kv/range", refuse)) as url,
+        nodes_of(url.replace("http", "etcd")) as [store],
+    ):
+        await until(lambda: store.why_unavailable().text.endswith("CommonName will be ignored"))
