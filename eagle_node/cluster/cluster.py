@@ -420,6 +420,7 @@ class Cluster:
             text = "this node is short of CPU, so pulls through it are slow"
             remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
             found.append(warning("cpu", text, remedy))
+        found += self._mixed_lease_stores()
         found += self._membership.incompatible.problems()
         found += self._saved.problems()
         if self._vip is not None:
@@ -433,6 +434,16 @@ class Cluster:
             at_targets = why_alone(addresses, discovery.errors, failures, vip)
             found += at_targets or self._saved.why_alone(failures)
         return found
+
+    def _mixed_lease_stores(self) -> list[Finding]:
+        others = (member for member, candidate in self._seen.values() if candidate is None)
+        if (other := next(others, None)) is None:
+            return []
+        text = (
+            f"the node at {other.address} uses {'raft' if other.meta.uses_raft else 'etcd'} and "
+            "this one does not, so they share neither roles nor settings"
+        )
+        return [warning("cluster", text, "give all nodes the same --lease-store")]
 
     async def set_setting(
         self, key: str, value: str, *, expected: Mapping[str, str] | None = None

@@ -234,6 +234,16 @@ async def test_a_cluster_that_has_lost_its_settings_gets_them_from_a_copy(hosts:
     await node.until_status(lambda status: status["cluster"]["settings"] == before != [])
 
 
+async def test_a_host_that_joins_without_the_lease_store_is_reported(hosts: Hosts) -> None:
+    async with etcd(hosts.site.directory / "etcd") as (store,):
+        await hosts.run("a", "init")
+        first = await hosts.start("a", f"--lease-store=etcd://127.0.0.1:{store.port}")
+        await hosts.run("b", "join", *await hosts.invitation("a"))
+        second = await hosts.start("b")
+        await first.until_status(lambda status: "uses raft" in str(status["problems"]))
+        await second.until_status(lambda status: "uses etcd" in str(status["problems"]))
+
+
 async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Hosts) -> None:
     """Such as a host that was removed. The node repairs the store."""
     async with etcd(hosts.site.directory / "etcd") as (store,):
