@@ -39,6 +39,7 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
     ``about`` holds the resource attributes. Raises `UsageError` if a variable ``OTEL_…`` is
     invalid.
     """
+    logging.getLogger("opentelemetry.util.re").addFilter(_without_header)
     try:
         exporter = _Exporter(endpoint)
         queue = BatchSpanProcessor(exporter)
@@ -57,6 +58,13 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
         await asyncio.wait([flushed], timeout=_FLUSH_TIMEOUT_S)
         if not flushed.done():
             log.info("the trace collector did not accept the last spans in time: dropped them")
+
+
+def _without_header(record: logging.LogRecord) -> bool:
+    """The library logs a malformed header with its value, which is often a secret."""
+    record.msg = "an entry of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE"
+    record.args = ()
+    return True
 
 
 class Tracer:
@@ -163,14 +171,14 @@ class _Session(requests.Session):
     def request(self, *args: Any, **options: Any) -> requests.Response:
         try:
             response = super().request(*args, **options)
-        except requests.RequestException as error:
+        except OSError as error:
             self.outcome = _reason(error)
             raise
         self.outcome = f"it answers {response.status_code} {response.reason}"
         return response
 
 
-def _reason(error: requests.RequestException) -> str:
+def _reason(error: OSError) -> str:
     match error:
         case requests.exceptions.SSLError():
             return f"TLS fails: {error}"
@@ -178,4 +186,6 @@ def _reason(error: requests.RequestException) -> str:
             return "it does not answer in time"
         case requests.exceptions.ConnectionError():
             return "it cannot be reached"
+        case requests.exceptions.InvalidHeader():  # its text has the value, often a secret
+            return "a value in OTEL_EXPORTER_OTLP_HEADERS is invalid"
     return str(error)

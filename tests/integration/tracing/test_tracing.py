@@ -175,3 +175,21 @@ async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path, by_
 
 async def test_a_node_without_tracing_needs_no_opentelemetry(here: Site[Origin]) -> None:
     await pull_blob(await here.node("a", program=WITHOUT_EXTRA), here.registry.add_random(MIB))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "logged"),
+    [
+        ("HEADERS", "x-team: s3cr3t", "HEADERS is ignored"),
+        ("HEADERS", "x-team=s3cr3t%0Ax", "HEADERS is invalid"),
+        ("CERTIFICATE", "/missing.pem", "/missing.pem"),
+    ],
+)
+async def test_a_wrong_variable_is_logged_without_secrets(
+    here: Site[Origin], name: str, value: str, logged: str
+) -> None:
+    env = QUICK | {f"OTEL_EXPORTER_OTLP_{name}": value}
+    node = await here.node("a", "--otlp-endpoint", "https://127.0.0.1:1", env=env)
+    await request_until_logged(node, "takes no spans")
+    assert "s3cr3t" not in node.log()
+    assert logged in node.log()
