@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -169,6 +170,8 @@ class _Session(requests.Session):
         self.outcome = "nothing was sent"
 
     def request(self, *args: Any, **options: Any) -> requests.Response:
+        if options.get("verify", self.verify) is True:  # requests would use certifi's CAs
+            options["verify"] = ssl.get_default_verify_paths().cafile or True
         try:
             response = super().request(*args, **options)
         except OSError as error:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import base64
 import socket
+import ssl
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from tests.support import MIB, http
+from tests.support.certificates import issue
 from tests.support.collector import Collector, Span, collector
 from tests.support.node import ANY_PORT, Node
 from tests.support.origin import Behaviour, Origin, scripted_origin
@@ -193,3 +196,16 @@ async def test_a_wrong_variable_is_logged_without_secrets(
     await request_until_logged(node, "takes no spans")
     assert "s3cr3t" not in node.log()
     assert logged in node.log()
+
+
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "OTEL_EXPORTER_OTLP_CERTIFICATE"])
+async def test_a_collector_is_verified_by_the_given_authority_or_those_of_the_system(
+    here: Site[Origin], traces: Collector, variable: str
+) -> None:
+    files = issue(here.directory / "tls")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    url = await here.enter(http.web_server(web.post("/v1/traces", traces.take), tls=tls))
+    node = await here.node("a", "--otlp-endpoint", url, env=SOON | {variable: str(files.authority)})
+    await http.get(f"{node.proxy_url}/v2/")
+    await traces.wait("client request")
