@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import secrets
 import ssl
 from collections import deque
@@ -50,8 +51,8 @@ _MAX_RESPONSE = 4 << 20
 """Bytes of a response. All leases and settings together are much smaller."""
 _READS_PER_S = 1000
 """The limit for all nodes together. etcd can serve about 10,000 reads a second."""
-_LOGIN_S = 5.0
-"""Delay after a wrong password. Each attempt costs etcd a tenth of a second (bcrypt)."""
+_TOKEN_TTL_S = 300.0
+"""By default, etcd forgets a token that was not used for so long."""
 _RESERVED_S = 3.0
 """A free lease is reserved this long for its planned holder. Then any node may take it."""
 _LOG_IN = "auth/authenticate"
@@ -92,20 +93,22 @@ class _EtcdError(Struct, frozen=True):
     code: int = 0
 
 
-class _LoginRefused(Unavailable):
-    """etcd rejects the password."""
+class _LoginFailed(Unavailable):
+    """etcd rejects the password, or does not check it in time."""
 
 
 class _EtcdClient:
     """etcd's JSON gateway; the member that has answered last is asked first."""
 
-    def __init__(self, option: EtcdOption) -> None:
+    def __init__(self, option: EtcdOption, token_ttl_s: float) -> None:
         from aiohttp import TCPConnector
 
         self._option = option
         self._urls = deque(option.urls)
         self._token = ""
-        self._is_logged_in = False
+        self._token_ttl_s = token_ttl_s
+        self._log_in_at = 0.0
+        """When the token expires. etcd does not always say so."""
         is_tls = option.urls[0].startswith("https")
         self._session = new_session(TCPConnector(ssl=_tls(option) if is_tls else True))
 
@@ -128,6 +131,7 @@ class _EtcdClient:
                 async with clock.timeout(_REQUEST_TIMEOUT_S), post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
+                    self._log_in_at = uptime() + self._token_ttl_s
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)
                 refusal = _refusal(response.status, answer)
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
@@ -136,20 +140,18 @@ class _EtcdClient:
             if refusal.message == _AUTH_DISABLED:
                 return _EtcdResponse(_Header())  # a login without a token
             if refusal.code == _UNAUTHENTICATED or refusal.message in _AUTH_CHANGED:
-                self._is_logged_in = False
+                self._log_in_at = 0.0
             elif refusal.code in (_DEADLINE_EXCEEDED, _INTERNAL, _UNAVAILABLE):
                 self._urls.rotate(-1)
             else:
-                raise _LoginRefused(failure) if method == _LOG_IN else Unavailable(failure)
-        self._is_logged_in = False
-        raise Unavailable(failure)
+                break
+        raise _LoginFailed(failure) if method == _LOG_IN else Unavailable(failure)
 
     async def _authorization(self) -> dict[str, str]:
         user = self._option.user
         password = self._option.password
-        if user and not self._is_logged_in:
+        if user and uptime() >= self._log_in_at:
             self._token = (await self.call(_LOG_IN, name=user, password=password)).token
-            self._is_logged_in = True
         return {"Authorization": self._token} if self._token else {}
 
 
@@ -208,9 +210,12 @@ class EtcdLeases(LeaseStore):
         *,
         cluster: str,
         option: EtcdOption,
+        token_ttl_s: float = _TOKEN_TTL_S,
     ) -> None:
         super().__init__(node_id, members)
         self._option = option
+        self._token_ttl_s = token_ttl_s
+        self._login_backoff_s = _RENEW_S
         self._prefix = f"eagle-node/{cluster}/"
         self._process = secrets.token_hex(8)
         self._leases: dict[str, _LeaseKey] = {}
@@ -221,7 +226,8 @@ class EtcdLeases(LeaseStore):
         self._has_read_failed = False
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        self._etcd = await stack.enter_async_context(aclosing(_EtcdClient(self._option)))
+        client = _EtcdClient(self._option, self._token_ttl_s)
+        self._etcd = await stack.enter_async_context(aclosing(client))
         stack.push_async_callback(self._release)
         await stack.enter_async_context(self._tasks)
         self._tasks.spawn(self._run(), name="leases in etcd", essential=True)
@@ -270,16 +276,29 @@ class EtcdLeases(LeaseStore):
                 # The last known holders and settings stay in use.
                 self._failure = str(error)
                 state = replace(self.state, is_available=False)
-                if isinstance(error, _LoginRefused):
-                    pause_s = _LOGIN_S
+                if isinstance(error, _LoginFailed):
+                    pause_s = self._back_off_login(len(members))
             else:
                 if not self.state.is_available:
                     log.info("etcd answers: roles can move")
                 self._failure = ""
+                self._login_backoff_s = _RENEW_S
                 leases = self._cluster().leases
                 state = LeaseStatus(is_available=True, leases=leases, settings=self._settings)
             self._publish(replace(state, held=self._held_epochs()))
             await asyncio.sleep(max(pause_s, 0 if self._held else len(members) / _READS_PER_S))
+
+    def _back_off_login(self, member_count: int) -> float:
+        """Seconds until the next login: exponential back-off with jitter, except for holders.
+
+        A login costs etcd a tenth of a second (bcrypt), also after its timeout. At a fixed
+        interval, a few dozen nodes would keep it overloaded for good.
+        """
+        if any(each.holder == self._node_id for each in self.state.leases):
+            return _RENEW_S
+        longest_s = min(LEASE_S + member_count * _RENEW_S, _TOKEN_TTL_S)
+        self._login_backoff_s = min(4 * self._login_backoff_s, longest_s)
+        return random.uniform(_RENEW_S, self._login_backoff_s)
 
     async def _release(self) -> None:
         """Release this node's leases, so that other nodes can take them at once."""

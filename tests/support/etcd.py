@@ -52,11 +52,12 @@ async def etcd(
         for name, peer in peers.items():
             port = free_port()
             url = f"{scheme}://127.0.0.1:{port}"
-            argv = ["etcd", "--name", name, "--data-dir", str(directory / name), *flags]
+            argv = ["etcd", "--name", name, "--data-dir", str(directory / name)]
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
             argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             argv += ["--initial-cluster", ",".join(f"{n}={url}" for n, url in peers.items())]
             argv += ["--bcrypt-cost", "4"]  # a login must fit into a request's timeout
+            argv += flags
             if tls is not None:
                 argv += ["--cert-file", str(tls.certificate), "--key-file", str(tls.key)]
             process = await stack.enter_async_context(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import signal
 from base64 import b64encode
 from collections.abc import AsyncIterator, Sequence
@@ -17,17 +19,17 @@ from eagle_node.cluster.lease_store import uptime
 from eagle_node.common.tasks import background
 from eagle_node.config.load import load
 from tests.integration.raft.test_settings import assert_compare_and_swap
-from tests.support import write
+from tests.support import http, write
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
-from tests.support.http import web_server
+from tests.support.process import run
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import node
 
 
 @asynccontextmanager
-async def nodes_of(*urls: str) -> AsyncIterator[list[EtcdLeases]]:
+async def nodes_of(*urls: str, **options: float) -> AsyncIterator[list[EtcdLeases]]:
     """A node for each ``--lease-store``; no lease ever has two holders."""
     members, nodes = tuple(map(node, range(len(urls)))), []
     async with AsyncExitStack() as stack:
@@ -36,7 +38,9 @@ async def nodes_of(*urls: str) -> AsyncIterator[list[EtcdLeases]]:
                 {"lease-store": [url], "role": ["auto"]}, file=None, environment={}
             ).lease_store
             assert option is not None
-            store = EtcdLeases(member.node_id, lambda: members, cluster="test", option=option)
+            store = EtcdLeases(
+                member.node_id, lambda: members, cluster="test", option=option, **options
+            )
             nodes.append(await stack.enter_async_context(store))
         async with background(assert_one_holder(nodes), name="holders") as watching:
             yield nodes
@@ -200,7 +204,29 @@ async def test_an_error_in_plain_text_is_shown() -> None:
         return web.Response(status=400, text="CommonName will be ignored\n")
 
     async with (
-        web_server(web.post("/v3/kv/range", refuse)) as url,
+        http.web_server(web.post("/v3/kv/range", refuse)) as url,
         nodes_of(url.replace("http", "etcd")) as [store],
     ):
         await until(lambda: store.why_unavailable().text.endswith("CommonName will be ignored"))
+
+
+@pytest.mark.slow
+async def test_many_nodes_log_in_at_once_and_keep_their_tokens_in_a_pause(tmp_path: Path) -> None:
+    """With etcd's own cost of bcrypt on one core, the logins take several times their timeout."""
+    async with etcd(tmp_path, flags=("--bcrypt-cost=10",)) as [server]:
+        await server.require_password("right")
+        core = min(os.sched_getaffinity(0))
+        await run(["taskset", "-apc", str(core), str(server.process.pid)])
+
+        async def logins() -> list[str]:
+            metrics = await http.get(f"{server.url}/metrics", headers={"Accept-Encoding": ""})
+            return re.findall(r'started_total.*"Authenticate".*', metrics.text)
+
+        async with nodes_of(*[f"etcd://root:right@127.0.0.1:{server.port}"] * 40) as nodes:
+            await until(lambda: all(each.state.is_available for each in nodes), timeout=140)
+            before = await logins()
+            server.process.signal(signal.SIGSTOP)
+            await until(lambda: not any(each.state.is_available for each in nodes))
+            server.process.signal(signal.SIGCONT)
+            await until(lambda: all(each.state.is_available for each in nodes))
+            assert await logins() == before != []
