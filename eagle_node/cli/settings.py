@@ -371,7 +371,10 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
             raise write_error(error) from error
         old = await until_shared(loaded) if is_member else read_settings(data_dir)
         if old is None:
-            raise Unavailable("the cluster has no leader; it gets the change when it has one again")
+            raise Unavailable(
+                "the cluster has not confirmed the change yet, and the node keeps trying; "
+                "eagle-node status says why"
+            )
         if old.revision == new.revision:
             break
     return has_changed
