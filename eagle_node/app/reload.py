@@ -126,17 +126,21 @@ class Reloader:
         return result
 
     async def until_rebuild(self) -> None:
-        """Return when the node is to be built again with `next_config`, and is idle."""
+        """Return when the node is to be built again with `next_config`, and is idle.
+
+        A node that was removed does not wait for pulls. It would keep its roles, and the virtual
+        IP, which no member can take meanwhile.
+        """
         cluster = self._parts.own.cluster
         while True:
             await self._has_reloaded.wait()
             self._has_reloaded.clear()
-            if cluster is not None and self._waiting():
+            if cluster is not None and self._waiting() and not self._must_leave():
                 spread_s = _SPREAD_PER_MEMBER_S * (len(cluster.members()) - 1)
                 await asyncio.sleep(random.uniform(0, min(spread_s, _MAX_SPREAD_S)))
             self._waits_since = monotonic()
-            while self._is_rebuild_due():
-                if self._parts.is_idle():
+            while self._must_leave() or self._waiting():
+                if self._must_leave() or self._parts.is_idle():
                     self._parts.begin_rebuild()
                     log.info("the node starts again to apply %s", self._waiting() or "its removal")
                     return
@@ -186,8 +190,8 @@ class Reloader:
         if "log-level" in changed:
             logging.root.setLevel(config.log_level.upper())
 
-    def _is_rebuild_due(self) -> bool:
-        return bool(self._waiting()) or (self._is_removed and self._parts.config.in_cluster)
+    def _must_leave(self) -> bool:
+        return self._is_removed and self._parts.config.in_cluster
 
     def _waiting(self) -> str:
         names = differences(self._parts.config, self.loaded)

@@ -42,7 +42,7 @@ from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour
 from tests.support.process import running
-from tests.support.pulls import REPOSITORY, pull_blob
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
 from tests.support.waiting import until, until_value
@@ -420,6 +420,17 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     left = {each.name for each in hosts.config("c").parent.glob("*")} - {"node.log"}
     assert left == {"config.toml", "data"}
     assert not (removed.directory / "data" / "cache").exists()
+
+
+async def test_a_removed_host_leaves_though_a_client_keeps_it_busy(hosts: Hosts) -> None:
+    removed, _ = await hosts.cluster("a", "b")
+    digest = hosts.site.registry.add_random(64 * MIB)
+    hosts.site.registry.always(digest, Behaviour(rate=100_000, burst=8 * MIB))
+    async with http.client() as session, session.get(blob_url(removed, digest)):
+        await hosts.run("b", "remove", "a")
+        await removed.until_logged("starts again to apply its removal")
+        await removed.until_status(lambda status: states(status) == [("a", "alive")])
+    await pull_blob(removed, hosts.site.registry.add_random(MIB))
 
 
 async def test_a_removal_that_another_has_replaced_is_recorded_again(hosts: Hosts) -> None:
