@@ -237,6 +237,11 @@ class OwnNode:
         """Whether the gossip has a node at this address as alive. Threads may call it."""
         return self.cluster is not None and node in self.cluster.addresses
 
+    def has_departed(self, node_id: NodeId) -> bool:
+        """Whether the gossip says that a node is dead or has left. An unknown node has not."""
+        member = self.cluster.member(node_id) if self.cluster is not None else None
+        return member is not None and not member.state.live
+
     def trackers(self) -> Sequence[str]:
         """Base URLs of the cluster's trackers; this node's own among them if it is a tracker."""
         found = {*map(self._tracker_url, self._config.tracker)}

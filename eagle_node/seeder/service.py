@@ -185,7 +185,7 @@ class RootService:
         self._announcer = announcer
         self._traffic = traffic
         self._prefetcher = prefetcher
-        self._readers = RangeReaders()
+        self._readers = RangeReaders(own_node)
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -465,7 +465,7 @@ def _in_replies(roots: Sequence[Root]) -> Iterator[Roots]:
 
 
 class RangeReaders:
-    """Who has asked for which range. In each zone, its readers form a binary tree."""
+    """Who has asked for which range. In each zone, its live readers form a binary tree."""
 
     _MAX_SEGMENTS = 4096
     _MAX_READERS = 128
@@ -474,7 +474,8 @@ class RangeReaders:
     """Readers are named for so long. The hosts of one roll-out start within minutes of each
     other."""
 
-    def __init__(self) -> None:
+    def __init__(self, own_node: OwnNode) -> None:
+        self._own_node = own_node
         self._readers: BoundedDict[tuple[str, str, Digest, int], deque[_Reader]] = BoundedDict(
             self._MAX_SEGMENTS
         )
@@ -490,7 +491,8 @@ class RangeReaders:
             if covers and now - each.at < self._TTL_S:
                 if each.peer.node_id == call.node.node_id:
                     break  # later ones may wait for the caller
-                earlier.append(each.peer)
+                if not self._own_node.has_departed(each.peer.node_id):
+                    earlier.append(each.peer)
         else:
             readers.append(_Reader(address_of(call.node), wanted, now))
         if not earlier:

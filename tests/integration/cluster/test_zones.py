@@ -15,7 +15,7 @@ from tests.support.netns import network
 from tests.support.node import PATIENT, UNMEASURED, Node
 from tests.support.pulls import PROBE_SIZE, REPOSITORY, blob_url, pull_blob, pull_image, traffic
 from tests.support.registry import Registry, docker_registry
-from tests.support.site import Site
+from tests.support.site import Site, site
 from tests.support.waiting import until_value
 
 LAYERS = (2 * MIB, *[200 * KIB] * 5)
@@ -122,6 +122,32 @@ async def test_an_origin_is_measured_again_for_a_new_zone_and_not_for_a_new_host
 
         assert await probed_for("a3", "--zone=a") == 0
         assert 0 < await probed_for("nameless") <= 3 * PROBE_SIZE
+
+
+async def test_the_later_readers_of_a_range_share_it_after_the_first_has_gone(
+    tmp_path: Path,
+) -> None:
+    names = ["b1", "b2", "b3"]
+    async with site(tmp_path, PATIENT, UNMEASURED, hosts=["a1", *names]) as here:
+        seeder = await first_node(here, "a1", "--zone=a")
+        starts = (here.node(each, *joining(seeder), "--zone=b", READER) for each in names)
+        first, second, third = await asyncio.gather(*starts)
+        await until_elected([seeder, first, second, third])
+        (layer,) = (await pushed(here, "image", [4 * MIB])).layers
+
+        async def read_range(node: Node) -> None:
+            url = blob_url(node, layer.digest)
+            answer = await http.get(url, headers={"Range": "bytes=0-999"}, namespace=node.namespace)
+            assert answer.status == 206
+
+        await read_range(first)
+        await first.process.kill()
+        await seeder.until_status(
+            lambda status: any(each["state"] == "dead" for each in status["cluster"]["members"])
+        )
+        await read_range(second)
+        await read_range(third)
+        await second.until_status(lambda status: status["traffic"]["peer_upload_bytes"] > 0)
 
 
 async def test_each_zone_can_fetch_its_own_copy(tmp_path: Path) -> None:
