@@ -66,14 +66,25 @@ class Race:
         self.seconds: dict[str, float] = {}
         """The best timing of each zone."""
         self.is_provisional = False
-        self.deadline = now + _PROBE_S
-        """Zones that have sent no timing by then have lost."""
+        self._deadline = now + _PROBE_S
+        self._incumbent_deadline = now + _PROBE_S
+
+    @property
+    def deadline(self) -> float:
+        """Zones that have sent no timing by then have lost.
+
+        The incumbent gets longer, so that it does not lose by its distance from the tracker.
+        """
+        if self._incumbent is None or self._incumbent in self.seconds:
+            return self._deadline
+        return self._incumbent_deadline
 
     def add(self, now: float, zone: str, timing: Timing) -> None:
         """A probe of ``zone`` has timed a range."""
         self.seconds[zone] = min(timing.seconds, self.seconds.get(zone, math.inf))
         self.is_provisional |= timing.size < SAMPLE_SIZE
-        self.deadline = min(self.deadline, now + min(_PATIENCE * timing.seconds, WAIT_S / 2))
+        self._deadline = min(self._deadline, now + min(_PATIENCE * timing.seconds, WAIT_S / 2))
+        self._incumbent_deadline = min(self._incumbent_deadline, now + WAIT_S / 2)
 
     def result(self) -> NearestZone | None:
         """None if no zone has got the range."""

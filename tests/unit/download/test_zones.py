@@ -133,3 +133,12 @@ def test_a_fast_zone_ends_the_race_soon_and_a_small_blob_decides_only_for_now() 
     race.add(0.2, "a", Timing(seconds=0.001, size=100))
     assert race.deadline == pytest.approx(0.21)
     assert race.result() == NearestZone(zone="a", is_provisional=True)
+
+
+def test_the_incumbent_does_not_lose_by_its_distance_from_the_tracker() -> None:
+    race = Race(0.0, "far")
+    race.add(0.02, "near", Timing(seconds=0.005, size=SAMPLE_SIZE))
+    assert race.deadline == pytest.approx(1.02)
+    race.add(0.3, "far", Timing(seconds=0.004, size=SAMPLE_SIZE))
+    assert race.deadline <= 0.3, "no other zone is waited for"
+    assert race.result() == NearestZone(zone="far")
