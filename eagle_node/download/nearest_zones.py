@@ -25,6 +25,7 @@ from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.own_node import MAX_ORIGINS, OwnNode
 from eagle_node.download.resuming_stream import ResumingStream
+from eagle_node.download.zones import Zones
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import BlobName, NearestZone, NearestZoneCall, ProbeCall, Timing
@@ -132,7 +133,7 @@ class _Measured:
         self.lock = asyncio.Lock()
         self.result: NearestZone | None = None
         self.digest: Digest | None = None
-        self.probers: set[Address] = set()
+        self.probers: set[tuple[Address, bool]] = set()
         self.at = -math.inf
         self.failed_at = -math.inf
 
@@ -259,12 +260,12 @@ class NearestZones:
             probers = zones.probers(origin)
             known = measured.result if measured.result and measured.result.zone in probers else None
             is_outdated = self._clock() - measured.at >= MEASURE_AGAIN_S
-            has_new_probers = not measured.probers.issuperset(probers.values())
+            has_new_probers = not measured.probers.issuperset(_prober_states(zones, origin))
             is_due = sample.improves(known, measured.digest)
             if known is not None and (is_outdated or has_new_probers):
                 is_due |= known.is_provisional or not sample.is_small
             if is_due and self._clock() - measured.failed_at >= _PROBE_S:
-                known = await self._measure(measured, sample, probers, known)
+                known = await self._measure(measured, sample, zones, known)
         if known is None:
             raise Unavailable(f"no zone has just reached {origin}")
         return known
@@ -273,13 +274,13 @@ class NearestZones:
         self,
         measured: _Measured,
         sample: _Sample,
-        probers: Mapping[str, Address],
+        zones: Zones,
         known: NearestZone | None,
     ) -> NearestZone | None:
         """The new result, or else the ``known`` one. Raises `Denied` if all zones are refused."""
         incumbent = known.zone if known and not known.is_provisional else None
         race = Race(self._clock(), incumbent)
-        await self._run(race, sample, probers)
+        await self._run(race, sample, zones.probers(sample.blob.registry))
         if (result := race.result()) is None:
             measured.failed_at = self._clock()
             return known
@@ -289,7 +290,7 @@ class NearestZones:
         log.info("%s: a probe took %s", sample.blob.registry, ", ".join(timings))
         measured.result = result
         measured.digest = sample.blob.digest
-        measured.probers = set(probers.values())
+        measured.probers = _prober_states(zones, sample.blob.registry)
         measured.at = self._clock()
         return result
 
@@ -343,6 +344,11 @@ class NearestZones:
             stopwatch = clock.Stopwatch()
             await _read(blob, source, size)
             yield Timing(seconds=max(0.0, stopwatch.elapsed_s), size=size)
+
+
+def _prober_states(zones: Zones, origin: str) -> set[tuple[Address, bool]]:
+    """Each prober, and whether it has lost a registry. Its zone may have no node to replace it."""
+    return {(each, each in zones.without_registry) for each in zones.probers(origin).values()}
 
 
 async def _wait(asking: asyncio.Task[None]) -> None:

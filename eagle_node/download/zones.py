@@ -58,6 +58,8 @@ class Zones(Struct, frozen=True):
     own: str
     seeders: Mapping[str, ZoneSeeders]
     """Of each zone that has a live member which may be a seeder."""
+    without_registry: Set[Address]
+    """The members that cannot use a registry which serves other nodes."""
 
     @classmethod
     def of(
@@ -81,7 +83,9 @@ class Zones(Struct, frozen=True):
         for each in members:
             if Role.SEEDER not in each.meta.excluded_roles:
                 able[each.meta.zone].append(each)
-        return cls(own, {zone: _seeders_of(each, elected, cluster) for zone, each in able.items()})
+        seeders = {zone: _seeders_of(each, elected, cluster) for zone, each in able.items()}
+        impaired = {each.address for each in members if "registry" in each.meta.lasting_impairments}
+        return cls(own, seeders, impaired)
 
     def for_blob(self, key: str, nearest: str | None) -> list[Address]:
         """The seeders in the order to ask them for ``key``, a digest or a file's name."""

@@ -124,6 +124,25 @@ async def test_an_origin_is_measured_again_for_a_new_zone_and_not_for_a_new_host
         assert 0 < await probed_for("nameless") <= 3 * PROBE_SIZE
 
 
+async def test_an_origin_is_measured_again_when_the_nearest_zone_has_lost_it(
+    tmp_path: Path,
+) -> None:
+    """The same nodes probe as before. A new node asks at once, and the others within a minute."""
+    async with zones(tmp_path, {"a": ["origin", "a1", "a2"], "b": ["b1"]}) as here:
+        near, far = await start(here, ["a1", "b1"])
+        await until_measured(here, [near, far])
+        *layers, last = (await pushed(here, "image", [300 * KIB] * 5)).layers
+        await here.net["a1"].ip(f"route add prohibit {here.net['origin'].address}")
+        for layer in layers:
+            await pull_blob(far, layer.digest)
+        await near.until_status(lambda status: "seeder" not in status["node"]["roles"], timeout=90)
+
+        new = await here.node("a2", *joining(near), "--zone=a", READER)
+        await new.until_status(lambda status: status["cluster"]["leases"])
+        await pull_blob(new, last.digest)
+        await new.until_logged("the seeders of zone 'b' fetch from it")
+
+
 async def test_the_later_readers_of_a_range_share_it_after_the_first_has_gone(
     tmp_path: Path,
 ) -> None:
