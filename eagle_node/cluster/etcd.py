@@ -137,7 +137,7 @@ class _EtcdClient:
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
                 refusal = _EtcdError(error_text(error), _UNAVAILABLE)
             failure = f"etcd at {member}: {refusal.message}"
-            if refusal.message == _AUTH_DISABLED:
+            if method == _LOG_IN and refusal.message == _AUTH_DISABLED:
                 return _EtcdResponse(_Header())  # a login without a token
             if refusal.code == _UNAUTHENTICATED or refusal.message in _AUTH_CHANGED:
                 self._log_in_at = 0.0
