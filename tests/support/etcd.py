@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -32,6 +33,12 @@ class Etcd:
         response = await http.request("POST", url, json=message, headers=headers, ssl=False)
         assert response.status == 200, response.text
         return json.loads(response.text)
+
+    async def logins(self) -> int:
+        """How many logins clients have begun."""
+        metrics = await http.get(f"{self.url}/metrics", headers={"Accept-Encoding": "identity"})
+        (count,) = re.findall(r'server_started_total.*"Authenticate".* (\d+)', metrics.text)
+        return int(count)
 
     async def require_password(self, password: str) -> None:
         """Enable authentication, with the user ``root``."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 from base64 import b64encode
 from collections.abc import AsyncIterator, Sequence
@@ -217,16 +216,25 @@ async def test_many_nodes_log_in_at_once_and_keep_their_tokens_in_a_pause(tmp_pa
         await server.require_password("right")
         core = min(os.sched_getaffinity(0))
         await run(["taskset", "-apc", str(core), str(server.process.pid)])
-
-        async def logins() -> list[str]:
-            metrics = await http.get(f"{server.url}/metrics", headers={"Accept-Encoding": ""})
-            return re.findall(r'started_total.*"Authenticate".*', metrics.text)
-
         async with nodes_of(*[f"etcd://root:right@127.0.0.1:{server.port}"] * 40) as nodes:
             await until(lambda: all(each.state.is_available for each in nodes), timeout=140)
-            before = await logins()
+            before = await server.logins()
             server.process.signal(signal.SIGSTOP)
             await until(lambda: not any(each.state.is_available for each in nodes))
             server.process.signal(signal.SIGCONT)
             await until(lambda: all(each.state.is_available for each in nodes))
-            assert await logins() == before != []
+            assert await server.logins() == before
+
+
+async def test_a_node_logs_in_again_after_an_outage_that_outlasts_its_token(tmp_path: Path) -> None:
+    async with etcd(tmp_path) as [server], link(server.port) as relay:
+        await server.require_password("right")
+        url = f"etcd://root:right@127.0.0.1:{relay.port}"
+        async with nodes_of(url, token_ttl_s=2.0) as [store]:
+            await store.wait_for(lambda state: state.is_available)
+            before = await server.logins()
+            await relay.set(Fault.SILENT)
+            await store.wait_for(lambda state: not state.is_available)
+            await relay.set(Fault.NONE)
+            await store.wait_for(lambda state: state.is_available)
+            assert await server.logins() > before
