@@ -107,7 +107,7 @@ Take back what config set has set: an option, or entries of its list.
     "remove": """Remove another host from the cluster
 Remove hosts from the cluster, whether they run or not. All others get a new
 cluster key, without a restart, so all join tokens end. A removed node that runs
-goes on serving its own host.
+starts again, which interrupts running pulls, and then serves its own host.
 [options]
 examples:
   eagle-node remove host-3
