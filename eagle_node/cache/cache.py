@@ -464,9 +464,14 @@ class BlobCache:
         return None if self._open.location_of(file) is None else self._new_handle(file)
 
     def keep_open(self, file: BlobFile, seconds: float) -> None:
-        """Delay by ``seconds`` the close of a file that does not stay in the cache."""
-        if self._open.location_of(file) not in (None, Location.EXTERNAL) and not self.is_kept(file):
-            handle = self._new_handle(file)
+        """Delay by ``seconds`` the close of a file that would not stay in the cache.
+
+        A cached blob would not stay if running downloads need its space. It then counts as being
+        uploaded, so they take that space last.
+        """
+        would_stay = self.is_kept(file) and self._inventory.fits_beside_downloads(file)
+        if self._open.location_of(file) not in (None, Location.EXTERNAL) and not would_stay:
+            handle = self._new_handle(file, is_upload=self.is_kept(file))
             waiting = self._tasks.spawn(
                 asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
             )

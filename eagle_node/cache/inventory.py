@@ -210,6 +210,10 @@ class Inventory:
         on_disk = self._free_bytes + taken - self.reserve + evictable
         return min(on_disk, self.limit - self.manifest_bytes - staying) if self.limit else on_disk
 
+    def fits_beside_downloads(self, file: BlobFile) -> bool:
+        """Whether there is `room` for all of ``file`` and of each running download."""
+        return sum(each.size for each in {file, *self.downloads()}) <= self.room(0)
+
     def excess(self, more: int = 0) -> int:
         """Bytes above the limit after adding ``more``. May be negative."""
         if not self.limit:

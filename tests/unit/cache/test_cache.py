@@ -215,6 +215,30 @@ async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, 
         await until(lambda: not open_files(root), what="the deleted file to be closed")
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
+    cache: BlobCache, is_running: bool
+) -> None:
+    """A seeder's callers have yet to read it. Blobs that come one after the other are cached."""
+    cache.resize(10 * MIB)
+    other = content(8 * MIB, 1)
+    await ingest(cache, DATA)
+
+    async def keep_open() -> None:
+        async with opened(cache, DIGEST) as file:
+            cache.keep_open(file, 60)
+
+    if not is_running:
+        await keep_open()
+    async with creating(cache, other) as download:
+        if is_running:
+            await keep_open()
+        await download.make_room(len(other))
+        assert (DIGEST in cache) == download.window.is_sliding == is_running
+    cache.set_reserve(1 << 60)
+    await until(lambda: not cache.used, what="the reserve to get its space")
+
+
 @pytest.mark.parametrize("is_scrub", [True, False])
 async def test_the_reserve_gets_the_space_of_a_blob_that_is_read(
     cache: BlobCache, root: Path, is_scrub: bool
