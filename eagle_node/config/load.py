@@ -133,11 +133,20 @@ def read_layers(
     settings = _host_defaults(environment)
     for layer in own:
         settings.update(layer.values)
-    layers = _from_variables(_STANDARD_VARIABLES, environment)
+    layers = _from_variables(_standard_variables(environment), environment)
     if "cluster-key-file" in settings:
         data_dir = settings["data-dir"]
         layers.append(_from_cluster(shared or read_settings(data_dir), data_dir))
     return [*layers, *own]
+
+
+def _standard_variables(environment: Mapping[str, str]) -> Mapping[str, Sequence[str]]:
+    """Those that apply. OpenTelemetry's endpoint may be there for metrics and logs alone."""
+    exporters = (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower()
+    is_disabled = environment.get("OTEL_SDK_DISABLED", "").lower() == "true"
+    if is_disabled or "otlp" not in exporters:
+        return {**_STANDARD_VARIABLES, "otlp-endpoint": ()}
+    return _STANDARD_VARIABLES
 
 
 def files_of(path: Path, planned: Iterable[Path] = ()) -> list[Path]:

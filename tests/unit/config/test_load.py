@@ -78,6 +78,25 @@ def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("name", "value", "has_traces"),
+    [
+        ("OTEL_TRACES_EXPORTER", "none", False),
+        ("OTEL_TRACES_EXPORTER", "zipkin", False),
+        ("OTEL_TRACES_EXPORTER", "console,otlp", True),
+        ("OTEL_TRACES_EXPORTER", "", True),
+        ("OTEL_SDK_DISABLED", "TRUE", False),
+        ("OTEL_SDK_DISABLED", "false", True),
+    ],
+)
+def test_the_standard_endpoint_counts_only_if_traces_are_to_go_there(
+    name: str, value: str, has_traces: bool
+) -> None:
+    standard = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://shared", name: value}
+    assert bool(loaded("", None, **standard).otlp_endpoint) == has_traces
+    assert loaded("otlp-endpoint=http://own", None, **standard).otlp_endpoint == "http://own"
+
+
+@pytest.mark.parametrize(
     "url",
     [
         "socks5://u:secret@p:1080",
