@@ -45,7 +45,7 @@ WAIT_S = 2.0
 ASK_AGAIN_S = 60.0
 """A node that uses an origin asks again after this time, and does not wait for the answer."""
 MEASURE_AGAIN_S = 3600.0
-"""The age at which a result is replaced, though the same nodes would probe."""
+"""The greatest age at which a result is replaced, though the same nodes would probe."""
 _SAMPLES = 3
 """Timed ranges of one probe. The best one counts, because a host may be busy for a moment."""
 _PROBE_S = 10.0
@@ -97,6 +97,15 @@ class Race:
             return None
         return NearestZone(zone=min(self.seconds, key=rank), is_provisional=self.is_provisional)
 
+    def ttl_s(self, former_ttl_s: float) -> float:
+        """The age at which the result is measured again.
+
+        An incumbent without a timing may be back soon. It is probed with exponential back-off.
+        """
+        if self._incumbent is not None and self._incumbent not in self.seconds:
+            return ASK_AGAIN_S
+        return min(2 * former_ttl_s, MEASURE_AGAIN_S)
+
 
 class _Sample(Struct, frozen=True):
     """A blob that a client wants."""
@@ -135,6 +144,7 @@ class _Measured:
         self.digest: Digest | None = None
         self.probers: set[tuple[Address, bool]] = set()
         self.at = -math.inf
+        self.ttl_s = MEASURE_AGAIN_S
         self.failed_at = -math.inf
 
 
@@ -259,7 +269,7 @@ class NearestZones:
                 raise Unavailable("it knows only one zone")
             probers = zones.probers(origin)
             known = measured.result if measured.result and measured.result.zone in probers else None
-            is_outdated = self._clock() - measured.at >= MEASURE_AGAIN_S
+            is_outdated = self._clock() - measured.at >= measured.ttl_s
             has_new_probers = not measured.probers.issuperset(_prober_states(zones, origin))
             is_due = sample.improves(known, measured.digest)
             if known is not None and (is_outdated or has_new_probers):
@@ -292,6 +302,7 @@ class NearestZones:
         measured.digest = sample.blob.digest
         measured.probers = _prober_states(zones, sample.blob.registry)
         measured.at = self._clock()
+        measured.ttl_s = race.ttl_s(measured.ttl_s)
         return result
 
     async def _run(self, race: Race, sample: _Sample, probers: Mapping[str, Address]) -> None:

@@ -8,6 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.bench.installed import READER, first_node, joining, until_elected
 from tests.support import KIB, MIB, http
 from tests.support.images import Image, push, random_image
@@ -141,6 +143,32 @@ async def test_an_origin_is_measured_again_when_the_nearest_zone_has_lost_it(
         await new.until_status(lambda status: status["cluster"]["leases"])
         await pull_blob(new, last.digest)
         await new.until_logged("the seeders of zone 'b' fetch from it")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_the_nearest_zone_is_back_within_minutes_after_it_has_missed_a_measurement(
+    tmp_path: Path,
+) -> None:
+    """A new zone causes the measurement. It is behind the thin line too."""
+    async with zones(tmp_path, {"a": ["origin", "a1"], "b": ["b1", "c1"]}) as here:
+        nodes = await start(here, ["a1", "b1"])
+        await until_measured(here, nodes)
+        first, *later = (await pushed(here, "image", [300 * KIB] * 16)).layers
+        new = await here.node("c1", *joining(nodes[0]), "--zone=c")
+        await until_elected([*nodes, new])
+        route = f"prohibit {here.net['origin'].address}"
+        await here.net["a1"].ip(f"route add {route}")
+        await pull_blob(new, first.digest)
+        await new.until_logged("fetch from it")
+        await here.net["a1"].ip(f"route del {route}")
+
+        line = "the seeders of zone 'a' fetch from it"
+        assert line not in new.log()
+        while later and line not in new.log():
+            await asyncio.sleep(10)  # only pulls cause a measurement
+            await pull_blob(new, later.pop().digest)
+        assert line in new.log()
 
 
 async def test_the_later_readers_of_a_range_share_it_after_the_first_has_gone(

@@ -14,7 +14,7 @@ from eagle_node.cluster.swim.messages import Member, NodeMetadata, RawId
 from eagle_node.common.net import Address
 from eagle_node.common.wire import FIRST, SPOKEN, Versions
 from eagle_node.config.values import Role
-from eagle_node.download.nearest_zones import SAMPLE_SIZE, Race
+from eagle_node.download.nearest_zones import MEASURE_AGAIN_S, SAMPLE_SIZE, Race
 from eagle_node.download.zones import Zones
 from eagle_node.peer.protocol import NearestZone, Timing
 
@@ -142,3 +142,12 @@ def test_the_incumbent_does_not_lose_by_its_distance_from_the_tracker() -> None:
     race.add(0.3, "far", Timing(seconds=0.004, size=SAMPLE_SIZE))
     assert race.deadline <= 0.3, "no other zone is waited for"
     assert race.result() == NearestZone(zone="far")
+
+
+def test_after_the_incumbent_has_missed_a_race_the_next_ones_back_off() -> None:
+    ttls_s = [MEASURE_AGAIN_S]
+    for incumbent in (None, "a", *["b"] * 7):
+        race = Race(0.0, incumbent)
+        race.add(0.0, "b", Timing(seconds=0.3, size=SAMPLE_SIZE))
+        ttls_s.append(race.ttl_s(ttls_s[-1]))
+    assert [each / 60 for each in ttls_s[1:]] == [60, 1, 2, 4, 8, 16, 32, 60, 60]
