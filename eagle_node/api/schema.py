@@ -157,6 +157,7 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     leases: Annotated[tuple[Lease, ...], about("Sorted by name; empty with static roles.")] = ()
     settings: Annotated[tuple[Setting, ...], about("Cluster-wide settings.")] = ()
     vip: Annotated[VipStatus | None, about("None: not configured.")] = None
+    has_elections: Annotated[bool, about("False with static roles.")] = False
 
     def count_alive(self) -> int:
         """The members that are alive and not suspected, this node among them."""

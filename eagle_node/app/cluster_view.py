@@ -55,6 +55,7 @@ class ClusterReport:
                 for key, value in sorted(_shown_settings(state, self._shared).items())
             ),
             vip=None if vip is None else schema.VipStatus(address=str(vip), holder=vip_holder),
+            has_elections=True,
         )
 
     def _member(self, member: Member, state: LeaseStatus) -> schema.MemberStatus:

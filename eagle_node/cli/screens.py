@@ -55,7 +55,7 @@ def screen(
     """Facts about the node or, with a summary, the cluster; then up to ``members`` members."""
     if isinstance(more, ClusterSummary):
         return _cluster_screen(status.cluster, more, members)
-    facts = _facts(*_health(status, more), *_served(status, width), *_details(status, more))
+    facts = _facts(*_health(status, more), *_served(status, width), *_details(status))
     if len(status.cluster.members) < 2 or not members:
         return facts
     return Group(facts, "", _members(status, members))
@@ -127,7 +127,7 @@ def _served(status: Status, width: int) -> Iterator[_Row]:
         yield "last pull", f"{span(status.traffic.last_served_s)} ago"
 
 
-def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
+def _details(status: Status) -> Iterator[_Row]:
     node = status.node
     traffic = status.totals or status.traffic
     cache = status.cache
@@ -160,7 +160,7 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
     live = states["alive"] + states["suspect"]
     nodes = ["this node alone" if live == 1 else f"{live:,} nodes"]
     nodes += [f"{states[state]:,} {state}" for state in ("suspect", "dead") if states[state]]
-    yield "cluster", f"{status.cluster.name}: {', '.join(nodes)}; {_leader(status, readiness)}"
+    yield "cluster", f"{status.cluster.name}: {', '.join(nodes)}; {_leader(status)}"
     members = [each for each in status.cluster.members if each.state in _STATES and each.version]
     versions = Counter(each.version for each in members)
     if len(versions) > 1:
@@ -172,7 +172,7 @@ def _details(status: Status, readiness: Readiness) -> Iterator[_Row]:
         yield "versions", f"mixed: {', '.join(listed)}"
 
 
-def _leader(status: Status, readiness: Readiness) -> str:
+def _leader(status: Status) -> str:
     cluster = status.cluster
     if cluster.leader == status.node.id:
         return f"this node leads in term {cluster.term}"
@@ -181,8 +181,7 @@ def _leader(status: Status, readiness: Readiness) -> str:
         return f"{name} leads in term {cluster.term}"
     if not cluster.term and cluster.leases:
         return "roles are elected by etcd"
-    # A node that is still joining is not ready. One with a full disk cannot store a term.
-    has_elections = cluster.term or len(cluster.members) > 1 or not readiness.ready
+    has_elections = cluster.has_elections or cluster.term  # release 0.3.0 has only the term
     return "no leader at this moment" if has_elections else "roles are static"
 
 

@@ -244,6 +244,12 @@ async def test_a_host_that_joins_without_the_lease_store_is_reported(hosts: Host
         await second.until_status(lambda status: "uses etcd" in str(status["problems"]))
 
 
+async def test_a_node_that_has_never_reached_etcd_has_elections(hosts: Hosts) -> None:
+    await hosts.run("a", "init")
+    node = await hosts.start("a", "--lease-store=etcd://127.0.0.1:1")
+    assert (await node.status())["cluster"]["has_elections"]
+
+
 async def test_who_writes_to_etcd_without_the_key_changes_no_setting(hosts: Hosts) -> None:
     """Such as a host that was removed. The node repairs the store."""
     async with etcd(hosts.site.directory / "etcd") as (store,):

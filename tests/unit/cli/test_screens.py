@@ -141,16 +141,13 @@ def test_a_stale_screen_shows_its_age() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ready", "count", "expected"),
-    [(True, 1, "roles are static"), (False, 1, "no leader"), (True, 2, "no leader")],
+    ("has_elections", "term", "expected"),
+    [(False, 0, "roles are static"), (True, 0, "no leader"), (False, 2, "no leader")],
 )
 def test_a_joining_node_does_not_show_static_roles(
-    status: Status, ready: bool, count: int, expected: str
+    status: Status, has_elections: bool, term: int, expected: str
 ) -> None:
-    members = status.cluster.members[:count]
-    output = printed(
-        status, replace(READY, ready=ready), leader=None, term=0, leases=(), members=members
-    )
+    output = printed(status, READY, leader=None, term=term, leases=(), has_elections=has_elections)
     assert expected in " ".join(output.split())
 
 
