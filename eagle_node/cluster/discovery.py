@@ -75,13 +75,24 @@ class Dns:
         await self._resolver.close()
 
     async def find(self, target: Address | DnsTarget) -> dict[Address, float]:
-        """SRV records below `_DNS_SERVICE` come first, then those of the name, then A and AAAA."""
+        """SRV records below `_DNS_SERVICE` come first, then those of the name, then A and AAAA.
+
+        A forwarder without its upstream knows the local names, but fails other queries about them.
+        So a failed query is an error only if the later ones find nothing.
+        """
         if isinstance(target, Address):
             return await self._find_host(target)
+        failure = None
         for owner in (f"{_DNS_SERVICE}.{target.name}", target.name):
-            if services := await self._find_services(owner):
-                return await self._find_hosts(services)
-        return await self._find_host(Address(target.name, target.port))
+            try:
+                if services := await self._find_services(owner):
+                    return await self._find_hosts(services)
+            except Unavailable as error:
+                failure = error
+        found = await self._find_host(Address(target.name, target.port))
+        if failure is not None and not found:
+            raise failure
+        return found
 
     async def _find_host(
         self, address: Address, max_ttl_s: float = math.inf

@@ -44,10 +44,12 @@ def srv(owner: str) -> list[str]:
     ],
     ids=["SRV of the service", "SRV of the name", "without own address", "host", "IP literal"],
 )
+@pytest.mark.parametrize("forwarding", [[], ["server=/test/#"]], ids=["NXDOMAIN", "REFUSED"])
 async def test_a_join_target_has_addresses_of_both_families(
-    target: JoinTarget, records: list[str], found: set[str], tmp_path: Path
+    target: JoinTarget, records: list[str], found: set[str], forwarding: list[str], tmp_path: Path
 ) -> None:
-    async with dns_server(tmp_path, *SERVER, records), discovery(target) as running:
+    """A server that is to forward, and has no upstream, refuses what it does not know."""
+    async with dns_server(tmp_path, *SERVER, records + forwarding), discovery(target) as running:
         await running.looked_up.wait()
         assert set(map(str, running.addresses())) == found
 
