@@ -34,6 +34,7 @@ from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common import clock
 from eagle_node.common.dial import client_tls_context
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
+from eagle_node.common.files import file_version
 from eagle_node.common.net import error_text, new_session, read_body
 from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
@@ -109,8 +110,9 @@ class _EtcdClient:
         self._token_ttl_s = token_ttl_s
         self._log_in_at = 0.0
         """When the token expires. etcd does not always say so."""
-        is_tls = option.urls[0].startswith("https")
-        self._session = new_session(TCPConnector(ssl=_tls(option) if is_tls else True))
+        self._tls_versions = _tls_versions(option)
+        self._tls = _tls(option) if option.urls[0].startswith("https") else None
+        self._session = new_session(TCPConnector())
 
     async def aclose(self) -> None:
         await self._session.close()
@@ -127,7 +129,8 @@ class _EtcdClient:
             member = self._urls[0]
             try:
                 headers = await self._authorization() if method != _LOG_IN else {}
-                post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
+                url = f"{member}/v3/{method}"
+                post = self._session.post(url, data=body, headers=headers, ssl=self._tls or True)
                 async with clock.timeout(_REQUEST_TIMEOUT_S), post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
@@ -136,6 +139,7 @@ class _EtcdClient:
                 refusal = _refusal(response.status, answer)
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
                 refusal = _EtcdError(error_text(error), _UNAVAILABLE)
+                await self._reload_tls()
             failure = f"etcd at {member}: {refusal.message}"
             if method == _LOG_IN and refusal.message == _AUTH_DISABLED:
                 return _EtcdResponse(_Header())  # a login without a token
@@ -146,6 +150,17 @@ class _EtcdClient:
             else:
                 break
         raise _LoginFailed(failure) if method == _LOG_IN else Unavailable(failure)
+
+    async def _reload_tls(self) -> None:
+        """Use the certificates that were renewed. Files that cannot be used change nothing."""
+        versions = _tls_versions(self._option)
+        if self._tls is None or versions == self._tls_versions:
+            return
+        try:
+            self._tls = await asyncio.to_thread(_tls, self._option)
+        except StartError as error:
+            log.warning("%s; the former ones stay in use", error)
+        self._tls_versions = versions
 
     async def _authorization(self) -> dict[str, str]:
         user = self._option.user
@@ -161,6 +176,11 @@ def _refusal(status: int, body: bytes) -> _EtcdError:
         return msgspec.json.decode(body, type=_EtcdError)
     except msgspec.MsgspecError:
         return _EtcdError(f"it answers {status}: {_text(body[:200].strip())}", _UNAVAILABLE)
+
+
+def _tls_versions(option: EtcdOption) -> object:
+    files = (option.ca_file, option.client_cert_file, option.client_key_file)
+    return tuple(map(file_version, files))
 
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:

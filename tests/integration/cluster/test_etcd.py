@@ -122,6 +122,23 @@ async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(
             await until_held(nodes[1:], 3)
 
 
+async def test_renewed_certificates_need_no_restart(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The file is empty in between."""
+    tls = issue(tmp_path / "tls")
+    trusted = issue(tmp_path / "former").authority
+    async with (
+        etcd(tmp_path, tls=tls) as [server],
+        nodes_of(f"etcds://127.0.0.1:{server.port}?ca-file={trusted}") as [store],
+    ):
+        await until(lambda: "certificate" in store.why_unavailable().text)
+        trusted.write_text("")
+        await until(lambda: "the former ones stay in use" in caplog.text)
+        trusted.write_text(tls.authority.read_text())
+        await until(lambda: store.state.is_available)
+
+
 async def test_one_of_several_writes_that_expect_the_same_settings_succeeds(tmp_path: Path) -> None:
     async with (
         etcd(tmp_path) as [server],
