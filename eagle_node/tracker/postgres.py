@@ -143,7 +143,9 @@ class PostgresEngine:
         """A connection for this thread, to a database that has the tables."""
         import psycopg
 
-        raw = psycopg.connect(self._url, autocommit=True, connect_timeout=3, options=_SETTINGS)
+        given = psycopg.conninfo.conninfo_to_dict(self._url).get("options", "")
+        options = f"{given} {_SETTINGS}"
+        raw = psycopg.connect(self._url, autocommit=True, connect_timeout=3, options=options)
         connection = _PostgresConnection(raw)
         self._connections[thread] = connection
         with raw.transaction():

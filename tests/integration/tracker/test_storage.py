@@ -196,6 +196,12 @@ async def test_missing_privileges_are_reported_each_time(server: Postgres, url: 
             assert await table.load_nodes() == []
 
 
+async def test_the_options_in_a_url_apply_unless_the_tracker_sets_them(url: str) -> None:
+    query = "SELECT current_setting('work_mem'), current_setting('jit')"
+    async with PostgresEngine(f"{url}?options=-cwork_mem%3D7MB%20-cjit%3Don") as engine:
+        assert await engine.read(lambda each: list(each.execute(query))) == [("7MB", "off")]
+
+
 async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: str) -> None:
     """Look-ups fail meanwhile. Announcements wait in the queue."""
     async with link(server.port) as way:
