@@ -467,14 +467,13 @@ class BlobCache:
         """Delay by ``seconds`` the close of a file that would not stay in the cache.
 
         A cached blob would not stay if running downloads need its space. It then counts as being
-        uploaded, so they take that space last.
+        uploaded, so they take that space last. That ends once a peer has read it.
         """
         would_stay = self.is_kept(file) and self._inventory.fits_beside_downloads(file)
         if self._open.location_of(file) not in (None, Location.EXTERNAL) and not would_stay:
             handle = self._new_handle(file, is_upload=self.is_kept(file))
-            waiting = self._tasks.spawn(
-                asyncio.sleep(seconds), name=f"keep-{short_digest(file.digest)}"
-            )
+            delay = _wait_for_upload(file, seconds) if handle.is_upload else asyncio.sleep(seconds)
+            waiting = self._tasks.spawn(delay, name=f"keep-{short_digest(file.digest)}")
             waiting.add_done_callback(lambda _: handle.close())
 
     def note_use(self, digest: Digest) -> None:
@@ -1108,6 +1107,14 @@ class BlobCache:
                 del self._closed_at[digest]
                 if digest not in self._open:
                     await _in_thread_soon(partial(files.drop_pages, self.directory(digest)))
+
+
+async def _wait_for_upload(file: BlobFile, timeout_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            async for _ in file.changed.changes():
+                if file.window.has_uploaded_end:
+                    return
 
 
 def _close_unwanted(opening: asyncio.Future[BlobHandle | None]) -> None:

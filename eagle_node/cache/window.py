@@ -100,6 +100,8 @@ class Window:
         self._allotted = allotted
         self._max_bytes = max_bytes
         self._uploaded = IntervalSet()
+        self.has_uploaded_end = False
+        """Whether a peer has been sent the blob's last byte."""
         self._children = BoundedDict[Hashable, int](_MAX_CHILDREN)
         """Where each child's next request will begin."""
         self._sendfile_stop = 0
@@ -139,7 +141,10 @@ class Window:
             if cursor.kind is Reading.UPLOAD and (self.is_sliding or not self._pieces.is_verified):
                 self._uploaded.add(passed)
                 self._follow_uploads()
-        if self.is_sliding and (passed.stop == cursor.stop or self._needs_refill(passed)):
+        if cursor.kind is Reading.UPLOAD and passed.stop == self._size:
+            self.has_uploaded_end = True
+            self._on_change()
+        elif self.is_sliding and (passed.stop == cursor.stop or self._needs_refill(passed)):
             self._on_change()
 
     def _needs_refill(self, passed: ByteRange) -> bool:

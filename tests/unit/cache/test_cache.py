@@ -13,7 +13,7 @@ import pytest
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import MAX_ORIGINS
-from eagle_node.cache.window import MIN_WINDOW
+from eagle_node.cache.window import MIN_WINDOW, Reading
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
@@ -34,6 +34,7 @@ from tests.unit.cache.builders import (
     opened,
     read_back,
     read_now,
+    read_on,
     suspend,
 )
 
@@ -237,6 +238,24 @@ async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
         assert (DIGEST in cache) == download.window.is_sliding == is_running
     cache.set_reserve(1 << 60)
     await until(lambda: not cache.used, what="the reserve to get its space")
+
+
+@pytest.mark.parametrize("is_read_first", [True, False])
+async def test_a_blob_that_a_peer_has_read_is_not_kept_from_downloads(
+    cache: BlobCache, is_read_first: bool
+) -> None:
+    cache.resize(10 * MIB)
+    other = content(8 * MIB, 1)
+    await ingest(cache, DATA)
+    async with creating(cache, other) as download:
+        async with opened(cache, DIGEST) as file:
+            with file.window.cursor(Reading.UPLOAD, file.range) as cursor:
+                if is_read_first:
+                    read_on(file, cursor)
+                cache.keep_open(file, 60)
+                await file.run(read_on, file, cursor)
+        await download.make_room(len(other))
+        assert cache.is_kept(download)
 
 
 @pytest.mark.parametrize("is_scrub", [True, False])
