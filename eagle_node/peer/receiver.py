@@ -270,9 +270,9 @@ class Transfer:
         try:
             async with self._in_budget(), self._connected() as replies:
                 stream = _Stream(replies, file, request, is_at_seeder)
-                while count := await start_thread(stream.receive):
-                    await file.make_room(count)
-                    if file.window.is_sliding:
+                while (lacking := await start_thread(stream.receive)) is not None:
+                    await file.make_room(lacking.length)
+                    if file.window.is_sliding and not await _slide_to(file, lacking):
                         raise NeedsRoots
         finally:
             self._is_streaming = False
@@ -330,6 +330,23 @@ class Transfer:
             receiver.release(self._peer, connection, is_reusable=is_reusable)
 
 
+async def _slide_to(file: BlobFile, run: ByteRange) -> bool:
+    """Wait until the window has room for the start of ``run``. False: the stream must end.
+
+    That loses what is on its way, which a parent with a full cache may have dropped by then. It is
+    needed if other bytes come first, or if children could not get the hashes of a segment in time.
+    """
+    while True:
+        seen = file.changed.version
+        wanted = file.window.wanted_of_whole()
+        if not wanted or wanted[0].start != run.start or not file.window.can_hold_segments:
+            return False
+        if (writer := await file.claim(run)) is not None:
+            writer.close()
+            return True
+        await file.changed.wait(seen, _POLL_S)
+
+
 class _Batch(Struct, frozen=True):
     """The pieces of one frame of a stream."""
 
@@ -356,21 +373,23 @@ class _Stream:
         """What has not arrived yet."""
         self._batch: _Batch | None = None
         """The latest one, which may still lack space. None until the request is sent."""
+        self._stored = 0
+        """How far that batch is written. A window may have punched that part again."""
 
-    def receive(self) -> int:
-        """Receive the rest, and return 0; or return the bytes that lack space so far. It blocks."""
+    def receive(self) -> ByteRange | None:
+        """Receive the rest, or return the pieces that lack space so far. It blocks."""
         if not self._replies.has_records:
             raise NeedsRoots
         with self._replies.in_use():
             if self._batch is None:
                 self._replies.send(self._request)
                 self._batch = self._next_batch()
-            while not (lacking := self._store(self._batch)) and self._runs:
+            while (lacking := self._store(self._batch)) is None and self._runs:
                 offset = self._runs[0].start
                 if self._file.pieces.end_of(offset) - offset > MAX_BATCH:
                     raise Overtaken
                 self._batch = self._next_batch()
-        if not lacking:
+        if lacking is None:
             self._replies.release_frame()
         return lacking
 
@@ -388,22 +407,24 @@ class _Stream:
         if run.stop < wanted.stop:
             self._runs.appendleft(ByteRange(run.stop, wanted.stop))
         self._replies.count(run.length)
+        self._stored = run.start
         return _Batch(run, payload[: run.length], bytes(payload[run.length :]))
 
-    def _store(self, batch: _Batch) -> int:
-        """Write what nobody else has claimed. Returns the bytes that lack space."""
+    def _store(self, batch: _Batch) -> ByteRange | None:
+        """Write what nobody else has claimed. Returns the pieces that lack space."""
         file = self._file
-        while parts := file.pieces.unclaimed(batch.run):
+        while parts := file.pieces.unclaimed(ByteRange(self._stored, batch.run.stop)):
             if (writer := file.claim_now(parts[0])) is None:
-                return parts[0].length
+                return parts[0]
             with writer:
                 start = writer.run.start - batch.run.start
                 part = ByteRange(start, start + writer.left)
                 hashes = batch.hashes[slots_of(part, file.layout.piece_size)]
                 self._replies.write(writer, batch.data[part.start : part.stop], hashes)
+            self._stored = writer.run.stop
             if writer.run.stop == batch.run.stop:
                 break
-        return 0
+        return None
 
 
 class _Spans:

@@ -278,6 +278,17 @@ async def test_a_download_that_cannot_stream_asks_for_roots(nodes: Nodes, kind: 
     assert (seeder.transfers, by_label(child.metrics.fallbacks)) == (0, {})
 
 
+async def test_a_stream_goes_on_when_the_cache_fills_up(nodes: Nodes) -> None:
+    """A new call would make a seeder that has evicted the blob fetch it again."""
+    seeder = await nodes.start()
+    await seeder.add(DATA)
+    child = await nodes.start(seeder, cache_size=len(DATA) + 2 * MIB)
+    async with child.cache.temporary_file(len(DATA)):
+        assert await child.read(BLOB) == DATA
+    assert BLOB.digest not in child.cache
+    assert (len(seeder.calls), seeder.uploaded) == (1, len(DATA))
+
+
 @pytest.mark.parametrize("trust", [Trust.KEY, Trust.NONE])
 async def test_a_small_blob_is_one_call(nodes: Nodes, trust: Trust) -> None:
     seeder, child = await pair(nodes, SMALL, trust=trust)
