@@ -1008,17 +1008,30 @@ class BlobCache:
 
         ``is_urgent`` means that a download needs them for its smallest window. Then running
         downloads give up space too, and finally blobs that are being uploaded.
+
+        Windows that slide already come before the wait for uploads. A download asks in many small
+        steps, and would wait at each.
         """
-        if await self._evict_after_uploads(needed):
+        if await self._evict_for(needed):
             return True
-        for file in sorted(self._inventory.downloads(), key=lambda each: -each.window.allotted):
+        sliding = [each for each in self._inventory.downloads() if each.window.is_sliding]
+        return (
+            await self._shrink_for(needed, sliding, is_urgent=is_urgent)
+            or await self._evict_after_uploads(needed)
+            or await self._shrink_for(needed, self._inventory.downloads(), is_urgent=is_urgent)
+            or (is_urgent and await self._evict_for(needed, with_uploads=True))
+        )
+
+    async def _shrink_for(self, needed: int, downloads: list[BlobFile], *, is_urgent: bool) -> bool:
+        """`_evict_for`, with space of ``downloads``; only of idle ones unless it ``is_urgent``."""
+        for file in sorted(downloads, key=lambda each: -each.window.allotted):
             if is_urgent or file.window.is_idle:
                 before = file.window.allotted
                 await file.shrink(self._inventory.shortfall(needed))
                 self._inventory.free(max(0, before - file.window.allotted))
                 if await self._evict_for(needed):
                     return True
-        return is_urgent and await self._evict_for(needed, with_uploads=True)
+        return False
 
     async def _evict_after_uploads(self, needed: int) -> bool:
         """`_evict_for`, which waits a moment if only uploads prevent it."""

@@ -216,6 +216,23 @@ async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, 
         await until(lambda: not open_files(root), what="the deleted file to be closed")
 
 
+async def test_a_download_does_not_wait_for_an_upload_at_each_step(cache: BlobCache) -> None:
+    """Its smallest window takes 30 steps, and each wait would take a second."""
+    size = 1000 * MIB
+    cache.resize(size + len(DATA))
+    (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
+    first = await cache.create(digest_of(b"first"), size, ORIGIN)
+    await first.make_room(size)
+    with upload, first.window.cursor(Reading.CLIENT, first.range):
+        second = await cache.create(digest_of(b"second"), size, ORIGIN)
+        async with asyncio.timeout(15):
+            while second.window.allotted < second.window.segments_size:
+                await second.make_room(second.window.allotted + MIB)
+        assert DIGEST in cache
+    cache.release(first)
+    cache.release(second)
+
+
 @pytest.mark.parametrize("is_running", [True, False])
 async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
     cache: BlobCache, is_running: bool
