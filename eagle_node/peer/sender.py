@@ -30,6 +30,7 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Origin
 from eagle_node.common.wire import common_version
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.lag import LagReporter, UploadWatch
 from eagle_node.peer.protocol import WAITING_S, Frame, Request, StreamRequest, TransferRequest
 from eagle_node.peer.records import TransferSocket
@@ -177,7 +178,7 @@ class _Upload:
                 self._refuse(request, error)
 
     def send_spans(self, first: TransferRequest, files: Sequence[BlobFile]) -> Request | None:
-        """Answer requests while they follow each other. Returns one for another blob or stripe."""
+        """Answer requests while they follow each other. Returns one for another file or stripe."""
         self._began_at = monotonic()
         self._sent = 0
         try:
@@ -202,7 +203,9 @@ class _Upload:
                     return None
                 if request.child is not None:
                     file.window.note_child(request.child, cursor.offset)
-                request = self._next_request()
+                request = self._next_request(_pause_s(file, request))
+                if file.error is not None:  # another file may have replaced it
+                    break
         return request
 
     def _refuse(self, request: Request, error: EagleError) -> None:
@@ -291,9 +294,9 @@ class _Upload:
             self._connection.write(step)
             data = data[len(step) :]
 
-    def _next_request(self) -> Request | None:
-        """None if no request has begun to arrive soon."""
-        if not self._connection.wait_readable(1, _NEXT_REQUEST_S):
+    def _next_request(self, timeout_s: float) -> Request | None:
+        """None if no request has begun to arrive in time."""
+        if not self._connection.wait_readable(1, timeout_s):
             return None
         codec = self._connection.codec
         head = self._read(codec.request_head_size)
@@ -330,6 +333,19 @@ def _move(position: ExitStack, file: BlobFile, wanted: ByteRange) -> Cursor:
     cursor = file.window.cursor(Reading.UPLOAD, wanted)
     position.close()
     return position.enter_context(cursor)
+
+
+def _pause_s(file: BlobFile, request: TransferRequest) -> float:
+    """How long the upload waits for the next request. Meanwhile the blob is evicted last.
+
+    A child whose stripe has more pieces may be waiting for room in its window. A sliding window
+    waits for that child by `Window.note_child` instead.
+    """
+    if request.child is None or file.window.is_sliding:
+        return _NEXT_REQUEST_S
+    segment = file.layout.at(request.wanted.start)
+    is_last = segment.index + request.child.stripes >= len(file.layout.segments)
+    return _NEXT_REQUEST_S if is_last and request.wanted.stop == segment.stop else SILENCE_S
 
 
 def _is_same_transfer(a: TransferRequest, b: TransferRequest) -> bool:

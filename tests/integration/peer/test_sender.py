@@ -106,6 +106,37 @@ async def test_an_idle_connection_keeps_no_blob_open_and_serves_the_next_one(
     assert (holder.accepted, node.receiver.active) == (1, 0)
 
 
+@only_plain
+async def test_a_blob_stays_open_while_a_child_pauses_before_its_last_piece(
+    peers: Peers, holder: Peer
+) -> None:
+    """A second child starts later, and finishes."""
+    paused = await peers.add()
+    finished = await peers.add()
+    paused.terms = finished.terms = TransferTerms(child=CHILD)
+    other = content(MIB, 1)
+    digest = await ingest(holder.cache, other)
+    await paused.receive(holder.address, await paused.begin(DATA), [(FIRST, ROOT)])
+    await finished.fetch(holder.address, await finished.begin(other), other)
+    await until(lambda: not holder.cache.is_in_use(digest), what="the second upload to end")
+    assert holder.cache.is_in_use(DIGEST)
+
+
+@only_plain
+async def test_a_child_goes_on_with_a_file_that_was_replaced_during_its_pause(peers: Peers) -> None:
+    sender = await peers.add()
+    failing = await sender.begin(DATA)
+    await fill(failing, DATA, FIRST)
+    node = await peers.add()
+    node.terms = TransferTerms(child=CHILD)
+    file = await node.begin(DATA)
+    await node.receive(sender.address, file, [(ByteRange(0, PIECE), ROOT)])
+    sender.cache.discard(failing, Unavailable("its download has failed"))
+    await ingest(sender.cache, DATA)
+    await node.receive(sender.address, file, [(ByteRange(PIECE, FIRST.stop), ROOT)])
+    assert not file.missing(FIRST)
+
+
 @pytest.mark.parametrize("span", [FIRST, ByteRange(PIECE, 4 * PIECE)], ids=["segment", "part"])
 async def test_any_pieces_of_any_span_are_verified_against_its_root(
     peers: Peers, holder: Peer, span: ByteRange
