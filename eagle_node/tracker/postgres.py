@@ -41,6 +41,7 @@ _SETTINGS = (
     # A frozen tracker must not keep its locks, nor an abandoned statement its connection.
     " -c idle_in_transaction_session_timeout=10s -c statement_timeout=12s"
 )
+_NO_POOLER = "give --tracker-store the address of the server itself, not that of a pooler"
 _TRACKERS = (
     "CREATE TABLE tracker (host TEXT, port INTEGER, expires TIMESTAMPTZ, PRIMARY KEY (host, port))"
 )
@@ -137,7 +138,8 @@ class PostgresEngine:
                 if thread in self._connections:
                     self._connections.pop(thread).raw.close()
                 if existing is None:
-                    raise Unavailable(f"PostgreSQL: {first_line(str(error))}") from error
+                    hint = f"; {_NO_POOLER}" if "startup parameter" in str(error) else ""
+                    raise Unavailable(f"PostgreSQL: {first_line(str(error))}{hint}") from error
 
     def _connect(self, thread: int) -> _PostgresConnection:
         """A connection for this thread, to a database that has the tables."""
@@ -148,6 +150,9 @@ class PostgresEngine:
         raw = psycopg.connect(self._url, autocommit=True, connect_timeout=3, options=options)
         connection = _PostgresConnection(raw)
         self._connections[thread] = connection
+        if raw.execute("SHOW search_path").fetchall() != [(_TABLES,)]:
+            # Statements would use the tables of another release, or of another program.
+            raise psycopg.OperationalError("the startup parameter 'options' was dropped")
         with raw.transaction():
             raw.execute("SELECT pg_advisory_xact_lock(hashtext('eagle-node'))")
             if raw.execute("SELECT to_regclass('node')").fetchall() == [(None,)]:

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support import write
 from tests.support.process import Process, run, running
 from tests.support.registry import free_port
 
@@ -59,6 +60,28 @@ async def postgres(*settings: str, port: int = 0) -> AsyncIterator[Postgres]:
             yield Postgres(process=process, port=port)
     finally:
         shutil.rmtree(directory)
+
+
+@asynccontextmanager
+async def pgbouncer(server: Postgres, directory: Path, *settings: str) -> AsyncIterator[Postgres]:
+    """Run that connection pooler before ``server``, with ``settings`` of its ini file."""
+    port = free_port()
+    lines = [
+        "[databases]",
+        f"* = host=127.0.0.1 port={server.port} user=postgres password=secret",
+        "[pgbouncer]",
+        "listen_addr = 127.0.0.1",
+        f"listen_port = {port}",
+        "unix_socket_dir =",
+        "auth_type = any",
+        "user = postgres" if os.geteuid() == 0 else "",
+        *settings,
+    ]
+    config = write(directory / "pgbouncer.ini", "\n".join([*lines, ""]))
+    argv = ["/usr/sbin/pgbouncer", str(config)]
+    async with running(argv, log=directory / "pgbouncer.log") as process:
+        await process.until_logged("process up")
+        yield Postgres(process=process, port=port)
 
 
 def _as_postgres(program: str, *arguments: str) -> Sequence[str]:

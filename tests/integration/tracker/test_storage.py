@@ -32,7 +32,7 @@ from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
 from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
 from tests.support.node import eagle_node, problems
-from tests.support.postgres import Postgres, postgres
+from tests.support.postgres import Postgres, pgbouncer, postgres
 from tests.support.registry import free_port
 from tests.unit.tracker.builders import BLOB, NOTHING, blob, holds, node, node_id, number_of
 
@@ -200,6 +200,22 @@ async def test_the_options_in_a_url_apply_unless_the_tracker_sets_them(url: str)
     query = "SELECT current_setting('work_mem'), current_setting('jit')"
     async with PostgresEngine(f"{url}?options=-cwork_mem%3D7MB%20-cjit%3Don") as engine:
         assert await engine.read(lambda each: list(each.execute(query))) == [("7MB", "off")]
+
+
+@pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "drops"])
+async def test_no_table_is_made_behind_a_pooler_that_does_not_pass_the_settings_on(
+    server: Postgres, url: str, ignored: str, tmp_path: Path
+) -> None:
+    async with (
+        pgbouncer(server, tmp_path, f"ignore_startup_parameters = {ignored}") as pooler,
+        HolderStorage(PostgresEngine(pooler.url(tmp_path.name))) as table,
+    ):
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="not that of a pooler"):
+                await table.load_nodes()
+    query = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
+    async with PostgresEngine(url) as engine:
+        assert await engine.read(lambda each: list(each.execute(query))) == []
 
 
 async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: str) -> None:
