@@ -9,8 +9,8 @@ import os
 import signal
 import time
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import locked_directory, write_atomically
 from eagle_node.common.text import without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.edit import toml_value, with_options
@@ -179,7 +179,8 @@ def config(arguments: argparse.Namespace) -> None:
     elif arguments.cluster:
         _set_for_cluster(arguments, files)
     else:
-        _set_for_host(arguments, files)
+        with _locked(files):
+            _set_for_host(arguments, files)
 
 
 # show and check
@@ -281,6 +282,18 @@ def _require_files(paths: set[Path]) -> None:
 
 
 # set and unset
+
+
+@contextmanager
+def _locked(files: ConfigFiles) -> Iterator[None]:
+    """Take turns with other commands, if the node's data directory exists.
+
+    Any user can open the directory of the configuration, and could hold a lock on that for ever.
+    """
+    with ExitStack() as lock:
+        with suppress(UsageError, OSError):
+            lock.enter_context(locked_directory(files.load().data_dir))
+        yield
 
 
 def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import stat
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from eagle_node.cli.main import main
 from eagle_node.config.load import FILE_VARIABLE, load
 from eagle_node.config.shared import SharedSettings, write_settings
 from tests.support import write
@@ -48,6 +50,15 @@ def test_set_writes_a_drop_in_and_show_names_each_source(cli: Cli, file: Path) -
     cli("config unset keep nginx")
     assert json.loads(cli("config show --json"))["keep"]["value"] == ["redis"]
     assert tomllib.loads(cli("config show --all"))["cache-size"] == "20GiB"
+
+
+def test_all_of_several_changes_at_once_take_effect(file: Path) -> None:
+    (file.parent / "data").mkdir()
+    images = [f"image-{number}" for number in range(8)]
+    with ThreadPoolExecutor(len(images)) as threads:
+        codes = set(threads.map(main, (["config", "set", "keep", each] for each in images)))
+    written = tomllib.loads((file.parent / "conf.d" / "90-config-set.toml").read_text())
+    assert (codes, sorted(written["keep"])) == ({0}, images)
 
 
 def test_a_file_replaces_all_that_was_set(cli: Cli, tmp_path: Path) -> None:
