@@ -246,8 +246,9 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
             return [error(subject, f"{where} does not answer: {text}", remedy)]
     if not has_pem_files(endpoint.config):
         return []  # `check_secrets` reports this
-    remedy = "correct client-cert-file and client-key-file: the key must match the certificate"
-    return [error(subject, str(failure), remedy)]
+    text, _, remedy = str(failure).partition("; ")
+    mismatch = "correct client-cert-file and client-key-file: the key must match the certificate"
+    return [error(subject, text, remedy or mismatch)]
 
 
 def _skew(subject: str, date: str) -> list[Finding]:

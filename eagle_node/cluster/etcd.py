@@ -32,10 +32,10 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common import clock
-from eagle_node.common.dial import client_tls_context
+from eagle_node.common.dial import client_tls_context, load_client_certificate
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.files import file_version
-from eagle_node.common.net import error_text, new_session, read_body
+from eagle_node.common.net import error_text, is_certificate_refused, new_session, read_body
 from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import EtcdOption
@@ -138,7 +138,10 @@ class _EtcdClient:
                     return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)
                 refusal = _refusal(response.status, answer)
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
-                refusal = _EtcdError(error_text(error), _UNAVAILABLE)
+                reason = error_text(error)
+                if is_certificate_refused(error):
+                    reason += "; it needs a valid client-cert-file"
+                refusal = _EtcdError(reason, _UNAVAILABLE)
                 await self._reload_tls()
             failure = f"etcd at {member}: {refusal.message}"
             if method == _LOG_IN and refusal.message == _AUTH_DISABLED:
@@ -187,7 +190,7 @@ def _tls(option: EtcdOption) -> ssl.SSLContext:
     try:
         context = client_tls_context(option.ca_file)
         if option.client_cert_file is not None:
-            context.load_cert_chain(option.client_cert_file, option.client_key_file)
+            load_client_certificate(context, option.client_cert_file, option.client_key_file)
     except OSError as error:
         raise StartError(f"--lease-store: cannot use its certificates: {error}") from error
     return context

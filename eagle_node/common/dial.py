@@ -348,6 +348,16 @@ def client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
     return context
 
 
+def load_client_certificate(context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
+    """Have ``context`` present this certificate. Raises `OSError`, also for an encrypted key."""
+
+    def refuse_passphrase() -> str:
+        """Without this callback, OpenSSL waits for a passphrase at the terminal."""
+        raise OSError(f"{key or certificate} is encrypted; store it without a passphrase")
+
+    context.load_cert_chain(certificate, key, refuse_passphrase)
+
+
 async def _connect(family: int, sockaddr: tuple[object, ...]) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:

@@ -218,9 +218,25 @@ def listen_tcp(
     return listener
 
 
+def unwrapped(error: Exception) -> Exception:
+    """The system's or OpenSSL's error within one of aiohttp; else ``error`` itself.
+
+    After the handshake, aiohttp copies OpenSSL's number into an `OSError`, where it means EPERM.
+    """
+    if isinstance(error, OSError) and isinstance(error.__cause__, ssl.SSLError):
+        return error.__cause__
+    return getattr(error, "os_error", error)
+
+
+def is_certificate_refused(error: Exception) -> bool:
+    """Whether the other end has sent an alert about this end's certificate (RFC 8446, 6.2)."""
+    _, _, alert = str(getattr(unwrapped(error), "reason", "")).partition("_ALERT_")
+    return "CERTIFICATE" in alert or alert == "UNKNOWN_CA"
+
+
 def error_text(error: Exception) -> str:
     """A short reason for a failed connection, without the library's wrapping."""
-    inner = getattr(error, "os_error", error)  # aiohttp.ClientConnectorError
+    inner = unwrapped(error)
     if isinstance(inner, ssl.SSLCertVerificationError):
         text = f"its TLS certificate is not trusted: {inner.verify_message}"
         if inner.verify_code == 9:  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID

@@ -45,6 +45,7 @@ from eagle_node.common.dial import (
     Resolver,
     client_tls_context,
     dns_timeout_text,
+    load_client_certificate,
 )
 from eagle_node.common.errors import EagleError, NoResponse, Overloaded, Unavailable
 from eagle_node.common.files import file_version
@@ -54,10 +55,12 @@ from eagle_node.common.net import (
     address_of,
     error_text,
     first_line,
+    is_certificate_refused,
     limit_receive_buffer,
     new_session,
     parse_url,
     peer_address,
+    unwrapped,
 )
 from eagle_node.common.tasks import RateLimit, monotonic
 from eagle_node.common.values import BoundedDict
@@ -597,7 +600,7 @@ def tls_context(registry: RegistryConfig, *, own: bool) -> ssl.SSLContext:
     """
     context = client_tls_context(registry.ca_file if own else None)
     if own and registry.client_cert_file is not None:
-        context.load_cert_chain(registry.client_cert_file, registry.client_key_file)
+        load_client_certificate(context, registry.client_cert_file, registry.client_key_file)
     if not own and registry.ca_file is not None:
         context.load_verify_locations(cafile=registry.ca_file)
     return context
@@ -692,7 +695,7 @@ def translated(
     except TimeoutError as error:
         raise NoResponse(f"{name}: no data for {timeout_s:g} s") from error
     except (aiohttp.ClientError, OSError, UnicodeError) as error:
-        inner = getattr(error, "os_error", error)
+        inner = unwrapped(error)
         if isinstance(inner, DnsError):
             kind = NoResponse if isinstance(inner, DnsTimeout) else Unavailable
             raise kind(f"{name}: {inner}") from error
@@ -701,6 +704,9 @@ def translated(
         if getattr(inner, "reason", None) == "WRONG_VERSION_NUMBER":
             hint = f"if it is plain HTTP: --registry {registry}=http://{server}"
             raise Unavailable(f"{name}: it does not speak TLS; {hint}") from error
+        if is_certificate_refused(error):
+            hint = "it needs a valid client certificate: set client-cert-file and client-key-file"
+            raise Unavailable(f"{name}: {error_text(error)}; {hint}") from error
         raise Unavailable(f"{name}: {_reason(error)}") from error
 
 
@@ -711,7 +717,7 @@ def _reason(error: Exception) -> str:
         case aiohttp.ClientHttpProxyError() | ProxyRefusal():
             reason = first_line(error.message)
             return f"the proxy does not connect: it answers {error.status} {reason}"
-        case aiohttp.ClientSSLError() | ssl.SSLError():
+        case _ if isinstance(unwrapped(error), ssl.SSLError):
             return error_text(error)
         case aiohttp.ClientConnectorError():
             number = error.os_error.errno

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -25,12 +26,13 @@ class Etcd:
     process: Process
     port: int
     url: str
+    context: ssl.SSLContext
 
     async def call(self, method: str, token: str = "", **message: object) -> Any:
         """Call the JSON gateway."""
         url = f"{self.url}/v3/{method}"
         headers = {"Authorization": token} if token else {}
-        response = await http.request("POST", url, json=message, headers=headers, ssl=False)
+        response = await http.request("POST", url, json=message, headers=headers, ssl=self.context)
         assert response.status == 200, response.text
         return json.loads(response.text)
 
@@ -54,6 +56,10 @@ async def etcd(
     """``count`` members of one cluster that answer clients."""
     scheme = "https" if tls else "http"
     peers = {f"m{number}": f"http://127.0.0.1:{free_port()}" for number in range(count)}
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if tls is not None:
+        context.load_verify_locations(tls.authority)
+        context.load_cert_chain(tls.certificate, tls.key)
     members = []
     async with AsyncExitStack() as stack:
         for name, peer in peers.items():
@@ -70,7 +76,7 @@ async def etcd(
             process = await stack.enter_async_context(
                 running(argv, log=directory / f"{name}.log", grace=1.0)
             )
-            members.append(Etcd(process=process, port=port, url=url))
+            members.append(Etcd(process=process, port=port, url=url, context=context))
 
         async def are_up() -> bool:
             with suppress(aiohttp.ClientError):

@@ -12,6 +12,7 @@ import random
 import re
 import secrets
 import socket
+import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -184,6 +185,7 @@ async def docker_registry(
     auth: Credentials | None = None,
     tokens: Mapping[str, str] | None = None,
     tls: TlsFiles | None = None,
+    is_mutual: bool = False,
     notify: Notify | None = None,
     namespace: str | None = None,
 ) -> AsyncIterator[Registry]:
@@ -191,7 +193,8 @@ async def docker_registry(
 
     The same ``directory`` and ``port`` restart the same registry and continue its access log.
     ``auth`` enables basic authentication on every request, ``tokens`` are the settings of a token
-    service. ``on`` selects a test network host's address and namespace.
+    service. ``on`` selects a test network host's address and namespace. If TLS ``is_mutual``,
+    clients need a certificate of the registry's own CA.
     """
     if on is not None:
         host, namespace = on.address, on.namespace
@@ -199,7 +202,7 @@ async def docker_registry(
     text = CONFIG.format(
         root=directory / "blobs",
         address=address,
-        tls=f"  tls: {{certificate: {tls.certificate}, key: {tls.key}}}\n" if tls else "",
+        tls=_tls(tls, is_mutual=is_mutual) if tls else "",
         auth=_htpasswd(directory, auth) if auth else "",
         notify=_notifications(notify) if notify else "",
     )
@@ -236,8 +239,13 @@ async def _responds(url: str, namespace: str | None) -> bool:
     try:
         async with http.client(namespace=namespace) as session, session.get(url, ssl=False):
             return True
-    except aiohttp.ClientError:
-        return False
+    except aiohttp.ClientError as error:
+        return isinstance(error.__cause__, ssl.SSLError)  # it wants a client certificate
+
+
+def _tls(tls: TlsFiles, *, is_mutual: bool) -> str:
+    client_cas = f", clientcas: [{tls.authority}]" if is_mutual else ""
+    return f"  tls: {{certificate: {tls.certificate}, key: {tls.key}{client_cas}}}\n"
 
 
 def _htpasswd(directory: Path, auth: Credentials) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,32 @@ async def test_each_tls_failure_has_its_remedy(tmp_path: Path) -> None:
     assert "ca-file" in unknown_ca.remedy
     assert wrong_ca.remedy.startswith(f"{other.authority} does not contain the CA")
     assert "client-key-file" in wrong_key.remedy
+
+
+async def test_a_registry_that_refuses_the_client_certificate_is_no_network_fault(
+    tmp_path: Path,
+) -> None:
+    tls = issue(tmp_path / "tls")
+    other = issue(tmp_path / "other")
+    async with docker_registry(tmp_path / "registry", tls=tls, is_mutual=True) as registry:
+        ask = partial(check, registry.url, ca_file=tls.authority)
+        (right,) = await ask(client_cert_file=tls.certificate, client_key_file=tls.key)
+        (wrong,) = await ask(client_cert_file=other.certificate, client_key_file=other.key)
+        (missing,) = await ask()
+    assert right.level == "ok"
+    for finding in (wrong, missing):
+        assert "TLS failed" in finding.text
+        assert "client-cert-file" in finding.remedy
+
+
+async def test_an_encrypted_client_key_is_named(tmp_path: Path) -> None:
+    tls = issue(tmp_path)
+    key = tmp_path / "encrypted.key"
+    await run(["openssl", "pkey", "-aes128", "-passout=pass:word", f"-in={tls.key}", f"-out={key}"])
+    url = f"https://{CLOSED}"
+    (finding,) = await check(url, client_cert_file=tls.certificate, client_key_file=key)
+    assert finding.text.endswith(f"{key} is encrypted")
+    assert "passphrase" in finding.remedy
 
 
 async def test_a_registry_without_tls_is_named_with_its_url() -> None:

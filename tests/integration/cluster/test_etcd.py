@@ -139,6 +139,23 @@ async def test_renewed_certificates_need_no_restart(
         await until(lambda: store.state.is_available)
 
 
+async def test_an_expired_client_certificate_is_renewed_without_a_restart(tmp_path: Path) -> None:
+    tls = issue(tmp_path / "tls")
+    own = issue(tmp_path / "own", expired=True)
+    trusted = write(tmp_path / "both.pem", tls.authority.read_text() + own.authority.read_text())
+    flags = ("--client-cert-auth", f"--trusted-ca-file={trusted}")
+    files = f"ca-file={trusted}&client-cert-file={own.certificate}&client-key-file={own.key}"
+    async with (
+        etcd(tmp_path, tls=tls, flags=flags) as [server],
+        nodes_of(f"etcds://127.0.0.1:{server.port}?{files}") as [store],
+    ):
+        await until(lambda: "client-cert-file" in store.why_unavailable().text)
+        assert "TLS failed" in store.why_unavailable().text
+        own.certificate.write_bytes(tls.certificate.read_bytes())
+        own.key.write_bytes(tls.key.read_bytes())
+        await until(lambda: store.state.is_available)
+
+
 async def test_one_of_several_writes_that_expect_the_same_settings_succeeds(tmp_path: Path) -> None:
     async with (
         etcd(tmp_path) as [server],
