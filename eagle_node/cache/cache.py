@@ -10,8 +10,17 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Set
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Set,
+)
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -587,7 +596,7 @@ class BlobCache:
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobHandle | None:
         first = min(size, MIN_WINDOW)
-        if not self._can_take(size) or not await self._make_room(first, is_urgent=True):
+        if not self._can_take(size) or not await self._make_room_for(digest, first, is_urgent=True):
             return None
         room = self._inventory.room(first)
         fits = size <= room
@@ -642,7 +651,7 @@ class BlobCache:
             is_vouched=is_vouched,
             allotted=allotted,
             max_bytes=size if max_bytes is None else max_bytes,
-            reserve=self._make_room,
+            reserve=partial(self._make_room_for, digest),
             on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._on_damage_found),
             peer_wait_s=self._peer_wait_s,
         )
@@ -856,6 +865,15 @@ class BlobCache:
         self._inventory.set_protected(digests)
         self._trim()
 
+    @contextmanager
+    def preheating(self, digests: Iterable[Digest]) -> Iterator[None]:
+        """No other blob displaces these during the block. Only one block runs at a time."""
+        self._inventory.preheating = frozenset(digests)
+        try:
+            yield
+        finally:
+            self._inventory.preheating = frozenset()
+
     def set_imported(self, digests: Set[Digest], *, replicas: Iterable[Digest]) -> None:
         """Replace the blobs that have the origin `IMPORTED`, wherever their bytes came from.
 
@@ -1002,6 +1020,18 @@ class BlobCache:
             raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
         with self._inventory.temporary(size):
             yield await self._disk.run(files.create_unnamed, self._disk, self._root)
+
+    async def _make_room_for(self, digest: Digest, needed: int, is_urgent: bool) -> bool:
+        """`_make_room`, but a required blob ends uploads before any download becomes a window.
+
+        An upload lasts as long as the receiver's client takes, which has no limit.
+        """
+        if self._inventory.is_required(digest) and digest not in self._blobs:
+            if await self._evict_after_uploads(needed):
+                return True
+            if await self._evict_for(needed, with_uploads=True):
+                return True
+        return await self._make_room(needed, is_urgent)
 
     async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
         """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.

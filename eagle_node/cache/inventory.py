@@ -28,7 +28,7 @@ class Inventory:
     Suspended blobs go first, then the least recently used verified ones. A blob that has users or
     is pinned stays. One that is being uploaded is spared while others have enough space, because
     its own is free only once its uploads are ended. A protected blob goes last, and only when other
-    programs need the disk, or the limit is lowered.
+    programs need the disk, or the limit is lowered. So does a blob of a running preheat task.
     """
 
     def __init__(self, open_files: OpenFiles, *, limit: int, reserve: int) -> None:
@@ -41,6 +41,8 @@ class Inventory:
         """They count against the limit."""
         self._protected: frozenset[Digest] = frozenset()
         self._replicas: frozenset[Digest] = frozenset()
+        self.preheating: frozenset[Digest] = frozenset()
+        """The blobs of the running preheat task, cached or not."""
         self._staying_bytes: int | None = None
         """None if they must be counted again. Each new blob asks for them."""
         self._verified: dict[Digest, int] = {}
@@ -136,6 +138,10 @@ class Inventory:
     def is_staying(self, digest: Digest) -> bool:
         """Whether a blob is verified, and no other one can displace it."""
         return digest in self._verified and (self.is_pinned(digest) or digest in self._protected)
+
+    def is_required(self, digest: Digest) -> bool:
+        """Whether a blob has to be in the cache, so that a window is of no use."""
+        return self.is_pinned(digest) or digest in self._protected or digest in self.preheating
 
     def downloads(self) -> list[BlobFile]:
         """The open files on the cache's disk that are not verified blobs."""
@@ -247,7 +253,7 @@ class Inventory:
         for digest, size in self._verified.items():
             if needed <= 0:
                 break
-            stays = self.is_pinned(digest) or (digest in self._protected and not with_protected)
+            stays = self.is_pinned(digest) if with_protected else self.is_required(digest)
             is_open = digest in self._open_files
             is_busy = self._open_files.has_users(digest) if with_uploads else is_open
             if not stays and not is_busy:

@@ -206,13 +206,14 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         if not all(map(cache.is_whole, sizes)):
             cache.check_room(sizes)
         for digest in sizes:
-            cache.note_use(digest)  # or a new layer evicts the image's own base layer
+            cache.note_use(digest)
         left = zip(names, task.blobs, strict=True)
-        async with asyncio.TaskGroup() as group:
-            for _ in range(MAX_PARALLEL):
-                group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
-            if task.reference:
-                group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
+        with cache.preheating(sizes):
+            async with asyncio.TaskGroup() as group:
+                for _ in range(MAX_PARALLEL):
+                    group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
+                if task.reference:
+                    group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
         await self.manifests.authorizations.renew(names, credentials)
         if task.is_login_optional:  # in an outage, an anonymous permission counts for every client
             await self._resolve(task, ANONYMOUS)

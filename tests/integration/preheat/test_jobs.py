@@ -14,6 +14,7 @@ import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
+from eagle_node.common.tasks import background
 from eagle_node.preheat.jobs import ENDED, MAX_HISTORY
 from tests.integration.cluster.hosts import Hosts
 from tests.integration.tracker.support import tracker
@@ -23,7 +24,7 @@ from tests.support.images import MANIFEST_TYPE, Image, many_layers_image, push, 
 from tests.support.node import DEFAULT_PORT, EAGLE_NODE, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
-from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image
+from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image, until_traffic
 from tests.support.registry import USER, Registry, free_port
 from tests.support.site import Site, site
 from tests.support.waiting import until, until_value
@@ -270,6 +271,27 @@ async def test_a_new_layer_does_not_evict_the_base_of_its_image(tmp_path: Path) 
         await run(command(node, IMAGE))
         cached = {each["digest"] for each in (await node.api("/v1/blobs"))["blobs"]}
         assert cached == {blob.digest for blob in image.blobs}
+
+
+@pytest.mark.parametrize("sizes", [[8 * MIB], [MIB] * 8], ids=["large layer", "small layers"])
+async def test_a_job_evicts_a_blob_that_a_peer_reads_slowly(
+    tmp_path: Path, sizes: list[int]
+) -> None:
+    """Else a large layer would become a window, and small ones would evict each other."""
+    image = random_image(tmp_path / "image", sizes)
+    other = random_image(tmp_path / "other", [8 * MIB], seed="other")
+    digest = other.layers[0].digest
+    async with site(tmp_path, image=image) as here:
+        await push(other, here.registry, REPOSITORY, "other")
+        node = await here.node("a", "--cache-size=14MiB", "--upload-limit=100KiB")
+        child = await here.node("b", *node.pins)
+        await pull_blob(node, digest)
+        async with background(pull_blob(child, digest), name="pull") as pulling:
+            await until_traffic(node, "peer_upload_bytes", 1)
+            await run(command(node, IMAGE, "--nodes=seeders"))
+            async with ApiClient(node.api_url) as api:
+                await api.change("upload-limit", "0")
+            await pulling
 
 
 async def test_a_job_fails_if_a_blob_is_evicted_before_its_end(

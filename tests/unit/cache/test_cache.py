@@ -216,6 +216,25 @@ async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, 
         await until(lambda: not open_files(root), what="the deleted file to be closed")
 
 
+@pytest.mark.parametrize("is_replica", [True, False])
+async def test_a_blob_that_has_to_stay_ends_an_upload_for_its_space(
+    cache: BlobCache, is_replica: bool
+) -> None:
+    cache.resize(10 * MIB)
+    other = content(8 * MIB, 1)
+    digests = {digest_of(other)}
+    if is_replica:
+        cache.set_imported(digests, replicas=digests)
+    else:
+        cache.protect(digests)
+    (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
+    with upload:
+        async with creating(cache, other) as download:
+            await download.make_room(len(other))
+            assert cache.is_kept(download)
+            assert cache.used <= cache.limit
+
+
 async def test_a_download_does_not_wait_for_an_upload_at_each_step(cache: BlobCache) -> None:
     """Its smallest window takes 30 steps, and each wait would take a second."""
     size = 1000 * MIB
