@@ -485,6 +485,16 @@ class BlobCache:
             waiting = self._tasks.spawn(delay, name=f"keep-{short_digest(file.digest)}")
             waiting.add_done_callback(lambda _: handle.close())
 
+    async def wait_for_unread_windows(self, digest: Digest) -> None:
+        """Wait until each sliding window of the blob is closed, or fetches for a reader.
+
+        A window stays open for a while after its last reader. It cannot grow, but a new file can.
+        """
+        for file in [each for each in self._open.of(digest) if each.window.is_sliding]:
+            async for _ in file.changed.changes():
+                if self._open.location_of(file) is None or file.window.has_reader_in(file.range):
+                    break
+
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""
         if digest in self._blobs:
@@ -679,6 +689,8 @@ class BlobCache:
         is_resumable = self.is_kept(file) and file.pieces.is_trusted and file.error is None
         is_resumable &= file not in self._withdrawn
         self._open.remove(file)
+        if file.window.is_sliding:
+            file.changed.notify()
         self._has_closed_file.set()
         if (claim := self._windows.pop(file, None)) is not None:
             claim.release()

@@ -218,6 +218,7 @@ class DownloadManager:
         )
         if self.cache.is_whole(blob.digest) and is_usable:
             return
+        await self.cache.wait_for_unread_windows(blob.digest)
         with await self.open(await self.request(blob, credentials)) as opened:
             try:
                 await opened.wait_whole(is_for_this_host=True)

@@ -224,6 +224,16 @@ async def test_a_blob_larger_than_the_cache_passes_through_it_for_all_its_reader
     assert node.cache.used <= 4 * MIB
 
 
+async def test_a_blob_that_fits_now_is_fetched_though_its_window_lingers(nodes: Nodes) -> None:
+    node = await nodes.start(cache_size=4 * MIB, linger_s=2.0)
+    node.origins.add(LARGE)
+    blob = blob_of(LARGE)
+    assert await node.read(blob) == LARGE
+    node.cache.resize(2 * len(LARGE))
+    await node.manager.fetch(blob, RIGHT)
+    assert node.cache.is_whole(blob.digest)
+
+
 async def test_a_blob_larger_than_the_cache_is_not_fetched_for_nobody(nodes: Nodes) -> None:
     node = await nodes.start(cache_size=4 * MIB)
     source = node.origins.add(LARGE)
