@@ -22,7 +22,7 @@ from eagle_node.cli.download_image import FULL_NAME, Fetcher
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from tests.support import MIB, http, write
-from tests.support.images import Image, many_layers_image, push
+from tests.support.images import Image, many_layers_image, push, random_image
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run, running
@@ -335,8 +335,9 @@ async def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None
     assert (tmp_path / "out").read_text() == "content"
 
 
-async def test_pinned_blobs_leave_no_room_for_another_image(tmp_path: Path, image: Image) -> None:
-    other = many_layers_image(tmp_path / "other", count=4, size=3 * MIB, seed="other")
+async def test_pinned_blobs_leave_no_room_for_another_image(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [MIB] * 3)
+    other = random_image(tmp_path / "other", [MIB] * 3, seed="other")
     async with site(tmp_path, image=image) as here:
         await push(other, here.registry, "team/other")
         node = await here.node("a", "--cache-size=4MiB")
