@@ -129,7 +129,7 @@ class NodeControl:
         count = parts.tracker.count_holders
         self._images = CachedImages(parts.images, cache, count, config.default_registry)
         cache.on_commit.append(self._blob_committed)
-        cache.on_drop.append(self._blob_dropped)
+        cache.space.on_drop.append(self._blob_dropped)
         cache.on_damage.append(self._blob_damaged)
 
     def summary(self) -> str:
@@ -159,10 +159,10 @@ class NodeControl:
             cluster=self._cluster.status(node) if self._cluster else self._static_cluster(node),
             traffic=traffic_status(parts.metrics),
             cache=schema.CacheStatus(
-                used_bytes=cache.used,
-                limit_bytes=cache.limit,
+                used_bytes=cache.space.used,
+                limit_bytes=cache.space.limit,
                 blobs=len(cache),
-                pinned_bytes=cache.pinned_bytes,
+                pinned_bytes=cache.space.pinned_bytes,
             ),
             registries=self._registries(),
             containerd=stores.pop(0) if parts.config.containerd_store else None,
@@ -246,7 +246,7 @@ class NodeControl:
         elif action == "evict":
             text = await self._evict(digest)
         else:
-            await self._cache.pin(digest, pinned=action == "pin")
+            await self._cache.space.pin(digest, pinned=action == "pin")
             text = "stays until it is unpinned" if action == "pin" else "may be evicted"
             self._publish("blob-changed", digest, text)
         return schema.BlobAction(digest=digest, action=action, text=text)
@@ -305,10 +305,10 @@ class NodeControl:
         return await self._preheater.cancel(number)
 
     async def _evict(self, digest: Digest) -> str:
-        if self._cache.is_pinned(digest):
+        if self._cache.space.is_pinned(digest):
             raise ApiError(f"{digest} is pinned; unpin it first", status=409)
         size = self._cache.size(digest)
-        if not await self._cache.drop(digest):
+        if not await self._cache.space.drop(digest):
             raise ApiError(f"{digest} is being read; try again later", status=409)
         return f"evicted, {format_size(size)} freed"
 
@@ -332,7 +332,7 @@ class NodeControl:
             have_bytes=partial.pieces.here().total if partial else size,
             image=self._parts.images.name(digest),
             images=self._parts.images.names(digest),
-            pinned=self._cache.is_pinned(digest),
+            pinned=self._cache.space.is_pinned(digest),
             complete=partial is None,
             source="cache" if partial or self._cache.has_own_copy(digest) else "containerd",
         )
@@ -392,7 +392,7 @@ def _settings(parts: Parts) -> dict[str, schema.Setting]:
     values = {
         "upload-limit": format_exact_size(parts.traffic.limits.upload),
         "download-limit": format_exact_size(parts.traffic.limits.download),
-        "cache-size": format_exact_size(parts.cache.limit),
+        "cache-size": format_exact_size(parts.cache.space.limit),
         "log-level": logging.getLevelName(logging.root.level).lower(),
     }
     found = {}
@@ -420,7 +420,9 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
                 parts.traffic.change(**{key.removesuffix("-limit"): parse_rate(value)})
             case "cache-size":
                 size = parse_cache_size(value)
-                parts.cache.resize(await asyncio.to_thread(disk_bytes, size, parts.config.data_dir))
+                parts.cache.space.resize(
+                    await asyncio.to_thread(disk_bytes, size, parts.config.data_dir)
+                )
             case "log-level":
                 if value not in _LEVELS:
                     raise ValueError(f"{value[:40]!r} is not one of {', '.join(_LEVELS)}")
@@ -474,8 +476,8 @@ class Summaries(Struct, frozen=True, kw_only=True):
             peer_upload_bytes=totals.peer_upload_bytes,
             in_rate=_rate(history.from_registries, history.from_peers),
             out_rate=_rate(history.served, history.to_peers),
-            cache_used_bytes=self.cache.used,
-            cache_limit_bytes=self.cache.limit,
+            cache_used_bytes=self.cache.space.used,
+            cache_limit_bytes=self.cache.space.limit,
             errors=errors,
             warnings=len(problems) - errors,
             subject=problems[0].subject[:_MAX_PROBLEM_LENGTH] if problems else "",

@@ -421,11 +421,11 @@ class CachedImages(Struct, frozen=True):
 
     def _is_pinned(self, image: KnownImage) -> bool:
         own = self._own_blobs(image)
-        return bool(own) and all(map(self.cache.is_pinned, own))
+        return bool(own) and all(map(self.cache.space.is_pinned, own))
 
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
         for digest in own:
-            await self.cache.pin(digest, pinned=True)
+            await self.cache.space.pin(digest, pinned=True)
         if not all(blob.digest in self.cache for blob in image.blobs):
             return "pinned the layers that are cached; preheat it for the rest"
         return "stays until it is unpinned"
@@ -439,7 +439,7 @@ class CachedImages(Struct, frozen=True):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
         for digest in free:
-            await self.cache.pin(digest, pinned=False)
+            await self.cache.space.pin(digest, pinned=False)
         return "may be evicted"
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:
@@ -448,11 +448,11 @@ class CachedImages(Struct, frozen=True):
             raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
         others = [each for each in self._present() if each is not image]
         needed = {blob.digest for each in others for blob in each.blobs}
-        free = [each for each in own if each not in needed and not self.cache.is_pinned(each)]
+        free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]
         sizes = {digest: self.cache.size(digest) for digest in free}
         dropped = []
         for digest, size in sizes.items():
-            is_dropped = await self.cache.drop(digest)
+            is_dropped = await self.cache.space.drop(digest)
             if is_dropped:
                 dropped.append(size)
         freed = f"{format_size(sum(dropped))} freed"

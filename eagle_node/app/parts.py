@@ -166,7 +166,7 @@ class Parts:
         self.health = PeerHealth(self.own.is_member)
         self.tracer = await self._open_tracer() if config.otlp_endpoint else None
         self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
-        self.images = KnownImages(self.cache.has_pin)
+        self.images = KnownImages(self.cache.space.has_pin)
         saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics, identifier)
         self.saved = await self.open(saved)
         self.work["saved state"] = self.saved.run
@@ -199,9 +199,10 @@ class Parts:
         )
         self._permissions = await self.open(permissions)
         self.manifests = ManifestStore(
-            config.data_dir / "manifests.sqlite", max_bytes=lambda: manifest_bytes(self.cache.limit)
+            config.data_dir / "manifests.sqlite",
+            max_bytes=lambda: manifest_bytes(self.cache.space.limit),
         )
-        self.manifests.on_size.append(self.cache.set_manifest_bytes)
+        self.manifests.on_size.append(self.cache.space.set_manifest_bytes)
         self.files = FileStore(config.data_dir / "files.sqlite")
         await self.open(self.manifests)
         await self.open(self.files)

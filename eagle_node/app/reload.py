@@ -153,7 +153,7 @@ class Reloader:
             _with(parts.config, self.loaded, RELOADABLE),
             upload_limit=parts.traffic.limits.upload,
             download_limit=parts.traffic.limits.download,
-            cache_size=parts.cache.limit,
+            cache_size=parts.cache.space.limit,
         )
 
     def next_config(self) -> Config:
@@ -180,9 +180,9 @@ class Reloader:
     def _apply(self, config: Config, changed: list[str]) -> None:
         parts = self._parts
         if "cache-size" in changed:  # first, because only it can fail
-            parts.cache.resize(config.cache_size)
+            parts.cache.space.resize(config.cache_size)
         if "cache-reserve" in changed:
-            parts.cache.set_reserve(config.cache_reserve)
+            parts.cache.space.set_reserve(config.cache_reserve)
         if "upload-limit" in changed:
             parts.traffic.change(upload=config.upload_limit)
         if "download-limit" in changed:

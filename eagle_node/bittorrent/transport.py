@@ -95,7 +95,7 @@ class BitTorrent:
             await stack.enter_async_context(self.session)
             await stack.enter_async_context(self._tracker)
             self._stack = stack.pop_all()
-        self._cache.on_drop.append(self._remove)
+        self._cache.space.on_drop.append(self._remove)
         self._cache.on_damage.append(lambda digest, _: self._remove(digest))
         if self._identity is not None:
             self._identity.on_change.append(self._keys_changed)

@@ -1,6 +1,8 @@
 """The bytes of blobs on this host. No client gets an unverified piece, and damage is a miss.
 
-``cache``      which blobs are here; opens them, evicts them, scrubs them
+``cache``      which blobs are here; opens them, commits them, scrubs them
+``space``      limits and pins; makes room, evicts and deletes
+``origins``    which origins have sent each blob
 ``put``        adds a small blob from memory
 ``inventory``  counts stored blobs and space; the order of eviction
 ``handle``     one use of an open blob; the open files of each blob
@@ -9,6 +11,7 @@
 ``window``     which of its bytes are wanted, and which have space
 ``hashes``     how a piece is checked
 ``files``      the files of a blob on disk; pins and origins in SQLite
+``file_work``  the order of operations on those files
 ``disk``       notices a disk that stalls or refuses writes
 ``external``   blobs in files of other programs
 """

@@ -1,39 +1,35 @@
-"""The cache of one node: opens, commits, evicts and scrubs blobs, within a hard limit.
+"""The cache of one node: opens, creates, commits and scrubs blobs.
 
 A new blob always gets a file. If the disk has no room or does not work, that file is in memory.
-`cache.inventory` has the order of eviction.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import time
 from collections.abc import (
-    AsyncIterator,
     Awaitable,
     Callable,
     Collection,
-    Iterable,
-    Iterator,
     Mapping,
-    Set,
 )
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Self
 from weakref import WeakSet
 
 from eagle_node.cache import files
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
+from eagle_node.cache.file_work import FileWork, in_thread_soon
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
+from eagle_node.cache.origins import BlobOrigins
+from eagle_node.cache.space import WATCH_S, Space
 from eagle_node.cache.window import MIN_WINDOW
 from eagle_node.common import ticks
 from eagle_node.common.budget import Claim, Pace, current_budget
@@ -41,7 +37,6 @@ from eagle_node.common.errors import (
     DigestMismatch,
     DiskFailure,
     EagleError,
-    NoSpace,
     Overloaded,
     StartError,
     Unavailable,
@@ -49,20 +44,12 @@ from eagle_node.common.errors import (
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import OptionalStore, WriteBehind
-from eagle_node.common.tasks import SingleFlight, TaskSet, monotonic, retrieve_error, wait_for_event
-from eagle_node.common.text import format_size
-from eagle_node.common.threads import call_in_loop, start_thread
-from eagle_node.common.values import IMPORTED, UNKNOWN, BoundedDict, Digest, Origin, short_digest
+from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.threads import call_in_loop
+from eagle_node.common.values import UNKNOWN, Digest, Origin, short_digest
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-_WATCH_S = 3.0
-"""Interval at which the disk is checked and the order of use is saved. It is well below the 10 s
-at which the kubelet looks for a full disk."""
-_USAGE_S = 0.25
-"""Seconds for which the free space is cached. The claims of a fast download share one query."""
 _MAX_WINDOW = 512 << 20
 """Bytes of the window of a blob that is larger than the cache."""
 _MEMORY_WINDOW = 16 << 20
@@ -70,109 +57,12 @@ _MEMORY_WINDOW = 16 << 20
 _MIN_SCRUB_BYTES = 1 << 30
 """Before each pass the scrub pauses for the time that so many bytes take at its rate. Else it
 would read a small cache over and over."""
-_CLOSE_S = 2.0
-"""A stopping node waits so long for its file work. A disk that hangs must not hold up the exit."""
-_UPLOAD_END_S = 1.0
-"""A download that needs space waits so long for uploads to end. Most layers take less, and to end
-an upload costs its receiver a change of source."""
-_MAX_BACKGROUND = 8
-"""Blobs that are deleted at a time. A thread for each of thousands would leave none for pulls."""
-_MAX_LOGGED = 100
-"""Blobs of one eviction that are logged singly. A larger one gets a summary instead."""
-
-
-async def _in_thread_soon(work: Callable[[], None]) -> None:
-    """Run ``work`` as soon as a thread can start. Files must be deleted in any case."""
-    while True:
-        with suppress(Overloaded):
-            return await start_thread(work)
-        await asyncio.sleep(_USAGE_S)
-
-
-class _FileWork:
-    """Runs the operations on each blob's files one after the other."""
-
-    def __init__(self, disk: Disk, tasks: TaskSet) -> None:
-        self._disk = disk
-        self._tasks = tasks
-        self._last: dict[Digest, asyncio.Future[Any]] = {}
-        self._background: set[asyncio.Task[None]] = set()
-        self._queued: dict[Digest, Callable[[], None]] = {}
-        """Background work that has not started. It is the last work of its blob."""
-
-    def __contains__(self, digest: Digest) -> bool:
-        return digest in self._last or digest in self._queued
-
-    @property
-    def has_background_work(self) -> bool:
-        return bool(self._background)
-
-    async def wait_for_all(self) -> None:
-        while self._last:
-            await asyncio.wait(self._last.values())
-
-    async def wait_until_idle(self, digest: Digest) -> None:
-        """It does not wait for other blobs. Raises `DiskFailure` at a stall."""
-        while digest in self:
-            self._start_queued(digest)
-            last = self._last[digest]
-            await self._disk.wait(last)
-            self._forget(digest, last)
-
-    def start(self, digest: Digest, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Start ``work`` on a blob that is idle."""
-        done = asyncio.get_running_loop().create_future()
-        self._append(digest, done)
-        running = asyncio.ensure_future(work)
-        running.add_done_callback(retrieve_error)
-        running.add_done_callback(lambda _: done.set_result(None))
-        return running
-
-    def in_background(self, digest: Digest, work: Callable[[], None]) -> None:
-        """Run ``work`` in a thread, after the earlier work."""
-        self._start_queued(digest)
-        if len(self._background) < _MAX_BACKGROUND:
-            self._spawn(digest, work)
-        else:
-            self._queued[digest] = work
-
-    def _start_queued(self, digest: Digest) -> None:
-        if digest in self._queued:
-            self._spawn(digest, self._queued.pop(digest))
-
-    def _spawn(self, digest: Digest, work: Callable[[], None]) -> None:
-        before = self._last.get(digest)
-
-        async def run() -> None:
-            if before is not None:
-                await asyncio.wait([before])
-            with suppress(DiskFailure):
-                await _in_thread_soon(work)
-
-        task = self._tasks.spawn(run(), name=f"files-{short_digest(digest)}")
-        self._background.add(task)
-        task.add_done_callback(self._start_next)
-        self._append(digest, task)
-
-    def _start_next(self, ended: asyncio.Task[None]) -> None:
-        self._background.remove(ended)
-        if self._queued and len(self._background) < _MAX_BACKGROUND and not ended.cancelled():
-            self._spawn(*self._queued.popitem())
-
-    def _append(self, digest: Digest, work: asyncio.Future[Any]) -> None:
-        self._last[digest] = work
-        work.add_done_callback(partial(self._forget, digest))
-
-    def _forget(self, digest: Digest, work: asyncio.Future[Any]) -> None:
-        if self._last.get(digest) is work:
-            del self._last[digest]
 
 
 class BlobCache:
     """The blobs under ``root``, and those of an external store; an async context manager.
 
-    Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
-    the limit is lowered, blobs in use are evicted when they are released.
+    `space` has the limits, pins and eviction; `origins` knows where each blob came from.
 
     The caller closes each `BlobHandle` that it gets, and calls `release` after `create`. Entering
     raises `StartError` if the directory cannot be used.
@@ -193,53 +83,40 @@ class BlobCache:
         self._metrics = metrics
         self._tasks = TaskSet()
         self._index = CacheIndex(root / "index.sqlite")
-        self._try_index = OptionalStore("the cache index").attempt
-        self._unsaved_origins = WriteBehind[Digest, Origin](
-            lambda rows: self._try_index(self._index.add_origins(rows))
-        )
-
         self._open = OpenFiles()
-        self._created: dict[BlobFile, BlobHandle] = {}
-        """The handle of each file between `create` and `release`."""
-        self._windows: dict[BlobFile, Claim] = {}
-        self._has_closed_file = asyncio.Event()
+        self._file_work = FileWork(self._disk, self._tasks)
         self._inventory = Inventory(
             self._open, limit=config.cache_size, reserve=config.cache_reserve
         )
         self._blobs = self._inventory.verified
-        self._file_work = _FileWork(self._disk, self._tasks)
+        self._external = self._inventory.external
+        self.origins = BlobOrigins(self._inventory, self._index)
+        self.space = Space(
+            root,
+            self._disk,
+            inventory=self._inventory,
+            open_files=self._open,
+            file_work=self._file_work,
+            origins=self.origins,
+            index=self._index,
+            metrics=metrics,
+        )
+
+        self._created: dict[BlobFile, BlobHandle] = {}
+        """The handle of each file between `create` and `release`."""
+        self._windows: dict[BlobFile, Claim] = {}
         self._withdrawn = WeakSet[BlobFile]()
         """Open files that get no new client until their digest is right."""
-        self._damaged: dict[Digest, list[ByteRange]] = {}
-        """The damaged ranges of verified blobs."""
-        self._vouched: set[Digest] = set()
-        """The verified blobs whose digest this node has not computed."""
-        self._external: dict[Digest, ExternalBlob] = {}
-        self._imported: Set[Digest] = frozenset()
         self._store: ExternalStore | None = None
         self._closed_at: dict[Digest, float] = {}
         """The blobs that may still be in the page cache."""
         self._page_cache_ttl_s = config.page_cache_ttl
-        self._unsaved_uses: dict[Digest, int] = {}
-        self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(files.MAX_ORIGINS)
-        """The origins that have sent each blob completely. Entries outlive eviction."""
-        self._header_origins: dict[Digest, Origin] = {}
-        """The origin in the header of each verified blob. No number of other blobs displaces it."""
         self._scrub_rate = config.scrub_rate
-        self._usage_at = -math.inf
-        self._usage_query = SingleFlight[None, None]("free space")
-        self._deletions = 0
 
-        self.version = 0
-        """Changes with the result of `offered`."""
         self.on_commit: list[Callable[[Digest], None]] = []
         """Called after a blob has become visible."""
-        self.on_drop: list[Callable[[Digest], None]] = []
-        """Called before the files of a verified blob are deleted."""
         self.on_damage: list[Callable[[Digest, str], None]] = []
         """Called with what is wrong with a blob, and what happens next."""
-        metrics.cache_used_bytes.set_function(lambda: self.used)
-        metrics.cache_limit_bytes.set_function(lambda: self.limit)
         metrics.cache_blobs.set_function(self.__len__)
 
     async def __aenter__(self) -> Self:
@@ -247,23 +124,18 @@ class BlobCache:
             try:
                 await asyncio.to_thread(self._root.mkdir, parents=True, exist_ok=True)
                 await stack.enter_async_context(self._index)
-                stack.push_async_callback(self._unsaved_origins.aclose)
                 stored = await asyncio.to_thread(files.recover, self._root)
             except OSError as error:
                 why = f"cannot use cache directory {self._root}: {error.strerror}"
                 raise StartError(why) from error
             self._inventory.restore(stored, await self._index.pins())
-            self._origins.update(dict.fromkeys(await self._index.origins()))
+            await stack.enter_async_context(self.origins)
+            for each in stored:
+                if each.is_verified:
+                    self.origins.add_header(each.digest, each.origin)
+            stack.push_async_callback(self._tasks.cancel)
+            await stack.enter_async_context(self.space)
             self._stack = stack.pop_all()
-        self._vouched.update(each.digest for each in stored if each.is_vouched)
-        known = (each for each in stored if each.is_verified and each.origin)
-        self._header_origins = {each.digest: each.origin for each in known}
-        with suppress(DiskFailure):
-            await self._refresh_usage()
-        self._trim()
-        if self._inventory.excess() > 0:
-            log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
-        self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
         if self._scrub_rate:
             self._tasks.spawn(self._scrub_periodically(), name="cache scrub")
         if self._page_cache_ttl_s:
@@ -271,17 +143,17 @@ class BlobCache:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        async with self._stack:
-            used_ns = dict(self._unsaved_uses)
-            saving = start_thread(files.save_uses, self._disk, self._root, used_ns)
-            working = self._tasks.spawn(self._file_work.wait_for_all(), name="cache files")
-            await asyncio.wait([saving, working], timeout=_CLOSE_S)
-            await self._tasks.cancel()
+        await self._stack.aclose()
+
+    @property
+    def disk_waited_s(self) -> float:
+        """How long the oldest running operation on its disk has taken so far."""
+        return self._disk.waited_s
 
     # What is here
 
     def __contains__(self, digest: Digest) -> bool:
-        return digest in self._blobs or digest in self._external
+        return digest in self._inventory
 
     def __len__(self) -> int:
         return len(self._blobs)
@@ -293,14 +165,21 @@ class BlobCache:
     def offered(self) -> dict[Digest, int]:
         """The sizes of the blobs that are whole here: external ones, then those of `blobs`."""
         own = self.blobs()
-        for digest in self._damaged:
+        for digest in self._inventory.damaged:
             own.pop(digest, None)
         external = self._external.items()
         return {digest: each.size for digest, each in external if digest not in own} | own
 
+    @property
+    def version(self) -> int:
+        """Changes with the result of `offered`."""
+        return self._inventory.version
+
     def is_whole(self, digest: Digest) -> bool:
         """Whether the blob is here, without known damage."""
-        return digest not in self._damaged if digest in self._blobs else digest in self._external
+        if digest in self._blobs:
+            return digest not in self._inventory.damaged
+        return digest in self._external
 
     def has_any(self, digest: Digest) -> bool:
         """Whether any bytes of the blob are here or on their way."""
@@ -326,32 +205,6 @@ class BlobCache:
         """Whether ``file`` is the blob in `directory`, and has room for all of it."""
         return self._open.location_of(file) is Location.CACHE and not file.window.is_sliding
 
-    def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
-        """Whether one of ``origins`` has sent the whole blob with the right digest.
-
-        A permission of that origin applies to the cached copy only then.
-        """
-        stated = self._stated_origins(digest)
-        return any((digest, each) in self._origins or each in stated for each in origins)
-
-    def origins_of(self, digest: Digest) -> list[Origin]:
-        """The origins that have sent the whole blob."""
-        recorded = [origin for known, origin in self._origins if known == digest]
-        return list(dict.fromkeys([*recorded, *self._stated_origins(digest)]))
-
-    def _stated_origins(self, digest: Digest) -> frozenset[Origin]:
-        """Those that a header, an external store or an import names, for as long as it exists."""
-        stated = self._external[digest].origins if digest in self._external else frozenset()
-        if digest in self._header_origins:
-            stated |= {self._header_origins[digest]}
-        return stated | {IMPORTED} if digest in self._imported else stated
-
-    async def add_origin(self, digest: Digest, origin: Origin) -> None:
-        """Record that ``origin`` has sent the whole blob with the right digest."""
-        self._origins[digest, origin] = None
-        await self._unsaved_origins.flush()
-        await self._try_index(self._index.add_origins([(digest, origin)]))
-
     # External blobs
 
     def use_store(self, store: ExternalStore | None) -> None:
@@ -375,13 +228,11 @@ class BlobCache:
 
     def add_external(self, external: ExternalBlob) -> None:
         """Serve a verified blob from an external file."""
-        self._external[external.digest] = external
-        self.version += 1
+        self._inventory.add_external(external)
 
     def remove_external(self, digest: Digest) -> None:
         """Stop serving a blob from its external file. Open readers continue."""
-        self._external.pop(digest, None)
-        self.version += 1
+        self._inventory.remove_external(digest)
 
     # Opening
 
@@ -393,7 +244,7 @@ class BlobCache:
         Without ``origins`` it is the verified blob, wherever it came from. A disk that fails causes
         a miss. Raises `Overloaded` if no thread can start.
         """
-        is_allowed = origins is None or self.came_from(digest, origins)
+        is_allowed = origins is None or self.origins.came_from(digest, origins)
 
         def find() -> BlobFile | None:
             allowed = (
@@ -448,7 +299,9 @@ class BlobCache:
             handle = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
             if handle is not None:
                 return handle
-        log.info("%s passes through memory: %s", digest, self.problem or "the cache has no room")
+        log.info(
+            "%s passes through memory: %s", digest, self.space.problem or "the cache has no room"
+        )
         self._metrics.fallbacks.labels("uncached").inc()
         return await self._create_in_memory(digest, size, origin)
 
@@ -495,12 +348,6 @@ class BlobCache:
                 if self._open.location_of(file) is None or file.window.has_reader_in(file.range):
                     break
 
-    def note_use(self, digest: Digest) -> None:
-        """Make a verified blob the last one to be evicted."""
-        if digest in self._blobs:
-            self._inventory.touch(digest)
-            self._unsaved_uses[digest] = time.time_ns()
-
     def discard(self, file: BlobFile, error: EagleError) -> None:
         """End all use of ``file`` with ``error``. A blob that is not verified is deleted."""
         file.fail(error)
@@ -512,30 +359,23 @@ class BlobCache:
         digest = file.digest
         is_new = self.is_kept(file) and digest not in self._blobs
         if is_new:
-            self._inventory.add_verified(digest, file.size)
-            self.note_use(digest)
-        if is_new and file.origin:
-            self._header_origins[digest] = file.origin
-        if is_new and file.is_vouched:
-            self._vouched.add(digest)
+            self._inventory.add_verified(digest, file.size, is_vouched=file.is_vouched)
+            self.space.note_use(digest)
+            self.origins.add_header(digest, file.origin)
         if self.is_kept(file):
-            self._note_damage(file)
-        is_new_origin = bool(file.origin) and (digest, file.origin) not in self._origins
-        if is_new_origin:
-            self._origins[digest, file.origin] = None
+            self._inventory.set_damage(file.digest, file.missing(file.range))
         if is_new:
-            _notify(self.on_commit, digest)
-        if is_new_origin and is_new:  # until the index has it, the blob's header tells it
-            self._unsaved_origins.add(digest, file.origin)
-        elif is_new_origin and digest in self:
-            await self.add_origin(digest, file.origin)
+            for listener in self.on_commit:
+                listener(digest)
+        await self.origins.add_download(digest, file.origin)
 
     def _is_usable(self, file: BlobFile) -> bool:
         """Whether a new client may read ``file``. A damaged one needs a writable disk."""
         if file in self._withdrawn and not file.is_verified:
             return False
         needs_repair = (
-            self._open.location_of(file) is Location.CACHE and file.digest in self._damaged
+            self._open.location_of(file) is Location.CACHE
+            and file.digest in self._inventory.damaged
         )
         return file.error is None and not (needs_repair and self._disk.problem)
 
@@ -546,7 +386,11 @@ class BlobCache:
         if digest in self._blobs:
             stored = StoredBlob(digest, self._blobs[digest], UNKNOWN, True, self._blobs[digest])
             is_open = self._open.cache_file(digest) is not None
-            if is_open or not is_allowed or (digest in self._damaged and self._disk.problem):
+            if (
+                is_open
+                or not is_allowed
+                or (digest in self._inventory.damaged and self._disk.problem)
+            ):
                 return None
         elif digest in self._external and is_allowed:
             return await self._load_external(self._external[digest])
@@ -565,23 +409,21 @@ class BlobCache:
         if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
         if not loaded.is_vouched:
-            self._vouched.discard(digest)
+            self._inventory.set_proven(digest)
         if loaded.was_damaged:
             self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
         handle = self._add(
-            *(
-                digest,
-                stored.size,
-                stored.origin,
-                loaded.files,
-                Location.CACHE,
-                stored.stored_bytes,
-            ),
+            digest,
+            stored.size,
+            stored.origin,
+            loaded.files,
+            Location.CACHE,
+            stored.stored_bytes,
             hashes=loaded.hashes,
             is_vouched=loaded.is_vouched,
             is_verified=stored.is_verified,
         )
-        handle.file.drop_damaged(self._damaged.get(digest, []), is_new=False)
+        handle.file.drop_damaged(self._inventory.damaged.get(digest, []), is_new=False)
         handle.file.has_used_peers = not stored.is_verified  # the disk does not say
         return handle
 
@@ -606,38 +448,22 @@ class BlobCache:
 
     async def _create_on_disk(self, digest: Digest, size: int, origin: Origin) -> BlobHandle | None:
         first = min(size, MIN_WINDOW)
-        if not self._can_take(size) or not await self._make_room_for(digest, first, is_urgent=True):
+        if not self.space.can_take(size):
+            return None
+        if not await self.space.make_room_for(digest, first, is_urgent=True):
             return None
         room = self._inventory.room(first)
         fits = size <= room
         with self._inventory.temporary(first):
             is_here = digest in (self._blobs if digest in self._inventory.replicas else self)
             if fits and not is_here and self._open.cache_file(digest) is None:
-                made = await self._create_files(digest, Header(size=size, origin=origin))
+                made = await self.space.create_files(digest, Header(size=size, origin=origin))
                 return self._add(digest, size, origin, made, Location.CACHE, first)
             made = await self._disk.run(files.create_unnamed, self._disk, self._root)
             max_bytes = size if fits else max(first, min(room // 2, _MAX_WINDOW))
             return self._add(
                 digest, size, origin, made, Location.UNNAMED, first, max_bytes=max_bytes
             )
-
-    def _can_take(self, size: int) -> bool:
-        """Whether the disk works, and its file system can have such a file, or its window."""
-        disk = self._disk
-        if disk.problem or size > disk.max_file_size:
-            return False
-        return disk.can_punch or self._inventory.can_evict(self._inventory.shortfall(size))
-
-    async def _create_files(self, digest: Digest, header: Header) -> BlobFiles:
-        self._inventory.remove_suspended(digest)
-        if self._inventory.is_short_of_inodes:
-            self._evict_bytes(1)
-        self._inventory.take(blobs=1)
-        try:
-            return await self._disk.run(files.create, self._disk, self.directory(digest), header)
-        except DiskFailure:
-            self._delete(digest, 0)
-            raise
 
     def _add(
         self,
@@ -661,7 +487,7 @@ class BlobCache:
             is_vouched=is_vouched,
             allotted=allotted,
             max_bytes=size if max_bytes is None else max_bytes,
-            reserve=partial(self._make_room_for, digest),
+            reserve=partial(self.space.make_room_for, digest),
             on_damage=partial(call_in_loop, asyncio.get_running_loop(), self._on_damage_found),
             peer_wait_s=self._peer_wait_s,
         )
@@ -679,37 +505,28 @@ class BlobCache:
         if not self._open.has_handles(handle.file):
             self._close(handle.file)
         if not self._open.has_users(handle.file.digest) and self._inventory.excess() > 0:
-            self._trim()
+            self.space.trim()
 
     def _close(self, file: BlobFile) -> None:
         """Close an open or retired file. A partial blob stays for a later download."""
-        digest = file.digest
-        location = self._open.location_of(file)
-        is_partial = location is Location.CACHE and digest not in self._blobs
         is_resumable = self.is_kept(file) and file.pieces.is_trusted and file.error is None
         is_resumable &= file not in self._withdrawn
-        self._open.remove(file)
+        self.space.close_file(file, is_resumable=is_resumable)
         if file.window.is_sliding:
             file.changed.notify()
-        self._has_closed_file.set()
         if (claim := self._windows.pop(file, None)) is not None:
             claim.release()
         if self._page_cache_ttl_s:
-            self._closed_at[digest] = monotonic()
-        close = partial(file.close, keeps_pieces=False)
-        if is_partial and is_resumable and file.pieces.here():
-            stored_bytes = file.pieces.stored_bytes
-            self._inventory.free(file.window.allotted - stored_bytes)
-            stored = StoredBlob(digest, file.size, file.origin, False, stored_bytes)
-            self._inventory.suspend(stored)
-            self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
-        elif is_partial:
-            self._file_work.in_background(digest, close)
-            self._delete(digest, file.window.allotted)
-        elif location is None:
-            self._free(digest, file.size, close)
-        else:
-            start_thread(close)
+            self._closed_at[file.digest] = monotonic()
+
+    async def _drop_idle_pages(self) -> None:
+        while True:
+            await ticks.sleep(WATCH_S)
+            before = monotonic() - self._page_cache_ttl_s
+            for digest in [digest for digest, at in self._closed_at.items() if at < before]:
+                del self._closed_at[digest]
+                if digest not in self._open:
+                    await in_thread_soon(partial(files.drop_pages, self.directory(digest)))
 
     async def _exclusively(
         self, digest: Digest, opening: Awaitable[BlobHandle | None]
@@ -749,7 +566,7 @@ class BlobCache:
 
         Raises `Overloaded`.
         """
-        if digest in self._vouched:
+        if digest in self._inventory.vouched:
             with suppress(DiskFailure):
                 await self.verify(digest)
 
@@ -761,9 +578,21 @@ class BlobCache:
         for location in Location:
             for file in self._open.at(location):
                 file.refuse_verdict()
-        await self._disk.run(files.revoke_verdicts, self._disk, self._root, list(self._vouched))
-        for digest in [each for each in self._vouched if each in self._open]:
+        await self._disk.run(
+            files.revoke_verdicts, self._disk, self._root, list(self._inventory.vouched)
+        )
+        for digest in [each for each in self._inventory.vouched if each in self._open]:
             await self.prove(digest)
+
+    def drop_partial_blobs(self) -> None:
+        """Delete the partial blobs that may have pieces from other nodes.
+
+        An open file still serves its present clients, and is deleted when they have closed it.
+        """
+        for location in Location:
+            self._withdrawn.update(each for each in self._open.at(location) if each.has_used_peers)
+        for digest in list(self._inventory.suspended):
+            self.space.delete_suspended(digest)
 
     async def _scrub(self, file: BlobFile, rate: int) -> bool:
         """Whether each piece is right. Raises `DiskFailure` at a stall."""
@@ -780,11 +609,11 @@ class BlobCache:
             if file.error is None:
                 raise
         if isinstance(file.error, DigestMismatch) and self.is_kept(file):
-            self._remove(file.digest)
+            self.space.remove(file.digest)
             why = "another node has vouched for wrong bytes; it is fetched again when needed"
             self._report_damage(file.digest, 1, why)
         elif not file.is_vouched:
-            self._vouched.discard(file.digest)
+            self._inventory.set_proven(file.digest)
         return file.error is None and not file.missing(file.range)
 
     async def _scrub_periodically(self) -> None:
@@ -807,21 +636,15 @@ class BlobCache:
             return
         is_stored = location is None or self.is_kept(file)
         if file.is_verified and is_stored and file.digest in self._blobs:
-            self._note_damage(file)
+            self._inventory.set_damage(file.digest, file.missing(file.range))
         self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")
-
-    def _note_damage(self, file: BlobFile) -> None:
-        self._damaged[file.digest] = file.missing(file.range)
-        if not self._damaged[file.digest]:
-            del self._damaged[file.digest]
-        self.version += 1
 
     def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         digest = stored.digest
         if digest in self._blobs:
-            self._remove(digest)
-        elif self._inventory.remove_suspended(digest) is not None:
-            self._delete(digest, stored.stored_bytes)
+            self.space.remove(digest)
+        elif digest in self._inventory.suspended:
+            self.space.delete_suspended(digest)
         else:
             return
         pieces = max(1, -(-stored.stored_bytes // layout_of(stored.size).piece_size))
@@ -840,329 +663,6 @@ class BlobCache:
         for listener in self.on_damage:
             listener(digest, text)
 
-    # Pins and eviction
-
-    @property
-    def pinned_bytes(self) -> int:
-        """Bytes of the blobs that are never evicted."""
-        return self._inventory.pinned_bytes
-
-    def is_pinned(self, digest: Digest) -> bool:
-        """Whether a verified blob is never evicted."""
-        return self._inventory.is_pinned(digest) and digest in self._blobs
-
-    def has_pin(self, digest: Digest) -> bool:
-        """Whether `pin` has pinned a blob. `is_pinned` also counts replicas."""
-        return digest in self._inventory.pins
-
-    async def pin(self, digest: Digest, *, pinned: bool) -> bool:
-        """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
-
-        Pinned blobs count against the limit, so they can leave no space for new ones. Raises
-        `Unavailable` if the index cannot be written.
-        """
-        if digest not in self._blobs and (pinned or digest not in self._inventory.pins):
-            return False
-        self._inventory.set_pin(digest, is_pinned=pinned)
-        await self._index.pin(digest, pinned=pinned)
-        self._trim()
-        return True
-
-    def protect(self, digests: Iterable[Digest]) -> None:
-        """Replace the set of protected blobs, cached or not. No other blob displaces them.
-
-        Unlike pinned blobs they are evicted for ``--cache-reserve``, and for a limit that is
-        lowered. A restart forgets the set.
-        """
-        self._inventory.set_protected(digests)
-        self._trim()
-
-    @contextmanager
-    def preheating(self, digests: Iterable[Digest]) -> Iterator[None]:
-        """No other blob displaces these during the block. Only one block runs at a time."""
-        self._inventory.preheating = frozenset(digests)
-        try:
-            yield
-        finally:
-            self._inventory.preheating = frozenset()
-
-    def set_imported(self, digests: Set[Digest], *, replicas: Iterable[Digest]) -> None:
-        """Replace the blobs that have the origin `IMPORTED`, wherever their bytes came from.
-
-        ``replicas`` count as pinned. Call it before entering too, because a restart forgets both.
-        """
-        self._imported = digests
-        self._inventory.set_replicas(replicas)
-
-    async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
-        """Remove a verified blob. Returns False if it is in use or not cached.
-
-        ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
-        """
-        if digest not in self._blobs or self._open.has_users(digest):
-            return False
-        self._evict(digest, is_duplicate=is_duplicate)
-        with suppress(DiskFailure):
-            await self._file_work.wait_until_idle(digest)
-        return True
-
-    def drop_partial_blobs(self) -> None:
-        """Delete the partial blobs that may have pieces from other nodes.
-
-        An open file still serves its present clients, and is deleted when they have closed it.
-        """
-        for location in Location:
-            self._withdrawn.update(each for each in self._open.at(location) if each.has_used_peers)
-        for stored in list(self._inventory.suspended.values()):
-            self._inventory.remove_suspended(stored.digest)
-            self._delete(stored.digest, stored.stored_bytes)
-
-    def _evict(self, digest: Digest, *, is_duplicate: bool = False, is_logged: bool = True) -> None:
-        done = "dropped the copy of" if is_duplicate else "evicted"
-        if is_logged:
-            log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
-        if digest in self._inventory.pins:
-            self._inventory.set_pin(digest, is_pinned=False)
-            unpinning = self._try_index(self._index.pin(digest, pinned=False))
-            self._tasks.spawn(unpinning, name=f"unpin-{short_digest(digest)}")
-        if not is_duplicate:
-            self._metrics.cache_evictions.inc()
-        self._remove(digest)
-
-    def _remove(self, digest: Digest) -> None:
-        """Forget and delete a verified blob. If uploads read it, its space is free after them."""
-        size = self._inventory.remove_verified(digest)
-        self._damaged.pop(digest, None)
-        self._vouched.discard(digest)
-        if origin := self._header_origins.pop(digest, None):
-            self._origins[digest, origin] = None
-        self.version += 1
-        _notify(self.on_drop, digest)
-        file = self._open.cache_file(digest)
-        if file is not None:
-            self._open.retire(file)
-        self._delete(digest, size if file is None else 0)
-
-    def _end_uploads(self, needed: int) -> int:
-        """Close retired files for ``needed`` bytes. Returns how many are still needed."""
-        for file in self._open.retired:
-            if needed > 0:
-                needed -= file.size
-                file.fail(Unavailable(f"{file.digest} was evicted"))
-                self._close(file)
-        return needed
-
-    def _delete(self, digest: Digest, size: int) -> None:
-        self._inventory.free(0, blobs=1)
-        self._free(digest, size, lambda: files.remove(self._disk, self.directory(digest)))
-
-    def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
-        """Start ``work``, which gives ``size`` bytes back to the disk."""
-        self._inventory.free(size)
-        self._deletions += 1
-        self._file_work.in_background(digest, work)
-
-    # Space
-
-    @property
-    def used(self) -> int:
-        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
-        return self._inventory.used
-
-    @property
-    def limit(self) -> int:
-        """Bytes; 0 means unlimited. `resize` changes it."""
-        return self._inventory.limit
-
-    @property
-    def disk_waited_s(self) -> float:
-        """How long the oldest running operation on its disk has taken so far."""
-        return self._disk.waited_s
-
-    @property
-    def problem(self) -> str:
-        """Why the disk takes no new blobs; empty if it does."""
-        if problem := self._disk.problem:
-            return problem
-        why_full = self._inventory.why_full()
-        return f"the disk of {self._root} {why_full}" if why_full else ""
-
-    def check_room(self, sizes: Mapping[Digest, int], reserved: Mapping[Digest, int] = {}) -> None:
-        """Raise `NoSpace` unless the cache can keep all of these blobs and the ``reserved``."""
-        needed = sum(size for digest, size in sizes.items() if self._needs_room(digest))
-        taken = sum(reserved[each] for each in reserved.keys() - sizes if self._needs_room(each))
-        room = max(0, self._inventory.room(0) - taken)
-        if needed > room:
-            has = f"the cache has room for {format_size(room)} (--cache-size)"
-            raise NoSpace(self.problem or f"it needs {format_size(needed)}, but {has}")
-
-    def _needs_room(self, digest: Digest) -> bool:
-        """An external blob needs none, but for a replica: other programs delete their files."""
-        is_elsewhere = digest in self._external and digest not in self._inventory.replicas
-        return not (is_elsewhere or self._inventory.is_staying(digest))
-
-    def resize(self, size: int) -> None:
-        """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
-
-        Blobs above the limit are evicted now, or when they are released.
-        """
-        pinned = self.pinned_bytes
-        if 0 < size < pinned:
-            raise NoSpace(
-                f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "
-                "evict some of them first"
-            )
-        self._inventory.limit = size
-        self._trim()
-
-    def set_reserve(self, size: int) -> None:
-        """Keep ``size`` bytes free on the disk from now on."""
-        self._inventory.reserve = size
-        self._trim()
-
-    def set_manifest_bytes(self, size: int) -> None:
-        """Count the manifest store's size against the limit."""
-        self._inventory.manifest_bytes = size
-        self._trim()
-
-    @asynccontextmanager
-    async def temporary_file(self, size: int) -> AsyncIterator[BlobFiles]:
-        """A file for content whose digest is unknown. Raises `NoSpace` or `DiskFailure`."""
-        if self._disk.problem or not await self._make_room(size):
-            raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
-        with self._inventory.temporary(size):
-            yield await self._disk.run(files.create_unnamed, self._disk, self._root)
-
-    async def _make_room_for(self, digest: Digest, needed: int, is_urgent: bool) -> bool:
-        """`_make_room`, but a required blob ends uploads before any download becomes a window.
-
-        An upload lasts as long as the receiver's client takes, which has no limit.
-        """
-        if self._inventory.is_required(digest) and digest not in self._blobs:
-            if await self._evict_after_uploads(needed):
-                return True
-            if await self._evict_for(needed, with_uploads=True):
-                return True
-        return await self._make_room(needed, is_urgent)
-
-    async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
-        """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
-
-        ``is_urgent`` means that a download needs them for its smallest window. Then running
-        downloads give up space too, and finally blobs that are being uploaded.
-
-        Windows that slide already come before the wait for uploads. A download asks in many small
-        steps, and would wait at each.
-        """
-        if await self._evict_for(needed):
-            return True
-        sliding = [each for each in self._inventory.downloads() if each.window.is_sliding]
-        return (
-            await self._shrink_for(needed, sliding, is_urgent=is_urgent)
-            or await self._evict_after_uploads(needed)
-            or await self._shrink_for(needed, self._inventory.downloads(), is_urgent=is_urgent)
-            or (is_urgent and await self._evict_for(needed, with_uploads=True))
-        )
-
-    async def _shrink_for(self, needed: int, downloads: list[BlobFile], *, is_urgent: bool) -> bool:
-        """`_evict_for`, with space of ``downloads``; only of idle ones unless it ``is_urgent``."""
-        for file in sorted(downloads, key=lambda each: -each.window.allotted):
-            if is_urgent or file.window.is_idle:
-                before = file.window.allotted
-                await file.shrink(self._inventory.shortfall(needed))
-                self._inventory.free(max(0, before - file.window.allotted))
-                if await self._evict_for(needed):
-                    return True
-        return False
-
-    async def _evict_after_uploads(self, needed: int) -> bool:
-        """`_evict_for`, which waits a moment if only uploads prevent it."""
-        inventory = self._inventory
-        deadline = monotonic() + _UPLOAD_END_S
-        while not await self._evict_for(needed):
-            if not inventory.can_evict(inventory.shortfall(needed), with_uploads=True):
-                return False
-            self._has_closed_file.clear()
-            if not await wait_for_event(self._has_closed_file, deadline - monotonic()):
-                return False
-        return True
-
-    async def _evict_for(self, needed: int, *, with_uploads: bool = False) -> bool:
-        """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
-        if monotonic() - self._usage_at > _USAGE_S:
-            await self._usage_query.run(None, self._refresh_usage)
-        shortfall = self._inventory.shortfall(needed)
-        if shortfall > 0:
-            if not self._inventory.can_evict(shortfall, with_uploads=with_uploads):
-                return False
-            self._evict_bytes(shortfall, with_uploads=with_uploads)
-        self._inventory.take(needed)
-        return True
-
-    def _trim(self) -> None:
-        """Evict blobs until the disk's reserve is free, and unused ones down to the limit."""
-        inventory = self._inventory
-        has_enough_unused = inventory.can_evict(inventory.disk_shortfall())
-        self._evict_bytes(inventory.disk_shortfall(), with_uploads=not has_enough_unused)
-        self._evict_bytes(inventory.disk_shortfall(), with_uploads=True, with_protected=True)
-        self._evict_bytes(inventory.excess())
-        if inventory.excess() > 0:
-            self._evict_bytes(inventory.staying_bytes - inventory.limit, with_protected=True)
-
-    def _evict_bytes(
-        self, needed: int, *, with_uploads: bool = False, with_protected: bool = False
-    ) -> None:
-        """Free ``needed`` bytes, as far as there are blobs to evict."""
-        while self._inventory.suspended and needed > 0:
-            stored = next(iter(self._inventory.suspended.values()))
-            self._inventory.remove_suspended(stored.digest)
-            needed -= stored.stored_bytes
-            self._delete(stored.digest, stored.stored_bytes)
-        if with_uploads:
-            needed = self._end_uploads(needed)
-        chosen = self._inventory.evictable(
-            needed, with_uploads=with_uploads, with_protected=with_protected
-        )
-        are_few = len(chosen) <= _MAX_LOGGED
-        if not are_few:
-            size = sum(self._blobs[digest] for digest in chosen)
-            log.info("evicted %d blobs (%s)", len(chosen), format_size(size))
-        for digest in chosen:
-            self._evict(digest, is_logged=are_few)
-        if with_uploads:
-            self._end_uploads(needed)
-
-    async def _refresh_usage(self) -> None:
-        """Query the free space, unless blobs are being deleted: their space would count twice."""
-        if self._file_work.has_background_work:
-            return
-        deletions = self._deletions
-        usage = await self._disk.usage()
-        if self._deletions != deletions:
-            return
-        self._usage_at = monotonic()
-        self._inventory.set_usage(usage)
-
-    async def _watch_disk(self) -> None:
-        while True:
-            await ticks.sleep(_WATCH_S)
-            with suppress(DiskFailure, Overloaded):
-                await self._refresh_usage()
-                self._trim()
-                await self._disk.probe()
-                if used_ns := self._unsaved_uses:
-                    self._unsaved_uses = {}
-                    await self._disk.run(files.save_uses, self._disk, self._root, used_ns)
-
-    async def _drop_idle_pages(self) -> None:
-        while True:
-            await ticks.sleep(_WATCH_S)
-            before = monotonic() - self._page_cache_ttl_s
-            for digest in [digest for digest, at in self._closed_at.items() if at < before]:
-                del self._closed_at[digest]
-                if digest not in self._open:
-                    await _in_thread_soon(partial(files.drop_pages, self.directory(digest)))
-
 
 async def _wait_for_upload(file: BlobFile, timeout_s: float) -> None:
     with suppress(TimeoutError):
@@ -1175,8 +675,3 @@ async def _wait_for_upload(file: BlobFile, timeout_s: float) -> None:
 def _close_unwanted(opening: asyncio.Future[BlobHandle | None]) -> None:
     if not opening.cancelled() and not opening.exception() and (handle := opening.result()):
         handle.close()
-
-
-def _notify(listeners: Iterable[Callable[[Digest], None]], digest: Digest) -> None:
-    for listener in listeners:
-        listener(digest)

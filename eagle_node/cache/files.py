@@ -41,7 +41,7 @@ from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded
 from eagle_node.common.files import memory_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import TableStore, tables
+from eagle_node.common.sqlite import OptionalStore, TableStore, tables
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
@@ -414,6 +414,11 @@ class CacheIndex(TableStore):
         ("CREATE TABLE came_from (digest TEXT, origin TEXT, PRIMARY KEY (digest, origin))",),
         [f"DROP TABLE IF EXISTS {old}" for old in ("committed", "arriving", "segment")],
     )
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.attempt = OptionalStore("the cache index").attempt
+        """Awaits a write that the node can do without."""
 
     async def origins(self) -> list[tuple[Digest, Origin]]:
         """Which blobs came from where, the oldest first."""

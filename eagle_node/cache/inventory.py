@@ -1,6 +1,6 @@
 """What the cache has: its stored blobs, and the space that they take. No I/O.
 
-`BlobCache` does the work on disk, and records the outcome here.
+`BlobCache` and `Space` do the work on disk, and record the outcome here.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.external import ExternalBlob
 from eagle_node.cache.files import StoredBlob
 from eagle_node.cache.handle import Location, OpenFiles
 from eagle_node.cache.window import MIN_WINDOW
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 
@@ -47,6 +49,11 @@ class Inventory:
         """None if they must be counted again. Each new blob asks for them."""
         self._verified: dict[Digest, int] = {}
         self._verified_bytes = 0
+        self._damaged: dict[Digest, list[ByteRange]] = {}
+        self._vouched: set[Digest] = set()
+        self._external: dict[Digest, ExternalBlob] = {}
+        self.version = 0
+        """Changes with `verified`, `damaged` and `external`, but not with the order of use."""
         self._suspended: dict[Digest, StoredBlob] = {}
         self._pins: set[Digest] = set()
         self._temporary_bytes = 0
@@ -56,10 +63,28 @@ class Inventory:
 
     # Blobs
 
+    def __contains__(self, digest: Digest) -> bool:
+        return digest in self._verified or digest in self._external
+
     @property
     def verified(self) -> Mapping[Digest, int]:
         """The sizes of the verified blobs, most recently used last."""
         return self._verified
+
+    @property
+    def damaged(self) -> Mapping[Digest, list[ByteRange]]:
+        """The damaged ranges of verified blobs."""
+        return self._damaged
+
+    @property
+    def vouched(self) -> Set[Digest]:
+        """The verified blobs whose digest this node has not computed."""
+        return self._vouched
+
+    @property
+    def external(self) -> Mapping[Digest, ExternalBlob]:
+        """The blobs in files of other programs. They take no space."""
+        return self._external
 
     @property
     def suspended(self) -> Mapping[Digest, StoredBlob]:
@@ -92,14 +117,17 @@ class Inventory:
         self._staying_bytes = None
         for each in stored:
             if each.is_verified:
-                self.add_verified(each.digest, each.size)
+                self.add_verified(each.digest, each.size, is_vouched=each.is_vouched)
             else:
                 self.suspend(each)
 
-    def add_verified(self, digest: Digest, size: int) -> None:
+    def add_verified(self, digest: Digest, size: int, *, is_vouched: bool = False) -> None:
         """Record a new verified blob."""
         self._verified[digest] = size
         self._verified_bytes += size
+        self.version += 1
+        if is_vouched:
+            self._vouched.add(digest)
         if self._staying_bytes is not None and self.is_staying(digest):
             self._staying_bytes += size
 
@@ -109,7 +137,32 @@ class Inventory:
             self._staying_bytes = None
         size = self._verified.pop(digest)
         self._verified_bytes -= size
+        self._damaged.pop(digest, None)
+        self._vouched.discard(digest)
+        self.version += 1
         return size
+
+    def set_damage(self, digest: Digest, ranges: list[ByteRange]) -> None:
+        """Replace the damaged ranges of a verified blob."""
+        if ranges:
+            self._damaged[digest] = ranges
+        else:
+            self._damaged.pop(digest, None)
+        self.version += 1
+
+    def set_proven(self, digest: Digest) -> None:
+        """Record that this node has computed the digest of a blob."""
+        self._vouched.discard(digest)
+
+    def add_external(self, external: ExternalBlob) -> None:
+        """Record an external blob, or its new file."""
+        self._external[external.digest] = external
+        self.version += 1
+
+    def remove_external(self, digest: Digest) -> None:
+        """Forget an external blob, if there is one."""
+        self._external.pop(digest, None)
+        self.version += 1
 
     def touch(self, digest: Digest) -> None:
         """Make a verified blob the most recently used one."""

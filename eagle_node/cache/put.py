@@ -25,8 +25,8 @@ async def put_blob(cache: BlobCache, digest: Digest, data: bytes, origin: Origin
 
     It leaves a blob that is on its way to its download.
     """
-    if digest in cache and not cache.came_from(digest, [origin]):
-        await cache.add_origin(digest, origin)
+    if digest in cache and not cache.origins.came_from(digest, [origin]):
+        await cache.origins.add(digest, origin)
     if cache.has_any(digest):
         return
     file = None
@@ -62,7 +62,7 @@ async def put_stream(
     try:
         if not cache.is_kept(file):
             why = f"the cache cannot keep {digest} now: it is full, or a client is pulling the blob"
-            raise Unavailable(cache.problem or why)
+            raise Unavailable(cache.space.problem or why)
         with file.window.downloading(), file.window.cursor(Reading.FETCH, file.range):
             await _fill(file, read)
         await file.run(file.verify)

@@ -294,7 +294,7 @@ class Replicas:
         try:
             async with self._one_copy:
                 with self.staging(blobs):
-                    self._cache.check_room(blobs)
+                    self._cache.space.check_room(blobs)
                     for blob in self.finder.index.blobs_of(imported):
                         await self._manager.fetch(blob, ANONYMOUS)
                         await copy_external(self._cache, blob.digest, IMPORTED)
@@ -334,7 +334,8 @@ def tell_cache(cache: BlobCache, catalog: Catalog, staged: Iterable[Digest] = ()
     imports = catalog.imported.values()
     named = {digest for each in imports for digest in each.content.blobs}
     held = {digest for each in imports if each.id in catalog.held for digest in each.content.blobs}
-    cache.set_imported(named, replicas=held.union(staged))
+    cache.origins.set_imported(named)
+    cache.space.set_replicas(held.union(staged))
 
 
 def missing_blobs(cache: BlobCache, blobs: Iterable[Digest]) -> list[Digest]:

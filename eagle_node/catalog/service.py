@@ -125,7 +125,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             finally:  # a caller may also go away just after the catalog has changed
                 contents_now = (each.content for each in self.catalog.imported.values())
                 for digest in set(added).difference(*(each.blobs for each in contents_now)):
-                    await self.cache.drop(digest)
+                    await self.cache.space.drop(digest)
             imports = [self.catalog.imported[name] for name in contents]
             for each in imports:
                 log.info("import %s: it is %s from now on", each.name, each.content.digest)
@@ -144,7 +144,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
 
     def _check_room(self, blobs: Mapping[Digest, int]) -> None:
         try:
-            self.cache.check_room(blobs)
+            self.cache.space.check_room(blobs)
         except NoSpace as error:
             remedy = "raise --cache-size, make room on the disk, or import on another host"
             text = f"this node cannot take the import: {error}; {remedy}"
@@ -161,7 +161,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 for start in range(0, size, _SKIPPED):
                     await body.readexactly(min(_SKIPPED, size - start))
                 continue
-            if not await self.cache.drop(digest):  # a damaged copy is replaced
+            if not await self.cache.space.drop(digest):  # a damaged copy is replaced
                 added.append(digest)
             await put_stream(self.cache, digest, size, IMPORTED, body.readexactly)
 
@@ -245,7 +245,9 @@ class _CachedManifests(Struct, frozen=True):
         if not digests or (found := await self.store.get(digests[0], registry)) is None:
             return None
         blobs = [each.digest for each in manifest_content(found.body).blobs]
-        if not all(each in self.cache and self.cache.came_from(each, origins) for each in blobs):
+        if not all(
+            each in self.cache and self.cache.origins.came_from(each, origins) for each in blobs
+        ):
             return None
         return stored_manifest(found.body, found.media_type)
 

@@ -172,7 +172,7 @@ class Announcer:
         """Make a cached blob the latest, if `_worth_announcing` has left it out."""
         cache = self._cache
         if digest not in self._whole and cache.has_own_copy(digest) and cache.is_whole(digest):
-            cache.note_use(digest)
+            cache.space.note_use(digest)
             self._version = None
 
     def _is_announced(self, digest: Digest) -> bool:

@@ -47,7 +47,7 @@ class BlobStore:
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
         """Cached blobs whose upload has failed. Each gets one retry: a store may never take it."""
-        cache.on_drop.append(self._failed.discard)
+        cache.space.on_drop.append(self._failed.discard)
 
     async def aclose(self) -> None:
         """Stop uploading; what was not uploaded whole is not in the store."""
@@ -97,7 +97,7 @@ class BlobStore:
             log.warning("cannot delete %s from the blob store: %s", digest, error)
 
     async def _came_from(self, digest: Digest, origins: Sequence[Origin]) -> bool:
-        if self._cache.came_from(digest, origins):
+        if self._cache.origins.came_from(digest, origins):
             return True
         for origin in origins:
             with suppress(BlobNotFound):
@@ -134,7 +134,7 @@ class BlobStore:
             file = handle.file
             name = object_name(digest)
             try:
-                for origin in self._cache.origins_of(digest):
+                for origin in self._cache.origins.of(digest):
                     if not await self._has(marker := origin_name(digest, origin), 0):
                         await self._storage.upload(marker, _nothing(), size=0)
                 if not await self._has(name, file.size):

@@ -71,7 +71,7 @@ class DownloadManager:
     def has_copy_for(self, request: BlobRequest) -> bool:
         """Whether the blob is cached, and the request's origin has sent it."""
         digest = request.blob.digest
-        return digest in self.cache and self.cache.came_from(digest, request.origins)
+        return digest in self.cache and self.cache.origins.came_from(digest, request.origins)
 
     async def request(
         self,
@@ -112,7 +112,7 @@ class DownloadManager:
         authorized_at = monotonic() - permission.age_s
         size = permission.size if needs_size or not request.is_whole else None
         handle = await self.open_file(request, size or None)
-        self.cache.note_use(digest)
+        self.cache.space.note_use(digest)
         return OpenBlob(self, request, handle, authorized_at)
 
     def prefetch(self, request: BlobRequest) -> Download:
@@ -213,7 +213,7 @@ class DownloadManager:
 
         Raises `NoSpace` if the cache cannot keep it, and `DigestMismatch`.
         """
-        is_usable = not blob.url_path or self.cache.came_from(
+        is_usable = not blob.url_path or self.cache.origins.came_from(
             blob.digest, self.upstreams.origins(blob)
         )
         if self.cache.is_whole(blob.digest) and is_usable:
@@ -231,7 +231,7 @@ class DownloadManager:
 
 
 def _no_space(cache: BlobCache, blob: BlobRef) -> NoSpace:
-    return NoSpace(cache.problem or f"the cache is too small for {blob}")
+    return NoSpace(cache.space.problem or f"the cache is too small for {blob}")
 
 
 class OpenBlob:

@@ -137,7 +137,7 @@ class Sender:
         No root shows that the origin has this blob at all. Anybody can run one that says so.
         """
         origins = [Origin(each) for each in request.origins]
-        has_sent_it = self._cache.came_from(request.digest, origins)
+        has_sent_it = self._cache.origins.came_from(request.digest, origins)
         usable = [file for file in files if file.error is None and file.can_be_streamed]
         whole = (file for file in usable if has_sent_it and file.is_verified)
         return next(whole, None) or next((f for f in usable if f.origin in origins), None)

@@ -171,7 +171,7 @@ class Keeper:
 
     def _protect(self) -> None:
         selected = (item for item in self._items if item.is_selected and item.has_room)
-        self._cache.protect(
+        self._cache.space.protect(
             blob.digest for each in selected for blob in (*each.blobs, *each.former)
         )
 
@@ -211,7 +211,7 @@ class Keeper:
             return
         others = (blob for each in self._items if each.is_downloading for blob in each.blobs)
         reserved = {blob.digest: blob.size for blob in others}
-        self._cache.check_room({blob.digest: blob.size for blob in item.blobs}, reserved)
+        self._cache.space.check_room({blob.digest: blob.size for blob in item.blobs}, reserved)
         item.is_downloading = True
         for blob in resolved.blobs:
             async with self._download_lock:

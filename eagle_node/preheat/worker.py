@@ -204,11 +204,11 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         cache = self.manager.cache
         sizes = {blob.digest: blob.size for blob in task.blobs}
         if not all(map(cache.is_whole, sizes)):
-            cache.check_room(sizes)
+            cache.space.check_room(sizes)
         for digest in sizes:
-            cache.note_use(digest)
+            cache.space.note_use(digest)
         left = zip(names, task.blobs, strict=True)
-        with cache.preheating(sizes):
+        with cache.space.preheating(sizes):
             async with asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
                     group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")

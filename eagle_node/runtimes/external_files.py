@@ -533,14 +533,14 @@ class ExternalFiles:
             idle_since = {d: now if self._is_used(d) else idle_since.get(d, now) for d in copies}
             for digest in [d for d, since in idle_since.items() if now - since >= self._idle_s]:
                 if digest in self._cache.external_blobs() and not self._is_used(digest):
-                    await self._cache.drop(digest, is_duplicate=True)
+                    await self._cache.space.drop(digest, is_duplicate=True)
 
     def _is_duplicate(self, digest: Digest) -> bool:
         store, _ = self._files.get(digest, (None, None))
         return store is not None and store.drops_copies and self._cache.has_own_copy(digest)
 
     def _is_used(self, digest: Digest) -> bool:
-        return self._cache.is_pinned(digest) or self._cache.is_in_use(digest)
+        return self._cache.space.is_pinned(digest) or self._cache.is_in_use(digest)
 
 
 def _next_step(hasher: FileHasher) -> int:

@@ -299,7 +299,7 @@ class FileResolver:
         self, file: FileRef, state: FileState, found: FileDigest, spool: _Spool
     ) -> None:
         origin = self._upstreams.origins(file.blob(found.digest))[0]
-        await self._cache.add_origin(found.digest, origin)
+        await self._cache.origins.add(found.digest, origin)
         if found.digest not in self._cache:
             await spool.add_to_cache(found.digest, origin)
         if file.git_blob is not None:
@@ -324,7 +324,7 @@ class _Spool:
         self._has_failed = False
 
     async def __aenter__(self) -> Self:
-        if 0 < self._cache.limit < 2 * self._size:
+        if 0 < self._cache.space.limit < 2 * self._size:
             await self._give_up(NoSpace("it takes more than half of --cache-size"))
         return self
 
@@ -375,7 +375,9 @@ class _Spool:
         """The one with room for the byte at ``offset``."""
         if not self._parts or self._parts[-1][0].stop == offset:
             run = ByteRange(offset, min(self._size, max(_FIRST_PART, 2 * offset)))
-            part = await self._stack.enter_async_context(self._cache.temporary_file(run.length))
+            part = await self._stack.enter_async_context(
+                self._cache.space.temporary_file(run.length)
+            )
             self._parts.append((run, part))
         return self._parts[-1]
 

@@ -109,7 +109,7 @@ async def test_layers_are_announced_together_while_another_arrives(
             case "the pull ends":
                 source.may_send.set()
             case "eviction":
-                await node.cache.drop(blob_of(b"old").digest)
+                await node.cache.space.drop(blob_of(b"old").digest)
             case "seeding":
                 await start_fetch(random_bytes(MIB, 1))
         await once(node.tracker.changed, partial(is_announced, b"layer"))
@@ -123,7 +123,7 @@ async def test_a_blob_that_is_damaged_or_evicted_is_withdrawn(node: LocalNode) -
         await once(node.tracker.changed, lambda: counts(node) == [None, None])
         node.damage(BLOB, 0)
         assert not await node.cache.verify(BLOB.digest)
-        await node.cache.drop(other.digest)
+        await node.cache.space.drop(other.digest)
         await announce_now(node)
 
         def removed() -> set[str]:

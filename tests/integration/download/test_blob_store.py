@@ -161,7 +161,7 @@ async def test_a_small_cache_causes_no_fallback_to_the_registry(
     node: LocalNode, store: Store
 ) -> None:
     await store.put()
-    node.cache.resize(5 * MIB // 2)
+    node.cache.space.resize(5 * MIB // 2)
     assert await node.read(BLOB) == DATA
     assert node.origins.fetched == []
 

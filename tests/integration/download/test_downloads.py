@@ -69,7 +69,7 @@ async def test_wrong_content_lacks_its_last_byte_and_is_not_kept(
         await node.read(BLOB, into=body)
     await node.until_idle()
     assert len(body) < (SIZE if size == SIZE else 1)
-    assert (node.cache.has_any(BLOB.digest), node.cache.used) == (False, 0)
+    assert (node.cache.has_any(BLOB.digest), node.cache.space.used) == (False, 0)
     assert total(node.metrics.digest_mismatches) == 1
 
 
@@ -153,7 +153,7 @@ async def test_clients_that_leave_at_any_moment_do_not_affect_the_others(
     for _ in range(3):
         await asyncio.gather(*(client(chance.random() / 20) for _ in range(8)), client(None))
         await node.until_idle()
-        await node.cache.drop(BLOB.digest)
+        await node.cache.space.drop(BLOB.digest)
     await until(lambda: not any(each.cache.is_in_use(BLOB.digest) for each in nodes.started))
     assert not by_label(node.metrics.fallbacks).get("registry")
 
@@ -221,7 +221,7 @@ async def test_a_blob_larger_than_the_cache_passes_through_it_for_all_its_reader
     source = node.origins.add(LARGE)
     assert await asyncio.gather(*(node.read(blob_of(LARGE)) for _ in range(2))) == [LARGE] * 2
     assert source.sent <= 1.5 * len(LARGE)
-    assert node.cache.used <= 4 * MIB
+    assert node.cache.space.used <= 4 * MIB
 
 
 async def test_a_blob_that_fits_now_is_fetched_though_its_window_lingers(nodes: Nodes) -> None:
@@ -229,7 +229,7 @@ async def test_a_blob_that_fits_now_is_fetched_though_its_window_lingers(nodes: 
     node.origins.add(LARGE)
     blob = blob_of(LARGE)
     assert await node.read(blob) == LARGE
-    node.cache.resize(2 * len(LARGE))
+    node.cache.space.resize(2 * len(LARGE))
     await node.manager.fetch(blob, RIGHT)
     assert node.cache.is_whole(blob.digest)
 

@@ -111,7 +111,7 @@ async def test_clients_that_leave_before_the_size_is_known_do_not_affect_the_oth
     source.may_answer.set()
     assert await asyncio.gather(*clients[3:]) == [DATA, DATA]
     await node.until_idle()
-    assert await node.cache.drop(BLOB.digest)
+    assert await node.cache.space.drop(BLOB.digest)
 
 
 async def test_asking_for_the_size_downloads_nothing(node: LocalNode) -> None:
@@ -190,7 +190,7 @@ async def test_a_registry_that_has_sent_the_same_bytes_opens_the_copy(node: Loca
     for _ in range(2):
         assert await node.read(BLOB) == DATA
         await node.until_idle()
-    assert (source.sent, node.cache.used) == (SIZE, SIZE)
+    assert (source.sent, node.cache.space.used) == (SIZE, SIZE)
 
 
 @pytest.mark.parametrize("is_running", [True, False])

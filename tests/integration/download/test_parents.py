@@ -306,7 +306,7 @@ async def test_a_range_does_not_wait_for_pieces_that_its_reader_expects_from_a_p
     await reader.read(BLOB, wanted)  # the seeder names it from now on
     await reader.read(BLOB)
     await reader.until_idle()
-    assert await reader.cache.drop(BLOB.digest)
+    assert await reader.cache.space.drop(BLOB.digest)
     parent = await nodes.start(swarm.seeder)
     parent.origins.add(DATA)
     parent.serve_transfer = silent

@@ -216,9 +216,9 @@ async def test_stopping_cancels_active_and_queued_prefetches(nodes: Nodes) -> No
 
 async def test_the_limit_follows_a_new_size_of_the_cache(nodes: Nodes) -> None:
     seeder = await start(nodes)
-    seeder.node.cache.resize(CACHE_SHARE * SIZE)
+    seeder.node.cache.space.resize(CACHE_SHARE * SIZE)
     seeder.note(0, 1)
     assert seeder.outcomes() == {"no_space": 1}
-    seeder.node.cache.resize(2 * CACHE_SHARE * SIZE)
+    seeder.node.cache.space.resize(2 * CACHE_SHARE * SIZE)
     seeder.note(1)
     await seeder.until_cached(0, 1)

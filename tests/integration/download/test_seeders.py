@@ -517,7 +517,7 @@ async def test_a_range_does_not_wait_for_the_whole_download_of_a_former_reader(
     await former.read(BLOB, wanted)
     await former.read(BLOB)
     await former.until_idle()
-    assert await former.cache.drop(BLOB.digest)
+    assert await former.cache.space.drop(BLOB.digest)
     parent = await cold(nodes)
     parent.serve_transfer = silent
     former.tracker.set_plan([parent])

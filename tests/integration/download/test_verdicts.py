@@ -283,7 +283,7 @@ async def test_a_stream_goes_on_when_the_cache_fills_up(nodes: Nodes) -> None:
     seeder = await nodes.start()
     await seeder.add(DATA)
     child = await nodes.start(seeder, cache_size=len(DATA) + 2 * MIB)
-    async with child.cache.temporary_file(len(DATA)):
+    async with child.cache.space.temporary_file(len(DATA)):
         assert await child.read(BLOB) == DATA
     assert BLOB.digest not in child.cache
     assert (len(seeder.calls), seeder.uploaded) == (1, len(DATA))

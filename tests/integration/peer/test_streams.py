@@ -149,7 +149,7 @@ async def test_the_permission_of_one_origin_gets_no_stream_of_bytes_from_another
     file = await node.begin(DATA)
     with pytest.raises(NeedsRoots):
         await node.stream(holder.address, file, origin=ELSEWHERE)
-    await holder.cache.add_origin(DIGEST, ELSEWHERE)
+    await holder.cache.origins.add(DIGEST, ELSEWHERE)
     await node.stream(holder.address, file, origin=ELSEWHERE)
 
 

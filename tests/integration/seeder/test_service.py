@@ -206,7 +206,7 @@ async def test_a_seeder_that_has_or_fetches_the_blob_refers_to_nobody(
 async def test_a_header_has_the_age_of_the_permission(node: LocalNode, is_cached: bool) -> None:
     await node.add(DATA)
     if not is_cached:
-        await node.cache.drop(BLOB.digest)
+        await node.cache.space.drop(BLOB.digest)
     node.origins.head = BlobPermission(size=SIZE, age_s=200.0)
     age_s = 200 if is_cached else 0
     assert age_s <= (await header_of(fetch(node))).age_s < age_s + 60

@@ -88,7 +88,7 @@ async def node(tmp_path: Path) -> AsyncIterator[CachedImages]:
         return 3
 
     async with make_cache(tmp_path) as cache:
-        yield CachedImages(KnownImages(cache.has_pin), cache, count_holders, "docker.io")
+        yield CachedImages(KnownImages(cache.space.has_pin), cache, count_holders, "docker.io")
 
 
 async def store(node: CachedImages, *blobs: bytes) -> None:
@@ -206,7 +206,7 @@ async def test_a_pinned_image_can_be_unpinned_after_its_tag_has_moved(node: Cach
         node.images.record_manifest(NGINX, "latest", digest, manifest(BASE, config=OTHER))
     assert await pins(node) == {f"{NGINX}:latest": False, f"{NGINX}@{MANIFEST}": True}
     await node.act(f"nginx@{short_digest(MANIFEST)}", "unpin")
-    assert not any(map(node.cache.is_pinned, node.cache.blobs()))
+    assert not any(map(node.cache.space.is_pinned, node.cache.blobs()))
 
 
 async def test_a_pinned_model_can_be_unpinned_after_a_new_commit(node: CachedImages) -> None:
@@ -217,7 +217,7 @@ async def test_a_pinned_model_can_be_unpinned_after_a_new_commit(node: CachedIma
     node.images.record_model(model, "b" * 40, manifest(OTHER).blobs)
     assert await pins(node) == {str(model): False, f"{model}@{'a' * 40}": True}
     await node.act(f"{model}@{'a' * 12}", "unpin")
-    assert not any(map(node.cache.is_pinned, node.cache.blobs()))
+    assert not any(map(node.cache.space.is_pinned, node.cache.blobs()))
 
 
 async def test_many_later_pulls_do_not_displace_the_name_of_a_pinned_image(

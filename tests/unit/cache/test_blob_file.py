@@ -246,7 +246,7 @@ class BlobFileMachine(RuleBasedStateMachine):
     @initialize(is_windowed=st.booleans())
     def create(self, is_windowed: bool) -> None:
         self.file = self.runner.run(self.cache.create(digest_of(DATA), len(DATA), ORIGIN))
-        self.cache.resize(2 * MIB if is_windowed else 0)
+        self.cache.space.resize(2 * MIB if is_windowed else 0)
 
     def teardown(self) -> None:
         with self.runner:
@@ -332,7 +332,11 @@ class BlobFileMachine(RuleBasedStateMachine):
             <= self.file.window.allotted
         )
         self.file.window.check()
-        assert self.cache.used == self.file.window.allotted <= (self.cache.limit or len(DATA))
+        assert (
+            self.cache.space.used
+            == self.file.window.allotted
+            <= (self.cache.space.limit or len(DATA))
+        )
 
     @invariant()
     def only_the_right_bytes_are_verified(self) -> None:
@@ -360,4 +364,4 @@ async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> No
             assert await repair_and_read() == b""
         with pytest.raises(DiskFailure, match="other bytes than were written"):
             await repair_and_read()
-        assert "other bytes" in cache.problem
+        assert "other bytes" in cache.space.problem

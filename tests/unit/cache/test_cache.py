@@ -53,7 +53,7 @@ async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None
     """The order survives a restart. A lower limit applies at the start."""
     async with make_cache(root) as cache:
         first, second, third = await add(cache, 1, 2, 3)
-        cache.note_use(first)
+        cache.space.note_use(first)
     async with make_cache(root, limit=3 * MIB) as cache:
         assert list(cache.blobs()) == [second, third, first]
         (fourth,) = await add(cache, 4)
@@ -71,25 +71,25 @@ async def test_many_blobs_are_evicted_with_few_tasks_and_one_log_line(
         await ingest(cache, b"%03d" % number)
     tasks = len(asyncio.all_tasks())
     with caplog.at_level("INFO"):
-        cache.resize(1)
+        cache.space.resize(1)
     assert len(asyncio.all_tasks()) - tasks < 20
     assert caplog.messages == ["evicted 200 blobs (600 B)"]
-    cache.resize(0)
+    cache.space.resize(0)
     returned = await ingest(cache, b"100")
     await until(lambda: list(root.glob("??/*")) == [cache.directory(returned)])
     assert await read_back(cache, returned) == b"100"
 
 
 async def test_eviction_skips_pinned_blobs_and_takes_no_more_than_needed(cache: BlobCache) -> None:
-    cache.resize(5 * MIB)
+    cache.space.resize(5 * MIB)
     pinned, _, _, *newer = await add(cache, 1, 2, 3, 4, 5)
-    await cache.pin(pinned, pinned=True)
+    await cache.space.pin(pinned, pinned=True)
     added = await ingest(cache, content(MIB + 1))
     assert list(cache.blobs()) == [pinned, *newer, added]
 
 
 async def test_partial_blobs_are_evicted_first(cache: BlobCache, root: Path) -> None:
-    cache.resize(4 * MIB)
+    cache.space.resize(4 * MIB)
     whole = await add(cache, 1)
     await suspend(cache, DATA, ByteRange(1 * MIB, 3 * MIB))
     assert whole + await add(cache, 2, 3) == list(cache.blobs())
@@ -99,7 +99,7 @@ async def test_partial_blobs_are_evicted_first(cache: BlobCache, root: Path) -> 
 
 @pytest.mark.parametrize("size", [8 * MIB, 1 << 40], ids=["fits", "too large"])
 async def test_a_stated_size_takes_only_the_smallest_window(cache: BlobCache, size: int) -> None:
-    cache.resize(6 * MIB + MIN_WINDOW)
+    cache.space.resize(6 * MIB + MIN_WINDOW)
     blobs = await add(cache, *range(6))
     file = await cache.create(DIGEST, size, ORIGIN)
     assert list(cache.blobs()) == blobs
@@ -114,7 +114,7 @@ async def test_a_size_above_the_maximum_is_refused(cache: BlobCache) -> None:
 
 async def test_concurrent_claims_never_exceed_the_limit(cache: BlobCache) -> None:
     """Those who come too late get a window."""
-    cache.resize(12 * MIB)
+    cache.space.resize(12 * MIB)
     await add(cache, 1, 2, 3)
     async with AsyncExitStack() as stack:
         blobs = [content(6 * MIB, seed) for seed in range(4)]
@@ -123,8 +123,8 @@ async def test_concurrent_claims_never_exceed_the_limit(cache: BlobCache) -> Non
         )
         claims = (file.claim(each.range) for file in files for each in file.layout.segments)
         writers = list(filter(None, await asyncio.gather(*claims)))
-        assert sum(each.left for each in writers) <= cache.used <= 12 * MIB
-        assert cache.used == sum(file.window.allotted for file in files)
+        assert sum(each.left for each in writers) <= cache.space.used <= 12 * MIB
+        assert cache.space.used == sum(file.window.allotted for file in files)
         assert any(file.window.is_sliding for file in files)
 
 
@@ -136,46 +136,46 @@ async def test_concurrent_claims_of_one_blob_take_its_size_once(cache: BlobCache
         rest = file.layout.split(ByteRange(MIN_WINDOW, file.size)) * 4
         writers = filter(None, await asyncio.gather(*map(file.claim, rest)))
         assert sum(each.left for each in writers) == file.size - MIN_WINDOW
-        assert cache.used == file.size
+        assert cache.space.used == file.size
 
 
 async def test_files_that_wait_for_the_free_space_keep_the_limit_when_the_first_leaves(
     cache: BlobCache,
 ) -> None:
     """They share one query, which the first has started."""
-    cache.resize(4 * MIB)
+    cache.space.resize(4 * MIB)
     await asyncio.sleep(0.3)  # the known free space expires
     async with AsyncExitStack() as files:
-        opening = (files.enter_async_context(cache.temporary_file(MIB)) for _ in range(7))
+        opening = (files.enter_async_context(cache.space.temporary_file(MIB)) for _ in range(7))
         first, *others = map(asyncio.create_task, opening)
         await asyncio.sleep(0)
         first.cancel()
         outcomes = await asyncio.gather(*others, return_exceptions=True)
         assert [type(each) for each in outcomes if isinstance(each, BaseException)] == [NoSpace] * 2
-        assert cache.used == 4 * MIB
+        assert cache.space.used == 4 * MIB
 
 
 async def test_the_disk_reserve_applies_whatever_the_limit(tmp_path: Path) -> None:
     async with make_cache(tmp_path, reserve=shutil.disk_usage(tmp_path).total * 2) as cache:
         assert await ingest(cache, DATA) not in cache
-        assert "reserved" in cache.problem
+        assert "reserved" in cache.space.problem
 
 
 async def test_an_open_temporary_file_counts_against_the_limit(cache: BlobCache) -> None:
-    cache.resize(4 * MIB)
-    async with cache.temporary_file(3 * MIB):
-        assert cache.used == 3 * MIB
+    cache.space.resize(4 * MIB)
+    async with cache.space.temporary_file(3 * MIB):
+        assert cache.space.used == 3 * MIB
         with pytest.raises(NoSpace, match="no room"):
-            await cache.temporary_file(2 * MIB).__aenter__()
+            await cache.space.temporary_file(2 * MIB).__aenter__()
     assert await ingest(cache, DATA) in cache
 
 
 async def test_a_blob_in_use_is_evicted_only_when_it_is_released(cache: BlobCache) -> None:
     await add(cache, 1)
     async with opened(cache, await ingest(cache, DATA)) as file:
-        cache.resize(MIB)
+        cache.space.resize(MIB)
         assert list(cache.blobs()) == [DIGEST]
-        assert not await cache.drop(DIGEST)
+        assert not await cache.space.drop(DIGEST)
         assert read_now(file) == DATA
     assert not cache.has_any(DIGEST)
 
@@ -184,11 +184,11 @@ async def test_an_upload_prevents_no_eviction_and_goes_on(cache: BlobCache, root
     """The space of the blob counts until the upload ends."""
     (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
     with upload:
-        assert await cache.drop(DIGEST)
+        assert await cache.space.drop(DIGEST)
         assert await cache.open(DIGEST) is None
         assert read_now(upload.file) == DATA
-        assert cache.used == len(DATA)
-    assert cache.used == 0
+        assert cache.space.used == len(DATA)
+    assert cache.space.used == 0
     await until(lambda: not open_files(root), what="the deleted file to be closed")
 
 
@@ -198,19 +198,19 @@ async def test_a_handle_ends_only_its_own_use(cache: BlobCache) -> None:
         assert second is not None
         second.close()
         second.close()
-        assert not await cache.drop(DIGEST)
+        assert not await cache.space.drop(DIGEST)
 
 
 async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, root: Path) -> None:
     """The upload then ends, or the space would not be free."""
-    cache.resize(4 * MIB)
+    cache.space.resize(4 * MIB)
     (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
     with upload:
         _, second = await add(cache, 1, 2)
         assert list(cache.blobs()) == [DIGEST, second]
         assert read_now(upload.file) == DATA
         assert await ingest(cache, content(3 * MIB, 3)) in cache
-        assert cache.used <= 4 * MIB
+        assert cache.space.used <= 4 * MIB
         with pytest.raises(Unavailable, match="evicted"):
             read_now(upload.file)
         await until(lambda: not open_files(root), what="the deleted file to be closed")
@@ -220,25 +220,26 @@ async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, 
 async def test_a_blob_that_has_to_stay_ends_an_upload_for_its_space(
     cache: BlobCache, is_replica: bool
 ) -> None:
-    cache.resize(10 * MIB)
+    cache.space.resize(10 * MIB)
     other = content(8 * MIB, 1)
     digests = {digest_of(other)}
     if is_replica:
-        cache.set_imported(digests, replicas=digests)
+        cache.origins.set_imported(digests)
+        cache.space.set_replicas(digests)
     else:
-        cache.protect(digests)
+        cache.space.protect(digests)
     (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
     with upload:
         async with creating(cache, other) as download:
             await download.make_room(len(other))
             assert cache.is_kept(download)
-            assert cache.used <= cache.limit
+            assert cache.space.used <= cache.space.limit
 
 
 async def test_a_download_does_not_wait_for_an_upload_at_each_step(cache: BlobCache) -> None:
     """Its smallest window takes 30 steps, and each wait would take a second."""
     size = 1000 * MIB
-    cache.resize(size + len(DATA))
+    cache.space.resize(size + len(DATA))
     (upload,) = await cache.open_for_upload(await ingest(cache, DATA), len(DATA))
     first = await cache.create(digest_of(b"first"), size, ORIGIN)
     await first.make_room(size)
@@ -257,7 +258,7 @@ async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
     cache: BlobCache, is_running: bool
 ) -> None:
     """A seeder's callers have yet to read it. Blobs that come one after the other are cached."""
-    cache.resize(10 * MIB)
+    cache.space.resize(10 * MIB)
     other = content(8 * MIB, 1)
     await ingest(cache, DATA)
 
@@ -272,15 +273,15 @@ async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
             await keep_open()
         await download.make_room(len(other))
         assert (DIGEST in cache) == download.window.is_sliding == is_running
-    cache.set_reserve(1 << 60)
-    await until(lambda: not cache.used, what="the reserve to get its space")
+    cache.space.set_reserve(1 << 60)
+    await until(lambda: not cache.space.used, what="the reserve to get its space")
 
 
 @pytest.mark.parametrize("is_read_first", [True, False])
 async def test_a_blob_that_a_peer_has_read_is_not_kept_from_downloads(
     cache: BlobCache, is_read_first: bool
 ) -> None:
-    cache.resize(10 * MIB)
+    cache.space.resize(10 * MIB)
     other = content(8 * MIB, 1)
     await ingest(cache, DATA)
     async with creating(cache, other) as download:
@@ -306,8 +307,10 @@ async def test_the_reserve_gets_the_space_of_a_blob_that_is_read(
             await until(lambda: cache.is_in_use(DIGEST))
         else:
             stack.enter_context((await cache.open_for_upload(DIGEST, len(DATA)))[0])
-        cache.set_reserve(1 << 60)
-        await until(lambda: not cache.used and not open_files(root), what="its space to be free")
+        cache.space.set_reserve(1 << 60)
+        await until(
+            lambda: not cache.space.used and not open_files(root), what="its space to be free"
+        )
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
@@ -316,7 +319,7 @@ async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_its_end(
 ) -> None:
     async with creating(cache, DATA) as file:
         await fill(file, DATA)
-        cache.resize(MIB)
+        cache.space.resize(MIB)
         if is_committed:
             await complete(cache, file, DATA)
     assert not cache.has_any(DIGEST)
@@ -325,14 +328,14 @@ async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_its_end(
 
 async def test_a_limit_below_the_pinned_size_is_refused_except_at_the_start(root: Path) -> None:
     async with make_cache(root, limit=8 * MIB) as cache:
-        await cache.pin(await ingest(cache, DATA), pinned=True)
+        await cache.space.pin(await ingest(cache, DATA), pinned=True)
         await add(cache, 1)
         with pytest.raises(NoSpace, match="unpin"):
-            cache.resize(MIB)
-        assert (cache.limit, len(cache)) == (8 * MIB, 2)
+            cache.space.resize(MIB)
+        assert (cache.space.limit, len(cache)) == (8 * MIB, 2)
     async with make_cache(root, limit=MIB) as cache:
         assert list(cache.blobs()) == [DIGEST]
-        await cache.pin(DIGEST, pinned=False)
+        await cache.space.pin(DIGEST, pinned=False)
         assert not cache.blobs()
 
 
@@ -340,8 +343,8 @@ async def test_a_blob_that_cannot_fit_beside_the_pinned_ones_is_windowed_from_it
     cache: BlobCache,
 ) -> None:
     """Otherwise it would evict all others before that is found out."""
-    cache.resize(8 * MIB)
-    await cache.pin(await ingest(cache, DATA), pinned=True)
+    cache.space.resize(8 * MIB)
+    await cache.space.pin(await ingest(cache, DATA), pinned=True)
     async with creating(cache, content(6 * MIB)) as file:
         assert file.window.is_sliding
 
@@ -349,10 +352,10 @@ async def test_a_blob_that_cannot_fit_beside_the_pinned_ones_is_windowed_from_it
 async def test_the_metrics_follow_the_cache_and_a_duplicate_is_no_eviction(
     cache: BlobCache, metrics: Metrics
 ) -> None:
-    cache.resize(9 * MIB)
+    cache.space.resize(9 * MIB)
     first, second, _ = await add(cache, 1, 2, 3)
-    assert await cache.drop(first)
-    assert await cache.drop(second, is_duplicate=True)
+    assert await cache.space.drop(first)
+    assert await cache.space.drop(second, is_duplicate=True)
     gauges = (metrics.cache_used_bytes, metrics.cache_limit_bytes, metrics.cache_blobs)
     assert [total(each) for each in gauges] == [MIB, 9 * MIB, 1]
     assert total(metrics.cache_evictions) == 1
@@ -362,9 +365,9 @@ async def test_commit_and_drop_callbacks_run_while_the_files_exist(cache: BlobCa
     called = []
     directory = cache.directory(DIGEST)
     cache.on_commit.append(lambda _: called.append(("commit", directory.exists())))
-    cache.on_drop.append(lambda _: called.append(("drop", directory.exists())))
-    assert await cache.drop(await ingest(cache, DATA))
-    assert not await cache.drop(DIGEST)
+    cache.space.on_drop.append(lambda _: called.append(("drop", directory.exists())))
+    assert await cache.space.drop(await ingest(cache, DATA))
+    assert not await cache.space.drop(DIGEST)
     assert called == [("commit", True), ("drop", True)]
     assert not directory.exists()
 
@@ -374,8 +377,8 @@ async def test_a_blob_that_returns_right_after_its_eviction_keeps_its_files(
 ) -> None:
     for _ in range(5):
         await ingest(cache, DATA)
-        cache.resize(1)
-        cache.resize(0)
+        cache.space.resize(1)
+        cache.space.resize(0)
     assert await read_back(cache, await ingest(cache, DATA)) == DATA
 
 
@@ -398,8 +401,8 @@ async def test_another_origin_opens_a_blob_only_after_it_has_sent_all_of_it(
     await suspend(cache, DATA, FIRST, ELSEWHERE)
     assert await cache.open(DIGEST, [ELSEWHERE]) is None
     await ingest(cache, DATA, ELSEWHERE)
-    assert cache.origins_of(DIGEST) == [ORIGIN, ELSEWHERE]
-    assert cache.used == bytes_on_disk(root) == len(DATA)
+    assert cache.origins.of(DIGEST) == [ORIGIN, ELSEWHERE]
+    assert cache.space.used == bytes_on_disk(root) == len(DATA)
 
 
 async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: Path) -> None:
@@ -408,11 +411,11 @@ async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: P
     async with make_cache(root) as cache:
         blobs = (DIGEST, await ingest(cache, b"since the start"))
         for number in range(MAX_ORIGINS):
-            await cache.add_origin(digest_of(b"%d" % number), ELSEWHERE)
+            await cache.origins.add(digest_of(b"%d" % number), ELSEWHERE)
         assert await read_back(cache, DIGEST) == DATA
-        assert [cache.origins_of(each) for each in blobs] == [[ORIGIN], [ORIGIN]]
-        await cache.drop(DIGEST)
-        assert cache.came_from(DIGEST, [ORIGIN]), "containerd may still have it"
+        assert [cache.origins.of(each) for each in blobs] == [[ORIGIN], [ORIGIN]]
+        await cache.space.drop(DIGEST)
+        assert cache.origins.came_from(DIGEST, [ORIGIN]), "containerd may still have it"
 
 
 async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -> None:
@@ -420,7 +423,7 @@ async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -
         with pytest.raises(DigestMismatch, match="the bytes are"):
             await fill(file, content(len(DATA), 1))
     assert not cache.has_any(DIGEST)
-    assert not cache.origins_of(DIGEST)
+    assert not cache.origins.of(DIGEST)
     await until(lambda: not cache.directory(DIGEST).exists())
 
 
@@ -463,7 +466,7 @@ async def test_a_blob_may_be_evicted_while_it_is_opened(
     await (ingest(cache, DATA) if is_whole else suspend(cache, DATA, FIRST))
     opening = asyncio.create_task(cache.open(DIGEST, [ORIGIN]))
     await pass_turns(turns)
-    cache.resize(1)
+    cache.space.resize(1)
     if (handle := await opening) is not None:
         with handle:
             assert read_now(handle.file, FIRST) == DATA[: FIRST.stop]

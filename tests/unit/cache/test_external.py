@@ -41,7 +41,7 @@ async def test_an_external_blob_is_offered_and_uses_no_space(
 ) -> None:
     store.add(DATA)
     assert cache.offered() == {DIGEST: len(DATA)}
-    assert (cache.has_own_copy(DIGEST), cache.used) == (False, 0)
+    assert (cache.has_own_copy(DIGEST), cache.space.used) == (False, 0)
     assert await read_back(cache, DIGEST, ByteRange(5, 2 * MIB)) == DATA[5 : 2 * MIB]
     assert await cache.verify(DIGEST)
     cache.remove_external(DIGEST)
@@ -87,7 +87,7 @@ async def test_an_external_copy_remains_when_the_own_one_is_dropped(
 ) -> None:
     await ingest(cache, DATA)
     store.add(DATA)
-    assert await cache.drop(DIGEST, is_duplicate=True)
+    assert await cache.space.drop(DIGEST, is_duplicate=True)
     assert await read_back(cache, DIGEST) == DATA
 
 
@@ -128,12 +128,14 @@ async def test_a_replica_gets_its_own_copy_which_is_never_evicted(
     data = content(9 * MIB + 1)
     digest = digest_of(data)
     path = store.add(data)
-    cache.set_imported({digest}, replicas=[digest])
+    cache.origins.set_imported({digest})
+    cache.space.set_replicas([digest])
     await copy_external(cache, digest, IMPORTED)
     path.unlink()
     cache.remove_external(digest)
-    cache.set_reserve(1 << 60)
+    cache.space.set_reserve(1 << 60)
     assert await read_back(cache, digest) == data
-    cache.set_imported(set(), replicas=())
-    cache.set_reserve(1 << 60)
+    cache.origins.set_imported(set())
+    cache.space.set_replicas(())
+    cache.space.set_reserve(1 << 60)
     await until(lambda: digest not in cache)

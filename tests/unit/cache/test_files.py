@@ -97,12 +97,12 @@ async def test_untrusted_pieces_do_not_survive_a_kill(root: Path) -> None:
 
 async def test_origins_survive_eviction_and_a_restart(root: Path) -> None:
     async with make_cache(root) as cache:
-        await cache.add_origin(await ingest(cache, DATA), ELSEWHERE)
-        await cache.drop(DIGEST)
+        await cache.origins.add(await ingest(cache, DATA), ELSEWHERE)
+        await cache.space.drop(DIGEST)
     async with make_cache(root) as cache:
-        assert cache.origins_of(DIGEST) == [ORIGIN, ELSEWHERE]
-        assert cache.came_from(DIGEST, [Origin("third.test"), ELSEWHERE])
-        assert not cache.came_from(DIGEST, [Origin("third.test")])
+        assert cache.origins.of(DIGEST) == [ORIGIN, ELSEWHERE]
+        assert cache.origins.came_from(DIGEST, [Origin("third.test"), ELSEWHERE])
+        assert not cache.origins.came_from(DIGEST, [Origin("third.test")])
 
 
 async def test_a_blob_and_its_origin_are_kept_even_if_the_index_fails(
@@ -115,7 +115,7 @@ async def test_a_blob_and_its_origin_are_kept_even_if_the_index_fails(
         await ingest(cache, DATA)
     assert "disk is full" in caplog.text
     async with make_cache(root) as cache:
-        assert cache.origins_of(DIGEST) == [ORIGIN]
+        assert cache.origins.of(DIGEST) == [ORIGIN]
         assert await read_back(cache, DIGEST) == DATA
 
 
@@ -168,15 +168,15 @@ async def test_a_pin_outlives_its_blob_and_can_then_be_removed_but_not_added(roo
     other = content(7)
     async with make_cache(root) as cache:
         for data in (DATA, other):
-            await cache.pin(await ingest(cache, data), pinned=True)
+            await cache.space.pin(await ingest(cache, data), pinned=True)
             (cache.directory(digest_of(data)) / "data").unlink()
     async with make_cache(root) as cache:
-        assert not cache.is_pinned(DIGEST)
+        assert not cache.space.is_pinned(DIGEST)
         await suspend(cache, DATA, FIRST)
-        assert cache.is_pinned(await ingest(cache, DATA))
-        assert not await cache.pin(digest_of(other), pinned=True)
-        assert await cache.pin(digest_of(other), pinned=False)
-        assert not cache.is_pinned(await ingest(cache, other))
+        assert cache.space.is_pinned(await ingest(cache, DATA))
+        assert not await cache.space.pin(digest_of(other), pinned=True)
+        assert await cache.space.pin(digest_of(other), pinned=False)
+        assert not cache.space.is_pinned(await ingest(cache, other))
 
 
 async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> None:

@@ -45,7 +45,7 @@ PATIENCE_S = 20
 @pytest.fixture
 async def file(cache: BlobCache) -> AsyncIterator[BlobFile]:
     """A blob of three times the cache."""
-    cache.resize(LIMIT)
+    cache.space.resize(LIMIT)
     async with creating(cache, DATA) as file:
         yield file
 
@@ -198,13 +198,13 @@ async def test_a_window_skips_to_a_waiting_upload_once_the_one_before_it_has_end
 
 
 async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: BlobCache) -> None:
-    cache.resize(13 * MIB)
+    cache.space.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
         assert cache.is_kept(file)
         async with feeding(file, DATA):
             assert await read(file) == DATA
         assert file.window.is_sliding
-        assert cache.used <= cache.limit
+        assert cache.space.used <= cache.space.limit
         await cache.commit(file)
     assert not cache.has_any(file.digest)
 
@@ -212,7 +212,7 @@ async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: Bl
 async def test_a_seeders_blob_that_becomes_a_window_follows_the_uploads_so_far(
     cache: BlobCache,
 ) -> None:
-    cache.resize(13 * MIB)
+    cache.space.resize(13 * MIB)
     async with opened(cache, await ingest(cache, content(8 * MIB))), creating(cache, DATA) as file:
         with (
             file.window.cursor(Reading.FETCH, file.range, is_whole=True),
@@ -229,7 +229,7 @@ async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
     cache: BlobCache, root: Path
 ) -> None:
     """Both arrive, and neither needs memory."""
-    cache.resize(13 * MIB)
+    cache.space.resize(13 * MIB)
     other = content(6 * MIB, 1)
     async with creating(cache, DATA) as first:
         with first.window.cursor(Reading.CLIENT, first.range, is_whole=True) as cursor:
@@ -239,7 +239,7 @@ async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
                 assert first.window.is_sliding
                 assert len(open_files(root)) == 4
                 assert await read(second) == other
-                assert cache.used <= cache.limit
+                assert cache.space.used <= cache.space.limit
             async with feeding(first, DATA):
                 assert start + await first.run(read_on, first, cursor, PATIENCE_S) == DATA
 
@@ -248,7 +248,7 @@ async def test_untrusted_bytes_get_no_window(cache: BlobCache) -> None:
     """No client may read them before the digest, so the window would never move."""
     async with creating(cache, DATA) as file:
         file.pieces.distrust()
-        cache.resize(LIMIT)
+        cache.space.resize(LIMIT)
         with pytest.raises(NoSpace, match="--cache-size"):
             await fill(file, DATA)
 
@@ -257,10 +257,10 @@ async def test_without_room_on_disk_a_blob_passes_through_a_window_in_memory(
     cache: BlobCache,
 ) -> None:
     data = content(20 * MIB)
-    cache.resize(1)
+    cache.space.resize(1)
     async with creating(cache, data) as file, feeding(file, data):
         assert await read(file) == data
-        assert cache.used == 0
+        assert cache.space.used == 0
         assert max(each.stat().st_blocks * 512 for each in open_files("/memfd:blob")) <= 16 * MIB
     await until(lambda: not open_files("/memfd:blob"), what="the memory to be freed")
 
@@ -320,7 +320,7 @@ def test_a_window_tells_its_sources_of_each_step_and_not_of_each_read() -> None:
 
 async def test_the_write_that_closes_the_last_gap_finishes_the_digest(cache: BlobCache) -> None:
     """The download does not: it goes on for as long as a client that has stopped lacks bytes."""
-    cache.resize(11 * MIB)
+    cache.space.resize(11 * MIB)
     async with creating(cache, DATA) as file:
         gap = file.layout.aligned(ByteRange(10 * MIB, 10 * MIB + 1))
         async with feeding(file, DATA):

@@ -312,7 +312,7 @@ async def test_errors_before_the_first_byte_are_oci_errors(
 
 
 async def test_a_blob_and_its_ranges_are_served_without_any_space(proxy: RunningProxy) -> None:
-    proxy.node.cache.resize(1)
+    proxy.node.cache.space.resize(1)
     proxy.node.origins.add(DATA)
     assert (await proxy.get(PATH, Range="bytes=5-2004")).body == DATA[5:2005]
     assert (await proxy.get(PATH)).body == DATA

@@ -73,7 +73,7 @@ async def test_a_pull_is_one_line(proxy: RunningProxy, caplog: pytest.LogCapture
 
 
 async def test_a_successful_retry_clears_the_failure(proxy: RunningProxy) -> None:
-    await proxy.node.cache.drop(digest_of(LAYER))
+    await proxy.node.cache.space.drop(digest_of(LAYER))
     proxy.node.origins.add(LAYER).refusals = dict.fromkeys(range(2), Unavailable("down"))
     statuses = [(await proxy.get(path)).status for path in (BY_DIGEST, CONFIG_PATH, LAYER_PATH)]
     assert statuses == [200, 200, 502]

@@ -1,0 +1,469 @@
+"""Keeps the cache within its limits: makes room for new bytes, evicts blobs, and deletes files.
+
+`cache.inventory` counts the bytes, and has the order of eviction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+)
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from eagle_node.cache import files
+from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.disk import Disk
+from eagle_node.cache.file_work import FileWork
+from eagle_node.cache.files import BlobFiles, CacheIndex, Header, StoredBlob
+from eagle_node.cache.handle import Location, OpenFiles
+from eagle_node.cache.inventory import Inventory
+from eagle_node.cache.origins import BlobOrigins
+from eagle_node.common import ticks
+from eagle_node.common.errors import (
+    DiskFailure,
+    NoSpace,
+    Overloaded,
+    Unavailable,
+)
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.tasks import SingleFlight, TaskSet, monotonic, wait_for_event
+from eagle_node.common.text import format_size
+from eagle_node.common.threads import start_thread
+from eagle_node.common.values import Digest, short_digest
+
+log = logging.getLogger(__name__)
+WATCH_S = 3.0
+"""Interval at which the disk is checked and the order of use is saved. It is well below the 10 s
+at which the kubelet looks for a full disk."""
+_USAGE_S = 0.25
+"""Seconds for which the free space is cached. The claims of a fast download share one query."""
+_CLOSE_S = 2.0
+"""A stopping node waits so long for its file work. A disk that hangs must not hold up the exit."""
+_UPLOAD_END_S = 1.0
+"""A download that needs space waits so long for uploads to end. Most layers take less, and to end
+an upload costs its receiver a change of source."""
+_MAX_LOGGED = 100
+"""Blobs of one eviction that are logged singly. A larger one gets a summary instead."""
+
+
+class Space:
+    """The cache's share of its disk; an async context manager inside that of ``index``.
+
+    Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
+    the limit is lowered, blobs in use are evicted when they are released. The space of a blob
+    counts as free from the moment that its deletion is queued.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        disk: Disk,
+        *,
+        inventory: Inventory,
+        open_files: OpenFiles,
+        file_work: FileWork,
+        origins: BlobOrigins,
+        index: CacheIndex,
+        metrics: Metrics,
+    ) -> None:
+        self._root = root
+        self._disk = disk
+        self._inventory = inventory
+        self._blobs = inventory.verified
+        self._open = open_files
+        self._file_work = file_work
+        self._origins = origins
+        self._index = index
+        self._metrics = metrics
+        self._tasks = TaskSet()
+        self._has_closed_file = asyncio.Event()
+        self._unsaved_uses: dict[Digest, int] = {}
+        self._usage_at = -math.inf
+        self._usage_query = SingleFlight[None, None]("free space")
+        self._deletions = 0
+        self.on_drop: list[Callable[[Digest], None]] = []
+        """Called before the files of a verified blob are deleted."""
+        metrics.cache_used_bytes.set_function(lambda: self.used)
+        metrics.cache_limit_bytes.set_function(lambda: self.limit)
+
+    async def __aenter__(self) -> Self:
+        with suppress(DiskFailure):
+            await self._refresh_usage()
+        self.trim()
+        if self._inventory.excess() > 0:
+            log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
+        self._tasks.spawn(self._watch_disk(), name="cache disk", essential=True)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        used_ns = dict(self._unsaved_uses)
+        saving = start_thread(files.save_uses, self._disk, self._root, used_ns)
+        working = self._tasks.spawn(self._file_work.wait_for_all(), name="cache files")
+        await asyncio.wait([saving, working], timeout=_CLOSE_S)
+        await self._tasks.cancel()
+
+    # Limits
+
+    @property
+    def used(self) -> int:
+        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
+        return self._inventory.used
+
+    @property
+    def limit(self) -> int:
+        """Bytes; 0 means unlimited. `resize` changes it."""
+        return self._inventory.limit
+
+    @property
+    def problem(self) -> str:
+        """Why the disk takes no new blobs; empty if it does."""
+        if problem := self._disk.problem:
+            return problem
+        why_full = self._inventory.why_full()
+        return f"the disk of {self._root} {why_full}" if why_full else ""
+
+    def check_room(self, sizes: Mapping[Digest, int], reserved: Mapping[Digest, int] = {}) -> None:
+        """Raise `NoSpace` unless the cache can keep all of these blobs and the ``reserved``."""
+        needed = sum(size for digest, size in sizes.items() if self._needs_room(digest))
+        taken = sum(reserved[each] for each in reserved.keys() - sizes if self._needs_room(each))
+        room = max(0, self._inventory.room(0) - taken)
+        if needed > room:
+            has = f"the cache has room for {format_size(room)} (--cache-size)"
+            raise NoSpace(self.problem or f"it needs {format_size(needed)}, but {has}")
+
+    def _needs_room(self, digest: Digest) -> bool:
+        """An external blob needs none, but for a replica: other programs delete their files."""
+        is_elsewhere = digest in self._inventory.external and digest not in self._inventory.replicas
+        return not (is_elsewhere or self._inventory.is_staying(digest))
+
+    def resize(self, size: int) -> None:
+        """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
+
+        Blobs above the limit are evicted now, or when they are released.
+        """
+        pinned = self.pinned_bytes
+        if 0 < size < pinned:
+            raise NoSpace(
+                f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "
+                "evict some of them first"
+            )
+        self._inventory.limit = size
+        self.trim()
+
+    def set_reserve(self, size: int) -> None:
+        """Keep ``size`` bytes free on the disk from now on."""
+        self._inventory.reserve = size
+        self.trim()
+
+    def set_manifest_bytes(self, size: int) -> None:
+        """Count the manifest store's size against the limit."""
+        self._inventory.manifest_bytes = size
+        self.trim()
+
+    # Blobs that stay
+
+    @property
+    def pinned_bytes(self) -> int:
+        """Bytes of the blobs that are never evicted."""
+        return self._inventory.pinned_bytes
+
+    def is_pinned(self, digest: Digest) -> bool:
+        """Whether a verified blob is never evicted."""
+        return self._inventory.is_pinned(digest) and digest in self._blobs
+
+    def has_pin(self, digest: Digest) -> bool:
+        """Whether `pin` has pinned a blob. `is_pinned` also counts replicas."""
+        return digest in self._inventory.pins
+
+    async def pin(self, digest: Digest, *, pinned: bool) -> bool:
+        """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
+
+        Pinned blobs count against the limit, so they can leave no space for new ones. Raises
+        `Unavailable` if the index cannot be written.
+        """
+        if digest not in self._blobs and (pinned or digest not in self._inventory.pins):
+            return False
+        self._inventory.set_pin(digest, is_pinned=pinned)
+        await self._index.pin(digest, pinned=pinned)
+        self.trim()
+        return True
+
+    def protect(self, digests: Iterable[Digest]) -> None:
+        """Replace the set of protected blobs, cached or not. No other blob displaces them.
+
+        Unlike pinned blobs they are evicted for ``--cache-reserve``, and for a limit that is
+        lowered. A restart forgets the set.
+        """
+        self._inventory.set_protected(digests)
+        self.trim()
+
+    @contextmanager
+    def preheating(self, digests: Iterable[Digest]) -> Iterator[None]:
+        """No other blob displaces these during the block. Only one block runs at a time."""
+        self._inventory.preheating = frozenset(digests)
+        try:
+            yield
+        finally:
+            self._inventory.preheating = frozenset()
+
+    def set_replicas(self, digests: Iterable[Digest]) -> None:
+        """Replace the imported blobs that count as pinned.
+
+        Call it before entering too, because a restart forgets them.
+        """
+        self._inventory.set_replicas(digests)
+
+    def note_use(self, digest: Digest) -> None:
+        """Make a verified blob the last one to be evicted."""
+        if digest in self._blobs:
+            self._inventory.touch(digest)
+            self._unsaved_uses[digest] = time.time_ns()
+
+    # Taking space
+
+    def can_take(self, size: int) -> bool:
+        """Whether the disk works, and its file system can have such a file, or its window."""
+        disk = self._disk
+        if disk.problem or size > disk.max_file_size:
+            return False
+        return disk.can_punch or self._inventory.can_evict(self._inventory.shortfall(size))
+
+    async def create_files(self, digest: Digest, header: Header) -> BlobFiles:
+        """New files, which replace those of a suspended blob. Raises `DiskFailure`."""
+        self._inventory.remove_suspended(digest)
+        if self._inventory.is_short_of_inodes:
+            self._evict_bytes(1)
+        self._inventory.take(blobs=1)
+        try:
+            return await self._disk.run(files.create, self._disk, self._directory(digest), header)
+        except DiskFailure:
+            self._delete(digest, 0)
+            raise
+
+    @asynccontextmanager
+    async def temporary_file(self, size: int) -> AsyncIterator[BlobFiles]:
+        """A file for content whose digest is unknown. Raises `NoSpace` or `DiskFailure`."""
+        if self._disk.problem or not await self._make_room(size):
+            raise NoSpace(self.problem or f"the cache has no room for {format_size(size)}")
+        with self._inventory.temporary(size):
+            yield await self._disk.run(files.create_unnamed, self._disk, self._root)
+
+    async def make_room_for(self, digest: Digest, needed: int, is_urgent: bool) -> bool:
+        """Take ``needed`` bytes for a blob; False if there are none. Raises `DiskFailure`.
+
+        ``is_urgent`` means that its download needs them for its smallest window. A required blob
+        ends uploads before any download becomes a window, because an upload lasts as long as the
+        receiver's client takes.
+        """
+        if self._inventory.is_required(digest) and digest not in self._blobs:
+            if await self._evict_after_uploads(needed):
+                return True
+            if await self._evict_for(needed, with_uploads=True):
+                return True
+        return await self._make_room(needed, is_urgent)
+
+    async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
+        """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.
+
+        If it ``is_urgent``, running downloads give up space too, and finally the uploaded blobs.
+
+        Windows that slide already come before the wait for uploads. A download asks in many small
+        steps, and would wait at each.
+        """
+        if await self._evict_for(needed):
+            return True
+        sliding = [each for each in self._inventory.downloads() if each.window.is_sliding]
+        return (
+            await self._shrink_for(needed, sliding, is_urgent=is_urgent)
+            or await self._evict_after_uploads(needed)
+            or await self._shrink_for(needed, self._inventory.downloads(), is_urgent=is_urgent)
+            or (is_urgent and await self._evict_for(needed, with_uploads=True))
+        )
+
+    async def _shrink_for(self, needed: int, downloads: list[BlobFile], *, is_urgent: bool) -> bool:
+        """`_evict_for`, with space of ``downloads``; only of idle ones unless it ``is_urgent``."""
+        for file in sorted(downloads, key=lambda each: -each.window.allotted):
+            if is_urgent or file.window.is_idle:
+                before = file.window.allotted
+                await file.shrink(self._inventory.shortfall(needed))
+                self._inventory.free(max(0, before - file.window.allotted))
+                if await self._evict_for(needed):
+                    return True
+        return False
+
+    async def _evict_after_uploads(self, needed: int) -> bool:
+        """`_evict_for`, which waits a moment if only uploads prevent it."""
+        inventory = self._inventory
+        deadline = monotonic() + _UPLOAD_END_S
+        while not await self._evict_for(needed):
+            if not inventory.can_evict(inventory.shortfall(needed), with_uploads=True):
+                return False
+            self._has_closed_file.clear()
+            if not await wait_for_event(self._has_closed_file, deadline - monotonic()):
+                return False
+        return True
+
+    async def _evict_for(self, needed: int, *, with_uploads: bool = False) -> bool:
+        """Evict until ``needed`` more bytes fit. If they cannot, nothing is evicted."""
+        if monotonic() - self._usage_at > _USAGE_S:
+            await self._usage_query.run(None, self._refresh_usage)
+        shortfall = self._inventory.shortfall(needed)
+        if shortfall > 0:
+            if not self._inventory.can_evict(shortfall, with_uploads=with_uploads):
+                return False
+            self._evict_bytes(shortfall, with_uploads=with_uploads)
+        self._inventory.take(needed)
+        return True
+
+    # Giving it back
+
+    def close_file(self, file: BlobFile, *, is_resumable: bool = False) -> None:
+        """Close an open or retired file. A partial blob is deleted, unless it ``is_resumable``."""
+        digest = file.digest
+        location = self._open.location_of(file)
+        is_partial = location is Location.CACHE and digest not in self._blobs
+        self._open.remove(file)
+        self._has_closed_file.set()
+        close = partial(file.close, keeps_pieces=False)
+        if is_partial and is_resumable and file.pieces.here():
+            stored_bytes = file.pieces.stored_bytes
+            self._inventory.free(file.window.allotted - stored_bytes)
+            stored = StoredBlob(digest, file.size, file.origin, False, stored_bytes)
+            self._inventory.suspend(stored)
+            self._file_work.in_background(digest, partial(file.close, keeps_pieces=True))
+        elif is_partial:
+            self._file_work.in_background(digest, close)
+            self._delete(digest, file.window.allotted)
+        elif location is None:
+            self._free(digest, file.size, close)
+        else:
+            start_thread(close)
+
+    def delete_suspended(self, digest: Digest) -> None:
+        """Forget and delete a partial blob that is not open, if there is one."""
+        if (stored := self._inventory.remove_suspended(digest)) is not None:
+            self._delete(digest, stored.stored_bytes)
+
+    def trim(self) -> None:
+        """Evict blobs until the disk's reserve is free, and unused ones down to the limit."""
+        inventory = self._inventory
+        has_enough_unused = inventory.can_evict(inventory.disk_shortfall())
+        self._evict_bytes(inventory.disk_shortfall(), with_uploads=not has_enough_unused)
+        self._evict_bytes(inventory.disk_shortfall(), with_uploads=True, with_protected=True)
+        self._evict_bytes(inventory.excess())
+        if inventory.excess() > 0:
+            self._evict_bytes(inventory.staying_bytes - inventory.limit, with_protected=True)
+
+    def _evict_bytes(
+        self, needed: int, *, with_uploads: bool = False, with_protected: bool = False
+    ) -> None:
+        """Free ``needed`` bytes, as far as there are blobs to evict."""
+        while self._inventory.suspended and needed > 0:
+            stored = next(iter(self._inventory.suspended.values()))
+            needed -= stored.stored_bytes
+            self.delete_suspended(stored.digest)
+        if with_uploads:
+            needed = self._end_uploads(needed)
+        chosen = self._inventory.evictable(
+            needed, with_uploads=with_uploads, with_protected=with_protected
+        )
+        are_few = len(chosen) <= _MAX_LOGGED
+        if not are_few:
+            size = sum(self._blobs[digest] for digest in chosen)
+            log.info("evicted %d blobs (%s)", len(chosen), format_size(size))
+        for digest in chosen:
+            self._evict(digest, is_logged=are_few)
+        if with_uploads:
+            self._end_uploads(needed)
+
+    async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
+        """Remove a verified blob. Returns False if it is in use or not cached.
+
+        ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
+        """
+        if digest not in self._blobs or self._open.has_users(digest):
+            return False
+        self._evict(digest, is_duplicate=is_duplicate)
+        with suppress(DiskFailure):
+            await self._file_work.wait_until_idle(digest)
+        return True
+
+    def _evict(self, digest: Digest, *, is_duplicate: bool = False, is_logged: bool = True) -> None:
+        done = "dropped the copy of" if is_duplicate else "evicted"
+        if is_logged:
+            log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest]))
+        if digest in self._inventory.pins:
+            self._inventory.set_pin(digest, is_pinned=False)
+            unpinning = self._index.attempt(self._index.pin(digest, pinned=False))
+            self._tasks.spawn(unpinning, name=f"unpin-{short_digest(digest)}")
+        if not is_duplicate:
+            self._metrics.cache_evictions.inc()
+        self.remove(digest)
+
+    def remove(self, digest: Digest) -> None:
+        """Forget and delete a verified blob. If uploads read it, its space is free after them."""
+        size = self._inventory.remove_verified(digest)
+        self._origins.remove_header(digest)
+        for listener in self.on_drop:
+            listener(digest)
+        file = self._open.cache_file(digest)
+        if file is not None:
+            self._open.retire(file)
+        self._delete(digest, size if file is None else 0)
+
+    def _end_uploads(self, needed: int) -> int:
+        """Close retired files for ``needed`` bytes. Returns how many are still needed."""
+        for file in self._open.retired:
+            if needed > 0:
+                needed -= file.size
+                file.fail(Unavailable(f"{file.digest} was evicted"))
+                self.close_file(file)
+        return needed
+
+    def _delete(self, digest: Digest, size: int) -> None:
+        self._inventory.free(0, blobs=1)
+        self._free(digest, size, lambda: files.remove(self._disk, self._directory(digest)))
+
+    def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
+        """Start ``work``, which gives ``size`` bytes back to the disk."""
+        self._inventory.free(size)
+        self._deletions += 1
+        self._file_work.in_background(digest, work)
+
+    # The disk
+
+    def _directory(self, digest: Digest) -> Path:
+        return files.blob_directory(self._root, digest)
+
+    async def _refresh_usage(self) -> None:
+        """Query the free space, unless blobs are being deleted: their space would count twice."""
+        if self._file_work.has_background_work:
+            return
+        deletions = self._deletions
+        usage = await self._disk.usage()
+        if self._deletions != deletions:
+            return
+        self._usage_at = monotonic()
+        self._inventory.set_usage(usage)
+
+    async def _watch_disk(self) -> None:
+        while True:
+            await ticks.sleep(WATCH_S)
+            with suppress(DiskFailure, Overloaded):
+                await self._refresh_usage()
+                self.trim()
+                await self._disk.probe()
+                if used_ns := self._unsaved_uses:
+                    self._unsaved_uses = {}
+                    await self._disk.run(files.save_uses, self._disk, self._root, used_ns)
