@@ -498,7 +498,7 @@ class Transport:
         try:
             with (
                 tracing.span("registry request", "client", attributes),
-                translated(name, self.timeout_s, registry=endpoint.name, server=target),
+                translated(name, self.timeout_s, request),
             ):
                 response = await self._request(request, named_by, context, proxy)
                 tracing.note({"http.response.status_code": response.status})
@@ -682,11 +682,11 @@ def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
 
 @contextmanager
 def translated(
-    name: str, timeout_s: float, *, registry: str = "NAME", server: Address | None = None
+    name: str, timeout_s: float, request: RegistryRequest | None = None
 ) -> Iterator[None]:
     """Translate network and aiohttp errors to `Unavailable`, and timeouts to `NoResponse`.
 
-    ``registry`` and ``server`` are for hints about ``--registry``.
+    A TLS error of ``request`` names the setting that helps. A redirect's target has none.
     """
     try:
         yield
@@ -701,8 +701,11 @@ def translated(
             raise kind(f"{name}: {inner}") from error
         if isinstance(inner, RefusedAddress):
             raise RefusedAddress(f"{name}: {inner}") from error
+        if request is None or not request.is_at_registry:
+            raise Unavailable(f"{name}: {_reason(error)}") from error
         if getattr(inner, "reason", None) == "WRONG_VERSION_NUMBER":
-            hint = f"if it is plain HTTP: --registry {registry}=http://{server}"
+            setting = f"{request.endpoint.name}=http://{address_of(request.url)}"
+            hint = f"if it is plain HTTP: --registry {setting}"
             raise Unavailable(f"{name}: it does not speak TLS; {hint}") from error
         if is_certificate_refused(error):
             hint = "it needs a valid client certificate: set client-cert-file and client-key-file"

@@ -161,6 +161,15 @@ async def test_credentials_follow_redirects_until_one_leaves_the_origin(
     assert (origin.authorizations, other.authorizations) == ([BASIC, second], [None] * leaves)
 
 
+async def test_a_tls_error_of_a_redirect_target_suggests_no_setting(servers: Servers) -> None:
+    """The settings of the registry do not apply there."""
+    storage = await servers.serve(well_behaved)
+    _, client = await servers.connect(redirect(storage.url.replace("http:", "https:")))
+    with pytest.raises(Unavailable, match=r"\(via .*TLS") as raised:
+        await read(client)
+    assert "--registry" not in str(raised.value)
+
+
 @pytest.mark.parametrize(
     ("location", "reason", "requests"),
     [("/round", "redirect loop: .*/round -> .*/round", 2), ("x/y", "more than 10 redirects", 11)],
