@@ -24,7 +24,7 @@ from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
-from eagle_node.common.files import locked_directory, write_atomically
+from eagle_node.common.files import lock_file, write_atomically
 from eagle_node.common.text import without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.edit import toml_value, with_options
@@ -116,6 +116,15 @@ class ConfigFiles:
         if text != self._text(name):
             self._planned[self.drop_in(name)] = text
 
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Take turns with other commands that read, change and write the files."""
+        with ExitStack() as lock:
+            with suppress(OSError):  # `write` reports it, if there is something to write
+                _make_directory(self.path.parent)
+                lock.enter_context(lock_file(self.path.parent / f".{DROP_INS}.lock"))
+            yield
+
     def write(self) -> None:
         """Write the planned changes. A file with a password is closed to other users."""
         for path, text in self._planned.items():
@@ -123,9 +132,7 @@ class ConfigFiles:
             is_secret = text != without_secrets(text)
             template = None if is_new or is_secret else path
             try:
-                if not path.parent.is_dir():
-                    path.parent.mkdir(parents=True)
-                    path.parent.chmod(0o755)  # whatever the umask: the service must read it
+                _make_directory(path.parent)
                 mode = 0o640 if is_secret else 0o644
                 content = text.encode()
                 write_atomically(
@@ -154,6 +161,12 @@ class ConfigFiles:
         }
 
 
+def _make_directory(path: Path) -> None:
+    if not path.is_dir():
+        path.mkdir(parents=True, exist_ok=True)
+        path.chmod(0o755)  # whatever the umask: the service must read it
+
+
 def write_error(error: OSError) -> UsageError:
     """A failed write of the node's files, with the way out."""
     remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
@@ -179,7 +192,7 @@ def config(arguments: argparse.Namespace) -> None:
     elif arguments.cluster:
         _set_for_cluster(arguments, files)
     else:
-        with _locked(files):
+        with files.locked():
             _set_for_host(arguments, files)
 
 
@@ -282,18 +295,6 @@ def _require_files(paths: set[Path]) -> None:
 
 
 # set and unset
-
-
-@contextmanager
-def _locked(files: ConfigFiles) -> Iterator[None]:
-    """Take turns with other commands, if the node's data directory exists.
-
-    Any user can open the directory of the configuration, and could hold a lock on that for ever.
-    """
-    with ExitStack() as lock:
-        with suppress(UsageError, OSError):
-            lock.enter_context(locked_directory(files.load().data_dir))
-        yield
 
 
 def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:

@@ -1,4 +1,4 @@
-"""Atomic writes, files in memory, setting a file aside, and noticing that a file has changed."""
+"""Atomic writes, locks, files in memory, setting a file aside, and noticing a changed file."""
 
 from __future__ import annotations
 
@@ -78,6 +78,33 @@ def locked_directory(path: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def lock_file(path: Path) -> Iterator[None]:
+    """As `locked_directory`, but users who may only read the directory cannot hold the lock.
+
+    ``path`` exists during the block. One that a killed process has left is taken over.
+    """
+    while True:
+        with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as file:
+            with suppress(OSError):  # not every network file system has locks
+                fcntl.flock(file, fcntl.LOCK_EX)
+            if not _is_at(file.fileno(), path):
+                continue  # the previous holder has deleted it
+            try:
+                yield
+            finally:
+                with suppress(OSError):
+                    path.unlink()
+            return
+
+
+def _is_at(descriptor: int, path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), path.stat())
+    except FileNotFoundError:
+        return False
 
 
 def set_aside(

@@ -52,13 +52,18 @@ def test_set_writes_a_drop_in_and_show_names_each_source(cli: Cli, file: Path) -
     assert tomllib.loads(cli("config show --all"))["cache-size"] == "20GiB"
 
 
-def test_all_of_several_changes_at_once_take_effect(file: Path) -> None:
-    (file.parent / "data").mkdir()
+@pytest.mark.parametrize("directory", [".", "new"])
+def test_all_of_several_changes_at_once_take_effect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, directory: str
+) -> None:
+    file = tmp_path / directory / "config.toml"
+    monkeypatch.setenv(FILE_VARIABLE, str(file))
     images = [f"image-{number}" for number in range(8)]
     with ThreadPoolExecutor(len(images)) as threads:
         codes = set(threads.map(main, (["config", "set", "keep", each] for each in images)))
     written = tomllib.loads((file.parent / "conf.d" / "90-config-set.toml").read_text())
     assert (codes, sorted(written["keep"])) == ({0}, images)
+    assert not list(file.parent.glob(".*"))
 
 
 def test_a_file_replaces_all_that_was_set(cli: Cli, tmp_path: Path) -> None:
