@@ -133,6 +133,10 @@ class Space:
         why_full = self._inventory.why_full()
         return f"the disk of {self._root} {why_full}" if why_full else ""
 
+    def fits(self, size: int) -> bool:
+        """Whether the cache can keep a blob of ``size`` bytes once no other blob is in use."""
+        return size <= min(self._inventory.room(0), self._disk.max_file_size)
+
     def check_room(self, sizes: Mapping[Digest, int], reserved: Mapping[Digest, int] = {}) -> None:
         """Raise `NoSpace` unless the cache can keep all of these blobs and the ``reserved``."""
         needed = sum(size for digest, size in sizes.items() if self._needs_room(digest))

@@ -81,7 +81,7 @@ class Downloads:
         self._peers = peers
         self._metrics = metrics
         self._deadline_s = deadline_s
-        self._linger_s = linger_s
+        self.linger_s = linger_s
         self._running: dict[Digest, list[Download]] = {}
         """A blob has several only if it is wanted from several origins."""
         self._tasks = TaskSet()
@@ -159,14 +159,14 @@ class Downloads:
             await fetcher.fetch()
             file = await download.wait_opened()
             while not await self._commit_if_right(file):
-                if not await _more_is_wanted(file, self._linger_s):
+                if not await _more_is_wanted(file, self.linger_s):
                     return
                 await fetcher.fetch()
             self._note_success(file, monotonic() - started_at)
             if not file.window.is_sliding and not file.window.wanted():
                 return
         # What follows are repairs, or the readers that lag behind in a window.
-        linger_s = self._linger_s if file.window.is_sliding else _LINGER_AFTER_REPAIR_S
+        linger_s = self.linger_s if file.window.is_sliding else _LINGER_AFTER_REPAIR_S
         while await _more_is_wanted(file, linger_s):
             await fetcher.fetch()
             await self._commit_if_right(file)

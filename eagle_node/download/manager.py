@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from typing import Self
 
 from msgspec.structs import replace
@@ -218,7 +219,9 @@ class DownloadManager:
         )
         if self.cache.is_whole(blob.digest) and is_usable:
             return
-        await self.cache.wait_for_unread_windows(blob.digest)
+        with suppress(TimeoutError):  # an upload can keep a window open long after it has lingered
+            async with asyncio.timeout(2 * self.downloads.linger_s):
+                await self.cache.wait_for_unread_windows(blob.digest)
         with await self.open(await self.request(blob, credentials)) as opened:
             try:
                 await opened.wait_whole(is_for_this_host=True)
@@ -227,11 +230,17 @@ class DownloadManager:
                     download.trace.is_preheat_cancelled = True
                 raise
         if blob.digest not in self.cache:
-            raise _no_space(self.cache, blob)
+            raise _no_space(self.cache, blob, opened.file.size)
 
 
-def _no_space(cache: BlobCache, blob: BlobRef) -> NoSpace:
-    return NoSpace(cache.space.problem or f"the cache is too small for {blob}")
+def _no_space(cache: BlobCache, blob: BlobRef, size: int) -> NoSpace:
+    if problem := cache.space.problem:
+        return NoSpace(problem)
+    if not cache.space.fits(size):
+        return NoSpace(f"the cache is too small for {blob}")
+    return NoSpace(
+        f"the cache cannot keep {blob} beside the running pulls: try again when they have ended"
+    )
 
 
 class OpenBlob:
@@ -278,7 +287,7 @@ class OpenBlob:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
         while not self.is_whole:
             if self.file.window.is_sliding:
-                raise _no_space(self._cache, self.request.blob)
+                raise _no_space(self._cache, self.request.blob, self.file.size)
             try:
                 with self.file.window.cursor(Reading.FETCH, self.file.range, is_whole=True):
                     await self._wait_for(self.download(is_for_this_host=is_for_this_host))

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 
+from eagle_node.cache.window import Reading
 from eagle_node.common.errors import DigestMismatch, NoProgress, NoSpace, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import by_label, total
@@ -230,6 +231,23 @@ async def test_a_blob_that_fits_now_is_fetched_though_its_window_lingers(nodes: 
     blob = blob_of(LARGE)
     assert await node.read(blob) == LARGE
     node.cache.space.resize(2 * len(LARGE))
+    await node.manager.fetch(blob, RIGHT)
+    assert node.cache.is_whole(blob.digest)
+
+
+@pytest.mark.parametrize("reading", [Reading.CLIENT, Reading.UPLOAD])
+async def test_a_fetch_ends_with_the_reason_while_a_window_is_still_read(
+    nodes: Nodes, reading: Reading
+) -> None:
+    node = await nodes.start(cache_size=4 * MIB, linger_s=0.2)
+    node.origins.add(LARGE)
+    blob = blob_of(LARGE)
+    with await node.manager.open(await node.manager.request(blob, RIGHT)) as opened:
+        node.cache.space.resize(2 * len(LARGE))
+        cursor = opened.file.window.cursor(reading, opened.file.range)
+        with cursor, pytest.raises(NoSpace, match="try again when they have ended"):
+            await asyncio.wait_for(node.manager.fetch(blob, RIGHT), 10)
+    await until(lambda: not node.cache.is_in_use(blob.digest))
     await node.manager.fetch(blob, RIGHT)
     assert node.cache.is_whole(blob.digest)
 
