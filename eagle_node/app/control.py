@@ -159,8 +159,8 @@ class NodeControl:
             cluster=self._cluster.status(node) if self._cluster else self._static_cluster(node),
             traffic=traffic_status(parts.metrics),
             cache=schema.CacheStatus(
-                used_bytes=cache.space.used,
-                limit_bytes=cache.space.limit,
+                used_bytes=cache.used,
+                limit_bytes=cache.limit,
                 blobs=len(cache),
                 pinned_bytes=cache.space.pinned_bytes,
             ),
@@ -392,7 +392,7 @@ def _settings(parts: Parts) -> dict[str, schema.Setting]:
     values = {
         "upload-limit": format_exact_size(parts.traffic.limits.upload),
         "download-limit": format_exact_size(parts.traffic.limits.download),
-        "cache-size": format_exact_size(parts.cache.space.limit),
+        "cache-size": format_exact_size(parts.cache.limit),
         "log-level": logging.getLevelName(logging.root.level).lower(),
     }
     found = {}
@@ -476,8 +476,8 @@ class Summaries(Struct, frozen=True, kw_only=True):
             peer_upload_bytes=totals.peer_upload_bytes,
             in_rate=_rate(history.from_registries, history.from_peers),
             out_rate=_rate(history.served, history.to_peers),
-            cache_used_bytes=self.cache.space.used,
-            cache_limit_bytes=self.cache.space.limit,
+            cache_used_bytes=self.cache.used,
+            cache_limit_bytes=self.cache.limit,
             errors=errors,
             warnings=len(problems) - errors,
             subject=problems[0].subject[:_MAX_PROBLEM_LENGTH] if problems else "",

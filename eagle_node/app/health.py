@@ -256,7 +256,7 @@ async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor)
     while True:
         observed = {
             Impairment.CPU: clock.stall_share() >= _STARVED,
-            Impairment.DISK: bool(parts.cache.space.problem),
+            Impairment.DISK: bool(parts.cache.problem),
             Impairment.NETWORK: network.is_cut_off or cluster.is_unreachable,
             Impairment.REGISTRY: bool(parts.registry.health.unusable()),
             Impairment.VIP: cluster.is_vip_link_down,

@@ -200,7 +200,7 @@ class Parts:
         self._permissions = await self.open(permissions)
         self.manifests = ManifestStore(
             config.data_dir / "manifests.sqlite",
-            max_bytes=lambda: manifest_bytes(self.cache.space.limit),
+            max_bytes=lambda: manifest_bytes(self.cache.limit),
         )
         self.manifests.on_size.append(self.cache.space.set_manifest_bytes)
         self.files = FileStore(config.data_dir / "files.sqlite")

@@ -78,7 +78,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         for name, why in self.failed.items():
             yield error("node", f"a background task failed: {name}: {why}", "restart the node")
         yield from self.clones()
-        if problem := self.cache.space.problem:
+        if problem := self.cache.problem:
             remedy = (
                 f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
                 "disk; pulls pass through meanwhile, and this node shares no new layers"
@@ -155,7 +155,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _image_remedy(self, image: str, why: str, login: str) -> str:
         if remedy := remedy_for(why):
             return remedy
-        if why == self.cache.space.problem or "the cache " in why:
+        if why == self.cache.problem or "the cache " in why:
             return "make room on the disk, or raise --cache-size"
         if REPOSITORY_RULES in why:
             return f"correct the image's name, or {REPOSITORY_RULES}"

@@ -153,7 +153,7 @@ class Reloader:
             _with(parts.config, self.loaded, RELOADABLE),
             upload_limit=parts.traffic.limits.upload,
             download_limit=parts.traffic.limits.download,
-            cache_size=parts.cache.space.limit,
+            cache_size=parts.cache.limit,
         )
 
     def next_config(self) -> Config:

@@ -7,12 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Collection,
-    Mapping,
-)
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -117,6 +112,8 @@ class BlobCache:
         """Called after a blob has become visible."""
         self.on_damage: list[Callable[[Digest, str], None]] = []
         """Called with what is wrong with a blob, and what happens next."""
+        metrics.cache_used_bytes.set_function(lambda: self.used)
+        metrics.cache_limit_bytes.set_function(lambda: self.limit)
         metrics.cache_blobs.set_function(self.__len__)
 
     async def __aenter__(self) -> Self:
@@ -144,6 +141,23 @@ class BlobCache:
 
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
+
+    # Status
+
+    @property
+    def used(self) -> int:
+        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
+        return self._inventory.used
+
+    @property
+    def limit(self) -> int:
+        """Bytes; 0 means unlimited. `Space.resize` changes it."""
+        return self._inventory.limit
+
+    @property
+    def problem(self) -> str:
+        """Why the disk takes no new blobs; empty if it does."""
+        return self.space.problem
 
     @property
     def disk_waited_s(self) -> float:
@@ -299,9 +313,7 @@ class BlobCache:
             handle = await self._exclusively(digest, self._create_on_disk(digest, size, origin))
             if handle is not None:
                 return handle
-        log.info(
-            "%s passes through memory: %s", digest, self.space.problem or "the cache has no room"
-        )
+        log.info("%s passes through memory: %s", digest, self.problem or "the cache has no room")
         self._metrics.fallbacks.labels("uncached").inc()
         return await self._create_in_memory(digest, size, origin)
 

@@ -7,19 +7,13 @@ next download.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import (
-    Awaitable,
-    Callable,
-)
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from eagle_node.cache.disk import Disk
-from eagle_node.common.errors import (
-    DiskFailure,
-    Overloaded,
-)
+from eagle_node.common.errors import DiskFailure, Overloaded
 from eagle_node.common.tasks import TaskSet, retrieve_error
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, short_digest

@@ -6,10 +6,7 @@ runs a registry could read each cached blob whose digest they know.
 
 from __future__ import annotations
 
-from collections.abc import (
-    Iterable,
-    Set,
-)
+from collections.abc import Iterable, Set
 from typing import Self
 
 from eagle_node.cache import files

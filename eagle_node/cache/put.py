@@ -62,7 +62,7 @@ async def put_stream(
     try:
         if not cache.is_kept(file):
             why = f"the cache cannot keep {digest} now: it is full, or a client is pulling the blob"
-            raise Unavailable(cache.space.problem or why)
+            raise Unavailable(cache.problem or why)
         with file.window.downloading(), file.window.cursor(Reading.FETCH, file.range):
             await _fill(file, read)
         await file.run(file.verify)

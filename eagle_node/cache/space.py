@@ -9,13 +9,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-)
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -30,12 +24,7 @@ from eagle_node.cache.handle import Location, OpenFiles
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.origins import BlobOrigins
 from eagle_node.common import ticks
-from eagle_node.common.errors import (
-    DiskFailure,
-    NoSpace,
-    Overloaded,
-    Unavailable,
-)
+from eagle_node.common.errors import DiskFailure, NoSpace, Overloaded, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import SingleFlight, TaskSet, monotonic, wait_for_event
 from eagle_node.common.text import format_size
@@ -60,9 +49,9 @@ _MAX_LOGGED = 100
 class Space:
     """The cache's share of its disk; an async context manager inside that of ``index``.
 
-    Invariant: `used` never exceeds the limit, and ``--cache-reserve`` stays free on the disk. After
-    the limit is lowered, blobs in use are evicted when they are released. The space of a blob
-    counts as free from the moment that its deletion is queued.
+    Invariant: `Inventory.used` never exceeds the limit, and ``--cache-reserve`` stays free on the
+    disk. After the limit is lowered, blobs in use are evicted when they are released. The space of
+    a blob counts as free from the moment that its deletion is queued.
     """
 
     def __init__(
@@ -94,8 +83,6 @@ class Space:
         self._deletions = 0
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
-        metrics.cache_used_bytes.set_function(lambda: self.used)
-        metrics.cache_limit_bytes.set_function(lambda: self.limit)
 
     async def __aenter__(self) -> Self:
         with suppress(DiskFailure):
@@ -114,16 +101,6 @@ class Space:
         await self._tasks.cancel()
 
     # Limits
-
-    @property
-    def used(self) -> int:
-        """Bytes of verified blobs, of running downloads, and of retired and temporary files."""
-        return self._inventory.used
-
-    @property
-    def limit(self) -> int:
-        """Bytes; 0 means unlimited. `resize` changes it."""
-        return self._inventory.limit
 
     @property
     def problem(self) -> str:

@@ -234,7 +234,7 @@ class DownloadManager:
 
 
 def _no_space(cache: BlobCache, blob: BlobRef, size: int) -> NoSpace:
-    if problem := cache.space.problem:
+    if problem := cache.problem:
         return NoSpace(problem)
     if not cache.space.fits(size):
         return NoSpace(f"the cache is too small for {blob}")

@@ -75,11 +75,11 @@ class Prefetcher:
         if credentials == ANONYMOUS and digest in self._denied:
             return
         unused = sum(self._prefetched.values())
-        cache_limit = self._manager.cache.space.limit
+        cache_limit = self._manager.cache.limit
         limit = min(self._limit, cache_limit // CACHE_SHARE) if cache_limit else self._limit
         is_full = unused + size > limit or len(self._prefetched) >= MAX_BLOBS
-        if is_full or self._manager.cache.space.problem:
-            why = self._manager.cache.space.problem or f"{format_size(unused)} are still unused"
+        if is_full or self._manager.cache.problem:
+            why = self._manager.cache.problem or f"{format_size(unused)} are still unused"
             log.debug("%s is not prefetched: %s", blob, why)
             self._metrics.prefetches.labels("no_space").inc()
             return

@@ -324,7 +324,7 @@ class _Spool:
         self._has_failed = False
 
     async def __aenter__(self) -> Self:
-        if 0 < self._cache.space.limit < 2 * self._size:
+        if 0 < self._cache.limit < 2 * self._size:
             await self._give_up(NoSpace("it takes more than half of --cache-size"))
         return self
 

@@ -70,7 +70,7 @@ async def test_wrong_content_lacks_its_last_byte_and_is_not_kept(
         await node.read(BLOB, into=body)
     await node.until_idle()
     assert len(body) < (SIZE if size == SIZE else 1)
-    assert (node.cache.has_any(BLOB.digest), node.cache.space.used) == (False, 0)
+    assert (node.cache.has_any(BLOB.digest), node.cache.used) == (False, 0)
     assert total(node.metrics.digest_mismatches) == 1
 
 
@@ -222,7 +222,7 @@ async def test_a_blob_larger_than_the_cache_passes_through_it_for_all_its_reader
     source = node.origins.add(LARGE)
     assert await asyncio.gather(*(node.read(blob_of(LARGE)) for _ in range(2))) == [LARGE] * 2
     assert source.sent <= 1.5 * len(LARGE)
-    assert node.cache.space.used <= 4 * MIB
+    assert node.cache.used <= 4 * MIB
 
 
 async def test_a_blob_that_fits_now_is_fetched_though_its_window_lingers(nodes: Nodes) -> None:

@@ -149,7 +149,7 @@ async def test_small_ranges_fetch_only_their_missing_pieces(node: LocalNode) -> 
     for _ in range(2):
         await assert_reads(node, *places, count=100)
     assert (len(source.opened), source.sent) == (len(places), len(places) * PIECE)
-    assert node.cache.space.used <= 2 * MIB
+    assert node.cache.used <= 2 * MIB
 
 
 async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries(

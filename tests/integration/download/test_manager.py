@@ -190,7 +190,7 @@ async def test_a_registry_that_has_sent_the_same_bytes_opens_the_copy(node: Loca
     for _ in range(2):
         assert await node.read(BLOB) == DATA
         await node.until_idle()
-    assert (source.sent, node.cache.space.used) == (SIZE, SIZE)
+    assert (source.sent, node.cache.used) == (SIZE, SIZE)
 
 
 @pytest.mark.parametrize("is_running", [True, False])

@@ -130,6 +130,6 @@ async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
             await until_offered(cache, *(put(tmp_path, data) for data in DATA))
             await until(lambda: not cache.has_own_copy(idle))
             assert (cache.has_own_copy(read), read_now(file)) == (True, DATA[0])
-        await until(lambda: cache.space.used == 2 << 20)
+        await until(lambda: cache.used == 2 << 20)
         assert (cache.has_own_copy(pinned), cache.has_own_copy(read)) == (True, False)
         assert await read_back(cache, idle) == DATA[2]

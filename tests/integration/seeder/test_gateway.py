@@ -145,7 +145,7 @@ async def test_a_file_that_changes_during_the_download_is_not_recorded(node: Loc
     async with resolving(node, serve) as (resolve, origin):
         with pytest.raises(Unavailable, match="changed while it was read"):
             await resolve(FILE)
-        assert len(node.cache) == node.cache.space.used == 0
+        assert len(node.cache) == node.cache.used == 0
 
 
 async def test_a_file_with_a_new_validator_is_downloaded_again(node: LocalNode) -> None:
@@ -191,7 +191,7 @@ async def test_concurrent_callers_share_one_download(node: LocalNode, data: byte
         assert await asyncio.gather(*(resolve(FILE) for _ in range(5))) == [found] * 5
         assert await resolve(FILE) == found
         assert gets(origin) == [None]
-    assert (node.cache.blobs(), node.cache.space.used) == ({found.digest: len(data)}, len(data))
+    assert (node.cache.blobs(), node.cache.used) == ({found.digest: len(data)}, len(data))
 
 
 async def test_a_size_that_a_server_only_states_evicts_nothing(nodes: Nodes) -> None:
@@ -217,7 +217,7 @@ async def test_a_file_that_is_too_large_for_the_cache_is_resolved_and_evicts_not
     await node.add(DATA)
     async with resolving(node, LARGE) as (resolve, _):
         assert (await resolve(FILE)).digest == digest_of(LARGE)
-    assert (list(node.cache.blobs()), node.cache.space.used) == ([FOUND.digest], len(DATA))
+    assert (list(node.cache.blobs()), node.cache.used) == ([FOUND.digest], len(DATA))
 
 
 @pytest.mark.parametrize("disk_mib", [6, 14], ids=["at the download", "at the copy"])
@@ -229,6 +229,6 @@ async def test_a_file_is_resolved_though_the_disk_is_full(tmp_path: Path, disk_m
             node = await nodes.start()
             async with resolving(node, LARGE) as (resolve, _):
                 assert (await resolve(FILE)).digest == digest_of(LARGE)
-            assert (len(node.cache), node.cache.space.used) == (0, 0)
+            assert (len(node.cache), node.cache.used) == (0, 0)
     finally:
         await run(["umount", "--lazy", str(disk)])

@@ -26,4 +26,4 @@ async def cache(root: Path, metrics: Metrics) -> AsyncIterator[BlobCache]:
     async with make_cache(root, metrics=metrics) as cache:
         yield cache
         await until(lambda: not open_files(root), what="all files to be closed", timeout=10)
-        assert cache.space.used == sum(cache.blobs().values())
+        assert cache.used == sum(cache.blobs().values())

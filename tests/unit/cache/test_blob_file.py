@@ -332,11 +332,7 @@ class BlobFileMachine(RuleBasedStateMachine):
             <= self.file.window.allotted
         )
         self.file.window.check()
-        assert (
-            self.cache.space.used
-            == self.file.window.allotted
-            <= (self.cache.space.limit or len(DATA))
-        )
+        assert self.cache.used == self.file.window.allotted <= (self.cache.limit or len(DATA))
 
     @invariant()
     def only_the_right_bytes_are_verified(self) -> None:
@@ -364,4 +360,4 @@ async def test_a_disk_that_spoils_every_repair_is_given_up(tmp_path: Path) -> No
             assert await repair_and_read() == b""
         with pytest.raises(DiskFailure, match="other bytes than were written"):
             await repair_and_read()
-        assert "other bytes" in cache.space.problem
+        assert "other bytes" in cache.problem

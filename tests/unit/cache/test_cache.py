@@ -123,8 +123,8 @@ async def test_concurrent_claims_never_exceed_the_limit(cache: BlobCache) -> Non
         )
         claims = (file.claim(each.range) for file in files for each in file.layout.segments)
         writers = list(filter(None, await asyncio.gather(*claims)))
-        assert sum(each.left for each in writers) <= cache.space.used <= 12 * MIB
-        assert cache.space.used == sum(file.window.allotted for file in files)
+        assert sum(each.left for each in writers) <= cache.used <= 12 * MIB
+        assert cache.used == sum(file.window.allotted for file in files)
         assert any(file.window.is_sliding for file in files)
 
 
@@ -136,7 +136,7 @@ async def test_concurrent_claims_of_one_blob_take_its_size_once(cache: BlobCache
         rest = file.layout.split(ByteRange(MIN_WINDOW, file.size)) * 4
         writers = filter(None, await asyncio.gather(*map(file.claim, rest)))
         assert sum(each.left for each in writers) == file.size - MIN_WINDOW
-        assert cache.space.used == file.size
+        assert cache.used == file.size
 
 
 async def test_files_that_wait_for_the_free_space_keep_the_limit_when_the_first_leaves(
@@ -152,19 +152,19 @@ async def test_files_that_wait_for_the_free_space_keep_the_limit_when_the_first_
         first.cancel()
         outcomes = await asyncio.gather(*others, return_exceptions=True)
         assert [type(each) for each in outcomes if isinstance(each, BaseException)] == [NoSpace] * 2
-        assert cache.space.used == 4 * MIB
+        assert cache.used == 4 * MIB
 
 
 async def test_the_disk_reserve_applies_whatever_the_limit(tmp_path: Path) -> None:
     async with make_cache(tmp_path, reserve=shutil.disk_usage(tmp_path).total * 2) as cache:
         assert await ingest(cache, DATA) not in cache
-        assert "reserved" in cache.space.problem
+        assert "reserved" in cache.problem
 
 
 async def test_an_open_temporary_file_counts_against_the_limit(cache: BlobCache) -> None:
     cache.space.resize(4 * MIB)
     async with cache.space.temporary_file(3 * MIB):
-        assert cache.space.used == 3 * MIB
+        assert cache.used == 3 * MIB
         with pytest.raises(NoSpace, match="no room"):
             await cache.space.temporary_file(2 * MIB).__aenter__()
     assert await ingest(cache, DATA) in cache
@@ -187,8 +187,8 @@ async def test_an_upload_prevents_no_eviction_and_goes_on(cache: BlobCache, root
         assert await cache.space.drop(DIGEST)
         assert await cache.open(DIGEST) is None
         assert read_now(upload.file) == DATA
-        assert cache.space.used == len(DATA)
-    assert cache.space.used == 0
+        assert cache.used == len(DATA)
+    assert cache.used == 0
     await until(lambda: not open_files(root), what="the deleted file to be closed")
 
 
@@ -210,7 +210,7 @@ async def test_a_download_evicts_a_blob_that_is_uploaded_last(cache: BlobCache, 
         assert list(cache.blobs()) == [DIGEST, second]
         assert read_now(upload.file) == DATA
         assert await ingest(cache, content(3 * MIB, 3)) in cache
-        assert cache.space.used <= 4 * MIB
+        assert cache.used <= 4 * MIB
         with pytest.raises(Unavailable, match="evicted"):
             read_now(upload.file)
         await until(lambda: not open_files(root), what="the deleted file to be closed")
@@ -233,7 +233,7 @@ async def test_a_blob_that_has_to_stay_ends_an_upload_for_its_space(
         async with creating(cache, other) as download:
             await download.make_room(len(other))
             assert cache.is_kept(download)
-            assert cache.space.used <= cache.space.limit
+            assert cache.used <= cache.limit
 
 
 async def test_a_download_does_not_wait_for_an_upload_at_each_step(cache: BlobCache) -> None:
@@ -274,7 +274,7 @@ async def test_a_blob_is_kept_open_only_if_running_downloads_would_evict_it(
         await download.make_room(len(other))
         assert (DIGEST in cache) == download.window.is_sliding == is_running
     cache.space.set_reserve(1 << 60)
-    await until(lambda: not cache.space.used, what="the reserve to get its space")
+    await until(lambda: not cache.used, what="the reserve to get its space")
 
 
 @pytest.mark.parametrize("is_read_first", [True, False])
@@ -308,9 +308,7 @@ async def test_the_reserve_gets_the_space_of_a_blob_that_is_read(
         else:
             stack.enter_context((await cache.open_for_upload(DIGEST, len(DATA)))[0])
         cache.space.set_reserve(1 << 60)
-        await until(
-            lambda: not cache.space.used and not open_files(root), what="its space to be free"
-        )
+        await until(lambda: not cache.used and not open_files(root), what="its space to be free")
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
@@ -332,7 +330,7 @@ async def test_a_limit_below_the_pinned_size_is_refused_except_at_the_start(root
         await add(cache, 1)
         with pytest.raises(NoSpace, match="unpin"):
             cache.space.resize(MIB)
-        assert (cache.space.limit, len(cache)) == (8 * MIB, 2)
+        assert (cache.limit, len(cache)) == (8 * MIB, 2)
     async with make_cache(root, limit=MIB) as cache:
         assert list(cache.blobs()) == [DIGEST]
         await cache.space.pin(DIGEST, pinned=False)
@@ -402,7 +400,7 @@ async def test_another_origin_opens_a_blob_only_after_it_has_sent_all_of_it(
     assert await cache.open(DIGEST, [ELSEWHERE]) is None
     await ingest(cache, DATA, ELSEWHERE)
     assert cache.origins.of(DIGEST) == [ORIGIN, ELSEWHERE]
-    assert cache.space.used == bytes_on_disk(root) == len(DATA)
+    assert cache.used == bytes_on_disk(root) == len(DATA)
 
 
 async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: Path) -> None:

@@ -164,7 +164,7 @@ async def test_a_lost_blob_is_a_miss_and_can_be_cached_again(
     reports = reports_of(cache)
     change(cache.directory(await ingest(cache, DATA)))
     assert await read_back(cache, DIGEST) is None
-    assert (reports.get_nowait(), cache.space.used) == (DIGEST, 0)
+    assert (reports.get_nowait(), cache.used) == (DIGEST, 0)
     assert await ingest(cache, DATA) in cache
     assert await read_back(cache, DIGEST) == DATA
 

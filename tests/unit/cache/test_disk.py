@@ -96,11 +96,11 @@ async def test_a_disk_that_fills_up_is_out_of_use_until_it_has_room(root: Path) 
                 (root / "log").write_bytes(bytes(8 * MIB))
             with pytest.raises(DiskFailure, match="No space left"):
                 await fill(file, DATA)
-        assert "No space left" in cache.space.problem
+        assert "No space left" in cache.problem
         assert await passes_through(cache, DATA)
         assert await read_back(cache, digest_of(OTHER)) == OTHER
         (root / "log").unlink()
-        await until(lambda: not cache.space.problem, what="the disk to be used again")
+        await until(lambda: not cache.problem, what="the disk to be used again")
         assert await ingest(cache, DATA) in cache
 
 
@@ -113,7 +113,7 @@ async def test_a_lack_of_descriptors_does_not_take_the_disk_out_of_use(cache: Bl
             await ingest(cache, DATA)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    assert not cache.space.problem
+    assert not cache.problem
     assert await ingest(cache, DATA) in cache
 
 
@@ -139,7 +139,7 @@ async def test_a_thread_that_cannot_start_fails_one_request_and_no_task(root: Pa
                 await ingest(cache, DATA)
             cache.space.resize(MIB)
             await asyncio.sleep(3.5)  # the disk is due to be checked
-        assert (list(cache.blobs()), cache.space.problem) == ([kept], "")
+        assert (list(cache.blobs()), cache.problem) == ([kept], "")
         await until(lambda: not cache.directory(digest_of(OTHER)).exists())
         (root / "other").write_bytes(bytes(13 * MIB))
         await until(lambda: not cache.blobs())
@@ -168,7 +168,7 @@ async def test_a_read_only_disk_serves_its_intact_blobs(root: Path) -> None:
         try:
             assert await read_back(cache, intact) == OTHER
             assert await passes_through(cache, content(MIB, 2))
-            assert "Read-only" in cache.space.problem
+            assert "Read-only" in cache.problem
             assert not await cache.verify(DIGEST)
             assert await cache.open(DIGEST) is None
             assert await passes_through(cache, DATA)
@@ -191,13 +191,11 @@ async def test_nobody_waits_for_a_disk_that_stalls(root: Path) -> None:
         async with opened(cache, await ingest(cache, OTHER)) as file:
             with stalling(hashes):
                 assert not any(await asyncio.gather(cache.open(DIGEST), cache.open(DIGEST)))
-                assert "has not answered" in cache.space.problem
+                assert "has not answered" in cache.problem
                 with pytest.raises(DiskFailure, match="has not answered"):
                     await file.run(read_now, file)
                 assert await passes_through(cache, DATA)
-        await until(
-            lambda: not cache.space.problem and not open_files(root), what="the stall to end"
-        )
+        await until(lambda: not cache.problem and not open_files(root), what="the stall to end")
         assert await read_back(cache, DIGEST) == DATA
 
 

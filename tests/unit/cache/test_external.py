@@ -41,7 +41,7 @@ async def test_an_external_blob_is_offered_and_uses_no_space(
 ) -> None:
     store.add(DATA)
     assert cache.offered() == {DIGEST: len(DATA)}
-    assert (cache.has_own_copy(DIGEST), cache.space.used) == (False, 0)
+    assert (cache.has_own_copy(DIGEST), cache.used) == (False, 0)
     assert await read_back(cache, DIGEST, ByteRange(5, 2 * MIB)) == DATA[5 : 2 * MIB]
     assert await cache.verify(DIGEST)
     cache.remove_external(DIGEST)

@@ -204,7 +204,7 @@ async def test_a_blob_becomes_a_window_when_blobs_in_use_leave_no_room(cache: Bl
         async with feeding(file, DATA):
             assert await read(file) == DATA
         assert file.window.is_sliding
-        assert cache.space.used <= cache.space.limit
+        assert cache.used <= cache.limit
         await cache.commit(file)
     assert not cache.has_any(file.digest)
 
@@ -239,7 +239,7 @@ async def test_a_download_that_fills_the_cache_leaves_a_window_to_the_next(
                 assert first.window.is_sliding
                 assert len(open_files(root)) == 4
                 assert await read(second) == other
-                assert cache.space.used <= cache.space.limit
+                assert cache.used <= cache.limit
             async with feeding(first, DATA):
                 assert start + await first.run(read_on, first, cursor, PATIENCE_S) == DATA
 
@@ -260,7 +260,7 @@ async def test_without_room_on_disk_a_blob_passes_through_a_window_in_memory(
     cache.space.resize(1)
     async with creating(cache, data) as file, feeding(file, data):
         assert await read(file) == data
-        assert cache.space.used == 0
+        assert cache.used == 0
         assert max(each.stat().st_blocks * 512 for each in open_files("/memfd:blob")) <= 16 * MIB
     await until(lambda: not open_files("/memfd:blob"), what="the memory to be freed")
 
