@@ -35,7 +35,7 @@ _FILTER = "        if isinstance(packet.message, PingReq)"
 _SEND_RAFT = "                data += frame(message)\n"
 _SEND_PIECES = "        while cursor.offset < cursor.stop:\n"
 _LAST_FIELD = "\n\nclass _RawPacket("
-_END_OF_MIGRATIONS = "    )\n\n    async def origins("
+_END_OF_MIGRATIONS = "    )\n\n    def __init__("
 _SPOKEN = "SPOKEN = Versions({}, {})"
 _EDITS = (
     ("__init__.py", f'__version__ = "{__version__}"', f'__version__ = "{VERSION}"'),
