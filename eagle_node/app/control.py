@@ -420,9 +420,8 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
                 parts.traffic.change(**{key.removesuffix("-limit"): parse_rate(value)})
             case "cache-size":
                 size = parse_cache_size(value)
-                parts.cache.space.resize(
-                    await asyncio.to_thread(disk_bytes, size, parts.config.data_dir)
-                )
+                size_bytes = await asyncio.to_thread(disk_bytes, size, parts.config.data_dir)
+                parts.cache.space.resize(size_bytes)
             case "log-level":
                 if value not in _LEVELS:
                     raise ValueError(f"{value[:40]!r} is not one of {', '.join(_LEVELS)}")

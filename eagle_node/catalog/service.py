@@ -245,9 +245,8 @@ class _CachedManifests(Struct, frozen=True):
         if not digests or (found := await self.store.get(digests[0], registry)) is None:
             return None
         blobs = [each.digest for each in manifest_content(found.body).blobs]
-        if not all(
-            each in self.cache and self.cache.origins.came_from(each, origins) for each in blobs
-        ):
+        cache = self.cache
+        if not all(each in cache and cache.origins.came_from(each, origins) for each in blobs):
             return None
         return stored_manifest(found.body, found.media_type)
 
