@@ -409,7 +409,7 @@ async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: P
     async with make_cache(root) as cache:
         blobs = (DIGEST, await ingest(cache, b"since the start"))
         for number in range(MAX_ORIGINS):
-            await cache.origins.add(digest_of(b"%d" % number), ELSEWHERE)
+            await cache.origins.add_download(digest_of(b"%d" % number), ELSEWHERE)
         assert await read_back(cache, DIGEST) == DATA
         assert [cache.origins.of(each) for each in blobs] == [[ORIGIN], [ORIGIN]]
         await cache.space.drop(DIGEST)
