@@ -38,7 +38,8 @@ from eagle_node.runtimes import (
     services,
     system_files,
 )
-from eagle_node.runtimes.check import check, check_node, docker_info
+from eagle_node.runtimes.check import check, check_node
+from eagle_node.runtimes.clients import docker_info
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (

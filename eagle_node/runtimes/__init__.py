@@ -11,6 +11,7 @@
 ``system_files``     a system's files, the planned changes and the backup
 ``ports``            whether another user could answer at the address that runtimes use
 ``check``            tests the configuration with a real pull
+``clients``          calls the runtimes: CRI, Docker's API, ctr, podman, buildctl
 ``external_files``      serves the blobs in ``containerd_store`` and in ``model_caches``
 ``verification_queue``  which of these files is verified next (no IO)
 

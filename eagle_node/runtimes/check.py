@@ -2,44 +2,33 @@
 
 It also checks that the node reaches the registries, because runtimes fall back silently, and names
 the registries whose pulls bypass the node.
-
-CRI (``runtime.v1``) is called without generated code. ``PullImageRequest`` and
-``RemoveImageRequest`` have an ``ImageSpec`` as field 1, whose field 1 is the name, like protobuf's
-wrapper types. ``ListImagesResponse`` has each ``Image`` as field 1, with its tags as field 2 and
-its digests as field 3.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-import os
 import re
 import secrets
-import shutil
-import socket
-import struct
-import tempfile
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 from typing import Any
 
 from eagle_node.common.check_image import CHECK_AGENT, PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
-from eagle_node.common.net import error_text, is_host_local, new_session
+from eagle_node.common.net import error_text, is_host_local
 from eagle_node.config.values import default_registry_url
 from eagle_node.runtimes import (
     buildkit,
+    clients,
     containerd,
     docker,
     ports,
     proxy_variables,
     registries_conf,
 )
+from eagle_node.runtimes.clients import NotRunning, PullFailed
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
 from eagle_node.runtimes.node_tables import CONFIG, settings_of
@@ -59,24 +48,12 @@ from eagle_node.runtimes.system_files import (
 from eagle_node.runtimes.toml_blocks import table
 from eagle_node.security.trust_stores import RECORD, TrustStores
 
-_TIMEOUT_S = 60.0
-"""For one pull: a runtime that cannot reach the registry gives up after its own time."""
 _MAX_REGISTRIES = 8
 """Registries that are tested per runtime."""
 NO_IMAGE = "eagle-node/no-such-image:latest"
 """Requested if the host has no image of a registry: a 404 proves that it is reachable."""
-_ANY_TOKEN = base64.urlsafe_b64encode(b'{"registrytoken": "mirror-check"}').decode()
-"""A login for Docker's API. Without one, dockerd gives up at a private registry's challenge."""
 _BUILDER = re.compile(r"/buildx_buildkit_(.+)[0-9]")
 """The container of a builder has its name, and the number of its node."""
-
-
-class PullFailed(EagleError):
-    """A pull failed; the message is the runtime's."""
-
-
-class NotRunning(EagleError):
-    """The runtime or node does not run, or its program is not installed."""
 
 
 async def check(
@@ -124,14 +101,14 @@ async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str
     reference = f"{registry}/{REPOSITORY}:{tag}"
     images = f"images of {'any registry' if registry == PLACEHOLDER_REGISTRY else registry}"
     try:
-        await _call_cri(socket, "PullImage", reference)
+        await clients.call_cri(socket, "PullImage", reference)
     except NotRunning as failure:
         return [warning(runtime, f"not tested with a pull: {failure}", f"start {runtime}")]
     except PullFailed:
         pass
     else:
         with suppress(NotRunning, PullFailed):
-            await _call_cri(socket, "RemoveImage", reference)
+            await clients.call_cri(socket, "RemoveImage", reference)
     move = (
         f"on the host: {ACTIVATIONS[runtime].command}; if the chart does not configure {runtime}, "
         f"first give it the mirror {DEFAULT_PROXY}"
@@ -162,7 +139,7 @@ class _RuntimeCheck:
         self._runtime = runtime
         self._mirror = mirror
         self._environment = environment
-        self._socket = _socket_of(runtime, environment)
+        self._socket = clients.socket_of(runtime, environment)
         self._mirrored = show(files, runtime, mirror).registries
         self._plan = install(files, [runtime], mirror, read_backup(files)[0])
         self._install = f"eagle-node mirror install --runtime {runtime}"
@@ -248,11 +225,11 @@ class _RuntimeCheck:
         """Whether the running daemon has read its files."""
         runtime = self._runtime
         if runtime is Runtime.DOCKER:
-            return self._check_dockerd(await docker_info(self._environment))
+            return self._check_dockerd(await clients.docker_info(self._environment))
         if runtime is Runtime.BUILDKIT:
             return await _check_builders(self._mirror.url, self._environment)
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
-            started = await asyncio.to_thread(listener_started, self._socket)
+            started = await asyncio.to_thread(clients.listener_started, self._socket)
             if started is not None and started < self._files.resolve(file.path).stat().st_mtime:
                 text = f"it was started before {file.path} was last changed"
                 text += ", so it may not have read it"
@@ -273,7 +250,7 @@ class _RuntimeCheck:
             text = f"dockerd has not read {docker.CONFIG} since it was changed"
             return [error(runtime, text, str(ACTIVATIONS[runtime]))]
         proxy = docker.installed_proxy(self._files)
-        if proxy is None or not has_containerd_store(info):
+        if proxy is None or not clients.has_containerd_store(info):
             return []
         if TrustStores(Path(proxy.data_dir, RECORD)).has_system_file():
             return []
@@ -344,24 +321,24 @@ class _RuntimeCheck:
     async def _pull(self, reference: str) -> str:
         """Pull and remove ``reference``. Returns the name of the tool that was used."""
         if self._runtime is Runtime.DOCKER:
-            return await _docker_pull(self._socket, reference)
+            await clients.docker_pull(self._socket, reference)
+            return "dockerd"
         if self._runtime is Runtime.PODMAN:
-            return await _podman_pull(reference)
+            return await clients.podman_pull(reference)
         if self._runtime is Runtime.BUILDKIT:
-            return await _build_from(self._socket, reference)
+            await clients.build_from(self._socket, reference)
+            return "buildctl"
         if self._containerd and not self._socket.exists():
             raise NotRunning(f"containerd does not listen at {self._socket}")
         try:
-            await _call_cri(self._socket, "PullImage", reference)
-            await _call_cri(self._socket, "RemoveImage", reference)
+            await clients.call_cri(self._socket, "PullImage", reference)
+            await clients.call_cri(self._socket, "RemoveImage", reference)
             return "CRI"
         except NotRunning:
             if not self._containerd:
                 raise
-        ctr = ("ctr", "--address", str(self._socket))
         hosts = (self._roots or [CERTS])[0]
-        await _run(*ctr, "content", "fetch", "--hosts-dir", hosts, reference)
-        await _run(*ctr, "images", "rm", reference)
+        await clients.ctr_pull(self._socket, reference, hosts)
         return f"ctr --hosts-dir {hosts}; CRI is switched off"
 
     async def _image_per_registry(self) -> dict[str, str]:
@@ -376,36 +353,12 @@ class _RuntimeCheck:
         if self._runtime is Runtime.BUILDKIT:
             return []
         if self._runtime is Runtime.DOCKER:
-            images = await _docker_get(self._socket, "/images/json") or ()
-            tags = [name for image in images for name in image.get("RepoTags") or ()]
-            digests = [name for image in images for name in image.get("RepoDigests") or ()]
-            return [*tags, *map(_untagged, digests)]
+            return await clients.docker_images(self._socket)
         if self._runtime is Runtime.PODMAN:
-            return (await _run("podman", "images", "--format", "{{.Repository}}:{{.Tag}}")).split()
+            return await clients.podman_images()
         if self._containerd and self._containerd.is_cri_off and self._socket.exists():
-            listed = await _run("ctr", "--address", str(self._socket), "images", "ls", "--quiet")
-            return [_untagged(name) if "@" in name else name for name in listed.split()]
-        images = _field_values(await _call_cri(self._socket, "ListImages"), 1)
-        tags = [name.decode() for image in images for name in _field_values(image, 2)]
-        digests = [name.decode() for image in images for name in _field_values(image, 3)]
-        return [*tags, *map(_untagged, digests)]
-
-
-async def docker_info(environment: Mapping[str, str]) -> dict[str, Any]:
-    """What ``docker info`` shows; empty if dockerd does not answer."""
-    try:
-        return dict(await _docker_get(_socket_of(Runtime.DOCKER, environment), "/info"))
-    except NotRunning:
-        return {}
-
-
-def has_containerd_store(info: Mapping[str, Any]) -> bool:
-    """Whether the dockerd of `docker_info` uses the containerd image store."""
-    return ["driver-type", "io.containerd.snapshotter.v1"] in (info.get("DriverStatus") or ())
-
-
-def _untagged(name_with_digest: str) -> str:
-    return f"{name_with_digest.partition('@')[0]}:<none>"
+            return await clients.ctr_images(self._socket)
+        return await clients.cri_images(self._socket)
 
 
 def _logins(runtime: Runtime, environment: Mapping[str, str]) -> Iterator[str]:
@@ -462,9 +415,9 @@ async def check_upstream(
     message = ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
-        status, _ = await _request("HEAD", path, headers=headers)
+        status, _ = await clients.request("HEAD", path, headers=headers)
         if status not in (200, 401, 404):
-            status, body = await _request("GET", path, headers=headers)
+            status, body = await clients.request("GET", path, headers=headers)
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
     except (NotRunning, ValueError, AttributeError) as failure:
@@ -509,7 +462,7 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
 async def _served_tags(url: str) -> list[object]:
     """Tags of the check image that the node has served; `NotRunning` when no node answers."""
     path = f"{url}/v2/{REPOSITORY}/tags/list?ns={PLACEHOLDER_REGISTRY}"
-    _, body = await _request("GET", path, timeout_s=10)
+    _, body = await clients.request("GET", path, timeout_s=10)
     with suppress(ValueError):
         match json.loads(body):
             case {"name": name, "tags": list(tags)} if name == REPOSITORY:
@@ -523,138 +476,17 @@ async def _has_served(url: str, tag: str) -> bool:
     return False
 
 
-async def _request(
-    method: str,
-    url: str,
-    unix: Path | None = None,
-    headers: Mapping[str, str] | None = None,
-    timeout_s: float = _TIMEOUT_S,
-) -> tuple[int, str]:
-    """Status and body of an HTTP response; `NotRunning` if there is none."""
-    import aiohttp
-
-    connector = aiohttp.UnixConnector(str(unix)) if unix else None
-    try:
-        async with (
-            asyncio.timeout(timeout_s),
-            new_session(connector, headers=headers) as session,
-            session.request(method, url) as response,
-        ):
-            return response.status, await response.text(errors="replace")
-    except (aiohttp.ClientError, TimeoutError) as failure:
-        raise NotRunning(error_text(failure)) from failure
-
-
-def _socket_of(runtime: Runtime, environment: Mapping[str, str]) -> Path:
-    """Where a runtime listens, by the variable that its own client reads."""
-    if runtime is Runtime.CONTAINERD:
-        return Path(environment.get("CONTAINERD_ADDRESS") or "/run/containerd/containerd.sock")
-    if runtime is Runtime.DOCKER:
-        scheme, _, path = environment.get("DOCKER_HOST", "").partition("://")
-        return Path(path if scheme == "unix" else "/run/docker.sock")
-    if runtime is Runtime.BUILDKIT:
-        scheme, _, path = environment.get("BUILDKIT_HOST", "").partition("://")
-        return Path(path if scheme == "unix" else "/run/buildkit/buildkitd.sock")
-    usual = "crio/crio.sock" if runtime is Runtime.CRIO else "k3s/containerd/containerd.sock"
-    endpoint = environment.get("CONTAINER_RUNTIME_ENDPOINT", "")
-    return Path(endpoint.removeprefix("unix://") or f"/run/{usual}")
-
-
-def listener_started(path: Path) -> float | None:
-    """The start time (Unix) of the process that listens on a socket; None if unknown."""
-    try:
-        with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(5.0)
-            probe.connect(str(path))
-            raw = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        pid, _, _ = struct.unpack("3i", raw)  # struct ucred (unix(7))
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return None
-    # Field 22 is the time since boot in ticks; field 2 may hold blanks and ends with a bracket
-    # (proc_pid_stat(5)). /proc/stat's own time of boot is in whole seconds: too coarse.
-    ticks = int(text.rpartition(")")[2].split()[19])
-    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    return time.time() - age
-
-
-async def _call_cri(socket: Path, method: str, image: str = "") -> bytes:
-    """Call CRI's image service. Raises `NotRunning` without CRI, else `PullFailed`."""
-    import grpc
-    from google.protobuf.wrappers_pb2 import BytesValue, StringValue
-
-    request = BytesValue(value=StringValue(value=image).SerializeToString()).SerializeToString()
-    async with grpc.aio.insecure_channel(f"unix://{socket}") as channel:
-        call = channel.unary_unary(f"/runtime.v1.ImageService/{method}")
-        try:
-            return bytes(await call(request, timeout=_TIMEOUT_S))
-        except grpc.aio.AioRpcError as error:
-            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
-                raise NotRunning(f"{socket}: {error.details()}") from error
-            raise PullFailed(error.details() or str(error.code())) from error
-
-
-def _field_values(message: bytes, number: int) -> list[bytes]:
-    """The values of a repeated string or message field."""
-    from google.protobuf.empty_pb2 import Empty
-    from google.protobuf.unknown_fields import UnknownFieldSet
-
-    fields = UnknownFieldSet(Empty.FromString(message))
-    return [fields[n].data for n in range(len(fields)) if fields[n].field_number == number]
-
-
-async def _docker_get(socket: Path, path: str) -> Any:
-    status, text = await _call_docker(socket, "GET", path)
-    if status != 200:
-        raise NotRunning(f"{socket}: {text}")
-    return json.loads(text)
-
-
-async def _call_docker(
-    socket: Path, method: str, path: str, headers: Mapping[str, str] | None = None
-) -> tuple[int, str]:
-    try:
-        return await _request(method, f"http://docker{path}", socket, headers)
-    except NotRunning as error:
-        raise NotRunning(f"dockerd does not answer at {socket}: {error}") from error
-
-
-async def _docker_pull(socket: Path, reference: str) -> str:
-    name, _, tag = reference.rpartition(":")
-    path = f"/images/create?fromImage={name}&tag={tag}"
-    login = None if name.startswith(f"{docker.HUB}/") else {"X-Registry-Auth": _ANY_TOKEN}
-    status, text = await _call_docker(socket, "POST", path, login)
-    progress = [json.loads(line) for line in text.splitlines() if line.strip()]
-    errors = [why for each in progress if (why := each.get("error") or each.get("message"))]
-    if status != 200 or errors:
-        raise PullFailed(str(errors[0] if errors else text))
-    await _call_docker(socket, "DELETE", f"/images/{reference}")
-    return "dockerd"
-
-
-async def _build_from(socket: Path, reference: str) -> str:
-    """Have buildkitd build an image that has ``reference`` as its base, and keep nothing."""
-    if not await asyncio.to_thread(socket.exists):
-        raise NotRunning(f"buildkitd does not listen at {socket}")
-    with tempfile.TemporaryDirectory() as directory:
-        await asyncio.to_thread(Path(directory, "Dockerfile").write_text, f"FROM {reference}\n")
-        sources = ("--local", f"context={directory}", "--local", f"dockerfile={directory}")
-        build = ("build", "--frontend", "dockerfile.v0", *sources)
-        await _run("buildctl", "--addr", f"unix://{socket}", *build)
-    return "buildctl"
-
-
 async def _check_builders(url: str, environment: Mapping[str, str]) -> list[Finding]:
     """Whether the containers of buildx reach the node at ``url``, and have it as a mirror."""
-    dockerd = _socket_of(Runtime.DOCKER, environment)
+    dockerd = clients.socket_of(Runtime.DOCKER, environment)
     address = url.partition("://")[2]
     findings = []
     with suppress(NotRunning):
-        for container in await _docker_get(dockerd, "/containers/json?all=true"):
+        for container in await clients.docker_get(dockerd, "/containers/json?all=true"):
             if not (found := _BUILDER.fullmatch(container["Names"][0])):
                 continue
             archive = f"/containers/{container['Id']}/archive?path={buildkit.CONFIG}"
-            _, configuration = await _call_docker(dockerd, "GET", archive)
+            _, configuration = await clients.call_docker(dockerd, "GET", archive)
             is_on_host = table(container, "HostConfig").get("NetworkMode") == "host"
             subject = f"the buildx builder {found[1]}"
             if address not in configuration:
@@ -667,35 +499,3 @@ async def _check_builders(url: str, environment: Mapping[str, str]) -> list[Find
             text = f"{subject} bypasses the node: {why}"
             findings.append(warning(Runtime.BUILDKIT, text, buildkit.remake(found[1])))
     return findings
-
-
-async def _podman_pull(reference: str) -> str:
-    if shutil.which("podman"):
-        await _run("podman", "pull", "--quiet", reference)
-        await _run("podman", "rmi", reference)
-        return "podman"
-    if shutil.which("skopeo"):
-        await _run("skopeo", "inspect", "--config", f"docker://{reference}")
-        return "skopeo"
-    raise NotRunning("there is neither podman nor skopeo to pull with")
-
-
-async def _run(*argv: str) -> str:
-    """Its standard output; `PullFailed` with the last line of its error when it fails."""
-    try:
-        child = await asyncio.create_subprocess_exec(*argv, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
-    except FileNotFoundError as error:
-        raise NotRunning(f"there is no program {argv[0]}") from error
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            output, errors = await child.communicate()
-    except TimeoutError:
-        raise PullFailed(f"{argv[0]} was not done after {_TIMEOUT_S:.0f} s") from None
-    finally:
-        if child.returncode is None:
-            child.kill()
-            await child.wait()
-    if child.returncode:
-        lines = errors.decode(errors="replace").strip().splitlines()
-        raise PullFailed(lines[-1] if lines else f"{argv[0]}: status {child.returncode}")
-    return output.decode(errors="replace")

@@ -28,7 +28,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import HTTPS_PORT, HostPattern, parse_target
 from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.registry.names import BadName, parse_registry
-from eagle_node.runtimes import check, docker, node_tables, proxy_variables
+from eagle_node.runtimes import check, clients, docker, node_tables, proxy_variables
 from eagle_node.runtimes.proxy_variables import EXCEPTIONS, HTTP, HTTPS, Variable
 from eagle_node.runtimes.system_files import (
     RESTARTS,
@@ -92,7 +92,7 @@ class Installation:
             data_dir=str(self._ca_path.parent),
             has_drop_in=earlier.has_drop_in if earlier else release < _FIRST_WITH_PROXIES,
         )
-        info = asyncio.run(check.docker_info(os.environ))
+        info = asyncio.run(clients.docker_info(os.environ))
         _check_site_proxy(files, backup, self.settings, config, url)
         if earlier is None:
             _check_running_proxy(files, backup, info, url)
@@ -296,7 +296,7 @@ def _has_containerd_store(files: HostFiles, info: Mapping[str, Any], release: in
     if is_enabled is not None:
         return is_enabled
     if info:
-        return check.has_containerd_store(info)
+        return clients.has_containerd_store(info)
     return release >= _FIRST_WITH_CONTAINERD_STORE
 
 

@@ -14,6 +14,7 @@ from yarl import URL
 from eagle_node.common.errors import Level
 from eagle_node.proxy.blobs import API_VERSION
 from eagle_node.runtimes import check
+from eagle_node.runtimes.clients import listener_started
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.integration.registry.builders import respond
 from tests.support import http
@@ -63,10 +64,10 @@ def test_one_tagged_image_per_registry_is_tested() -> None:
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
     with short_directory() as directory:
         path, before = directory / "a b.sock", time.time()
-        assert check.listener_started(path) is None
+        assert listener_started(path) is None
         listen = f"s = socket(AF_UNIX); s.bind({str(path)!r}); s.listen()"
         argv = [sys.executable, "-c", f"from socket import *; {listen}\nwhile True: s.accept()"]
-        async with running(argv, log=tmp_path / "log", ready=lambda: check.listener_started(path)):
-            assert before - 0.05 <= (check.listener_started(path) or 0) <= time.time()
+        async with running(argv, log=tmp_path / "log", ready=lambda: listener_started(path)):
+            assert before - 0.05 <= (listener_started(path) or 0) <= time.time()
         assert path.exists()
-        assert check.listener_started(path) is None
+        assert listener_started(path) is None
