@@ -30,6 +30,7 @@ from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.endpoints import same_origin
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef
+from eagle_node.registry.redirects import next_url
 from eagle_node.registry.responses import (
     MAX_MANIFEST,
     BlobPermission,
@@ -40,7 +41,7 @@ from eagle_node.registry.responses import (
     content_length,
     error_for_status,
 )
-from eagle_node.registry.transport import Reply, next_url
+from eagle_node.registry.transport import Reply
 from eagle_node.upstream.interface import ByteStream, Name
 
 MAX_RANGE = 8 << 30

@@ -49,8 +49,8 @@ from eagle_node.registry.credentials import (
     basic,
 )
 from eagle_node.registry.names import BadName, BlobRef, Repository, oci_error, parse_registry
+from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import error_for_status, is_from_registry
-from eagle_node.registry.transport import check_redirect
 
 T = TypeVar("T")
 S = TypeVar("S")

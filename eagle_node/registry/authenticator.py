@@ -30,8 +30,9 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.registry.names import READ_METHODS
+from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import MAX_ERROR_BODY, error_for_status
-from eagle_node.registry.transport import RegistryRequest, Reply, Transport, check_redirect
+from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 _TOKEN = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
 _PARAM = re.compile(

@@ -43,6 +43,7 @@ from eagle_node.registry.endpoints import RegistryEndpoint, with_mirror_links, w
 from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
+from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
     MAX_MANIFEST,
@@ -65,13 +66,7 @@ from eagle_node.registry.responses import (
     validator_of,
     whole_size,
 )
-from eagle_node.registry.transport import (
-    RegistryRequest,
-    Reply,
-    Transport,
-    check_redirect,
-    end_to_end,
-)
+from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end
 from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
 
 log = logging.getLogger(__name__)

@@ -22,8 +22,9 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.redirects import next_url
 from eagle_node.registry.responses import MAX_MANIFEST, Manifest, check_content_type, content_coding
-from eagle_node.registry.transport import Reply, next_url
+from eagle_node.registry.transport import Reply
 
 MAX_PATH = 4 << 10
 """Characters of a request's path and query. A cursor may have some hundred."""

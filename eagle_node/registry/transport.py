@@ -11,14 +11,12 @@ import math
 import os
 import socket
 import ssl
-import string
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from itertools import chain, product
 from pathlib import Path
 from typing import Any, Self
-from urllib.parse import quote
 
 import aiohappyeyeballs
 import aiohttp
@@ -58,7 +56,6 @@ from eagle_node.common.net import (
     is_certificate_refused,
     limit_receive_buffer,
     new_session,
-    parse_url,
     peer_address,
     unwrapped,
 )
@@ -78,13 +75,11 @@ from eagle_node.registry.connections import (
 )
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
+from eagle_node.registry.redirects import next_url
 
 log = logging.getLogger(__name__)
 USER_AGENT = f"eagle-node/{__version__}"
-MAX_REDIRECTS = 10
-"""As in containerd."""
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
-_STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
 _PROXY_HEADERS = {"proxy-authenticate", "proxy-authorization", "proxy-connection"}
 _SEGMENT_PAYLOAD = 1448
@@ -637,47 +632,6 @@ def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
     named = ",".join(value for key, value in headers.items() if key.lower() == "connection")
     dropped = {*_HOP_BY_HOP, *_PROXY_HEADERS, *others, *map(str.strip, named.lower().split(","))}
     return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
-
-
-def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) -> URL:
-    """Resolve ``location`` against the last of ``seen``. Raises `Unavailable` if it is refused.
-
-    ``may_leave_tls`` allows a redirect to plain HTTP. The query is preserved exactly, because
-    storage services sign it.
-    """
-    current = seen[-1]
-    try:
-        if not location.isprintable():
-            raise ValueError
-        location = quote(location, safe=string.punctuation)  # spaces and non-ASCII, as Go does
-        target = current.join(parse_url(location, encoded=True)).with_fragment(None)
-        if "%" in (target.raw_host or "") and ":" not in (target.raw_host or ""):
-            raise ValueError
-        target = target.with_user(None) if target.raw_user is not None else target
-        check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
-    except ValueError:
-        raise Unavailable(f"{authority_of(current)} redirects to no usable URL") from None
-    # Query and user are left out: they may contain secrets.
-    trail = " -> ".join(f"{u.scheme}://{authority_of(u)}{u.raw_path}" for u in [*seen, target])
-    if target in seen:
-        raise Unavailable(f"redirect loop: {trail}")
-    if len(seen) > MAX_REDIRECTS:
-        raise Unavailable(f"more than {MAX_REDIRECTS} redirects: {trail}")
-    return target
-
-
-def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
-    """Raise `Unavailable` if ``target`` is not HTTP, or is a downgrade from TLS.
-
-    Its address is checked later, when connecting (`common.dial`).
-    """
-    if target.scheme not in ("http", "https") or not target.host:
-        raise Unavailable(f"{authority_of(source)} leads to a URL that is not HTTP; refused")
-    if (source.scheme, target.scheme) == ("https", "http"):
-        raise Unavailable(
-            f"{authority_of(source)} leads from https to plain http at {authority_of(target)}; "
-            f"{remedy}"
-        )
 
 
 @contextmanager

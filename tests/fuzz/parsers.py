@@ -58,8 +58,9 @@ from eagle_node.registry.credentials import ANONYMOUS, parse_docker_config, pars
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
+from eagle_node.registry.redirects import next_url
 from eagle_node.registry.responses import RequestedRange
-from eagle_node.registry.transport import end_to_end, next_url
+from eagle_node.registry.transport import end_to_end
 from eagle_node.runtimes import containerd, docker, rancher
 from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
