@@ -95,6 +95,28 @@ class Problems(Struct, frozen=True, kw_only=True):
             yield from nodes.problems()
         if self.network is not None:
             yield from self.network.problems()
+        yield from self._check_registries()
+        if self.external_files is not None:
+            yield from self.external_files.problems()
+        for image, why in self.failed_pulls().items():
+            remedy = self._image_remedy(image, why, "give its client a login for it")
+            yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
+        yield from self._check_kept()
+        for problems in self.services:
+            yield from problems()
+        if self.mirror_check_file is not None:
+            for each in read_findings(self.mirror_check_file):
+                if each.level is not Level.OK:
+                    yield warning(each.subject, each.text, each.remedy)
+        yield from self._check_listeners()
+        yield from self.configuration()
+        if self.key_file is not None and self.key_file.error:
+            remedy = "restore the file from another host before this node restarts"
+            yield warning("cluster key", self.key_file.error, remedy)
+        if no_key := self.trust.finding():
+            yield no_key
+
+    def _check_registries(self) -> Iterator[Finding]:
         unusable = {each.registry: each for each in self.upstream.health.unusable()}
         for registry, failure in unusable.items():
             remedy = (
@@ -118,25 +140,6 @@ class Problems(Struct, frozen=True, kw_only=True):
                     "give the node an account with a higher limit (--docker-config); images that "
                     "are cached cost no pull",
                 )
-        if self.external_files is not None:
-            yield from self.external_files.problems()
-        for image, why in self.failed_pulls().items():
-            remedy = self._image_remedy(image, why, "give its client a login for it")
-            yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
-        yield from self._check_kept()
-        for problems in self.services:
-            yield from problems()
-        if self.mirror_check_file is not None:
-            for each in read_findings(self.mirror_check_file):
-                if each.level is not Level.OK:
-                    yield warning(each.subject, each.text, each.remedy)
-        yield from self._check_listeners()
-        yield from self.configuration()
-        if self.key_file is not None and self.key_file.error:
-            remedy = "restore the file from another host before this node restarts"
-            yield warning("cluster key", self.key_file.error, remedy)
-        if no_key := self.trust.finding():
-            yield no_key
 
     def _check_listeners(self) -> Iterator[Finding]:
         for name in LATE_LISTENERS:
