@@ -58,7 +58,7 @@ _JOINED_S = 30.0
 def init(arguments: argparse.Namespace) -> Exit:
     """Give this host a cluster key unless it has one, start its node, and print the join line."""
     host = _Host(arguments)
-    keys = host.keys() or new_key()
+    keys = host.keys or new_key()
     config = host.config
     is_static = config.role is not None or config.seeder or config.tracker
     with redirect_stdout(sys.stderr if arguments.json else sys.stdout):
@@ -104,7 +104,7 @@ def join(arguments: argparse.Namespace) -> Exit:
     text = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token
     invitation = JoinToken.parse(text)
     host = _Host(arguments)
-    own = host.keys()
+    own = host.keys
     welcome = asyncio.run(request_join(address, invitation))
     keys = parse_keys(welcome.keys.decode("ascii", "replace"), source=f"the answer of {address}")
     settings = parse_settings(welcome.settings)
@@ -196,11 +196,8 @@ class _Host:
         self._flags = flags
         self.files.plan(INIT_FILE, flags)
         self.config = self.files.load()
-
-    def keys(self) -> KeyRing | None:
-        """The keys that this host has."""
-        path = self._key_path()
-        return load_key_file(path) if os.path.lexists(path) else None
+        self.keys = self._read_keys()
+        """Those that this host had at the start."""
 
     def options_for(self, welcome: Welcome, *, has_other_key: bool) -> dict[str, object]:
         """The options with which the node finds the cluster of ``welcome``."""
@@ -213,7 +210,7 @@ class _Host:
             is_set = {name for layer in self.files.layers() for name in layer.values}
             options |= {name: () for name in named if name in is_set}
         names_others = any(str(each) != "mdns" for each in (*config.join, *config.seeder))
-        if has_other_key or self.keys() is None or not names_others or self._is_outdated(welcome):
+        if has_other_key or self.keys is None or not names_others or self._is_outdated(welcome):
             options |= {name: texts for name, texts in named.items() if texts}
         return options
 
@@ -269,8 +266,14 @@ class _Host:
         A first key is written before the configuration that names it. Another key is written last,
         because a host that has it counts as a member and keeps its addresses.
         """
+        with self.files.locked():
+            self._install(keys, settings)
+
+    def _install(self, keys: KeyRing, settings: SharedSettings | None) -> None:
         key_path = self._key_path()
-        own = self.keys()
+        own = self._read_keys()
+        if own not in (self.keys, keys):
+            raise EagleError(f"{key_path} has just been changed by another program; run this again")
         self._has_changed = keys != own or self.files.has_changes or settings is not None
         if not self._has_changed:
             print(f"this host is set up already, with key {keys.key_id()}")
@@ -317,6 +320,10 @@ class _Host:
         with suppress(EagleError):
             return bool(asyncio.run(_status(self.config)).node.key_id)
         return False
+
+    def _read_keys(self) -> KeyRing | None:
+        path = self._key_path()
+        return load_key_file(path) if os.path.lexists(path) else None
 
     def _key_path(self) -> Path:
         return self.config.cluster_key_file or self.files.path.absolute().parent / KEY_FILE

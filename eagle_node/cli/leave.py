@@ -48,7 +48,8 @@ def leave(arguments: argparse.Namespace) -> Exit:
         files.plan(SET_FILE, dict.fromkeys(_OTHER_NODES))
         is_set = {name for layer in files.layers() for name in layer.values}
         files.plan(INIT_FILE, {name: () for name in _OTHER_NODES if name in is_set})
-        files.write()
+        with files.locked():
+            files.write()
     print("this host has left its cluster, and keeps its cache; init or join starts it again")
     return Exit.OK
 

@@ -10,7 +10,7 @@ import signal
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -76,9 +76,11 @@ class ConfigFiles:
         self.path = Path(given or os.environ.get(FILE_VARIABLE) or SERVICE_FILE)
         self.shared: SharedSettings | None = None
         """Stands in for the node's copy of the cluster's settings."""
+        self._options: dict[str, dict[str, object]] = {}
+        """What `plan` was given for each drop-in."""
         self._planned: dict[Path, str] = {}
-        if not os.path.lexists(self.path):
-            self._planned[self.path] = f"# The files in {DROP_INS} override this one.\n"
+        """The texts that differ from those on the disk."""
+        self._update_planned()
 
     @property
     def has_changes(self) -> bool:
@@ -111,22 +113,23 @@ class ConfigFiles:
 
     def plan(self, name: str, options: Mapping[str, object]) -> None:
         """Give a drop-in these options. None removes one."""
-        self.options_in(name)
-        text = with_options(self._text(name), options)
-        if text != self._text(name):
-            self._planned[self.drop_in(name)] = text
+        self._options.setdefault(name, {}).update(options)
+        self._update_planned()
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Take turns with other commands that read, change and write the files."""
-        with ExitStack() as lock:
-            with suppress(OSError):  # `write` reports it, if there is something to write
-                _make_directory(self.path.parent)
-                lock.enter_context(lock_file(self.path.parent / f".{DROP_INS}.lock"))
+        """Take turns with other commands that change the files. Ask the user before this."""
+        with suppress(OSError):  # `write` reports it, if there is something to write
+            _make_directory(self.path.parent)
+        with lock_file(self.path.parent / f".{DROP_INS}.lock"):
             yield
 
     def write(self) -> None:
-        """Write the planned changes. A file with a password is closed to other users."""
+        """Write the planned options while `locked`. What others have changed since `plan` stays.
+
+        A file with a password is closed to other users.
+        """
+        self._update_planned()
         for path, text in self._planned.items():
             is_new = not path.exists()
             is_secret = text != without_secrets(text)
@@ -143,7 +146,18 @@ class ConfigFiles:
             except OSError as error:
                 raise write_error(error) from error
             print(f"{path}: {'created' if is_new else 'changed'}")
+        self._options = {}
         self._planned = {}
+
+    def _update_planned(self) -> None:
+        self._planned = {}
+        if not os.path.lexists(self.path):
+            self._planned[self.path] = f"# The files in {DROP_INS} override this one.\n"
+        for name, options in self._options.items():
+            self.options_in(name)  # names a file that is not TOML
+            old = self._text(name)
+            if (new := with_options(old, options)) != old:
+                self._planned[self.drop_in(name)] = new
 
     def _text(self, name: str) -> str:
         path = self.drop_in(name)
@@ -192,8 +206,7 @@ def config(arguments: argparse.Namespace) -> None:
     elif arguments.cluster:
         _set_for_cluster(arguments, files)
     else:
-        with files.locked():
-            _set_for_host(arguments, files)
+        _set_for_host(arguments)
 
 
 # show and check
@@ -297,20 +310,42 @@ def _require_files(paths: set[Path]) -> None:
 # set and unset
 
 
-def _set_for_host(arguments: argparse.Namespace, files: ConfigFiles) -> None:
+class _HostChange(Struct, frozen=True):
+    """A valid change of this host's options, which is planned in ``files``."""
+
+    files: ConfigFiles
+    options: dict[str, Any]
+    before: Config | None
+    """None if the configuration was invalid."""
+    after: Config
+
+
+def _plan_for_host(arguments: argparse.Namespace, read: Callable[[Path], str]) -> _HostChange:
+    files = ConfigFiles(arguments.config)
     before = None
     with suppress(UsageError):  # the change may be the repair
         before = files.load()
-    changes = _changes(arguments, files.options_in(SET_FILE), read_file)
+    changes = _changes(arguments, files.options_in(SET_FILE), read)
     files.plan(SET_FILE, changes)
     after = files.load()
     check_usable(after)
     if arguments.action == "set":
         _require_files(_needed_files(after) - _needed_files(before or Config()))
-    has_changes = files.has_changes
-    files.write()
-    _print_result(files, changes, str(files.drop_in(SET_FILE)), has_changed=has_changes)
-    changed = differences(before, after) if before else list(changes)
+    return _HostChange(files, changes, before, after)
+
+
+def _set_for_host(arguments: argparse.Namespace) -> None:
+    """A dry run comes before the lock: it may wait for a pipe, and a refusal creates nothing."""
+    read_once = cache(read_file)
+    dry_run = _plan_for_host(arguments, read_once)
+    with dry_run.files.locked():
+        change = _plan_for_host(arguments, read_once)
+        files = change.files
+        has_changes = files.has_changes
+        files.write()
+    _print_result(files, change.options, str(files.drop_in(SET_FILE)), has_changed=has_changes)
+    before, after = change.before, change.after
+    changed = differences(before, after) if before else list(change.options)
     if changed and signal_node((before or after).data_dir, signal.SIGHUP):
         _print_activation(changed)
     if before and "proxy-listen" in changed:

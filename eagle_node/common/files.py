@@ -84,20 +84,37 @@ def locked_directory(path: Path) -> Iterator[None]:
 def lock_file(path: Path) -> Iterator[None]:
     """As `locked_directory`, but users who may only read the directory cannot hold the lock.
 
-    ``path`` exists during the block. One that a killed process has left is taken over.
+    ``path`` exists during the block. One that a killed process has left is taken over. A wait is
+    logged. If the file cannot be made, the block runs without a lock: it may have nothing to write,
+    and otherwise its own error says more.
     """
+    descriptor = None
+    with suppress(OSError):
+        descriptor = _open_locked(path)
+    try:
+        yield
+    finally:
+        if descriptor is not None:
+            with suppress(OSError):
+                path.unlink()
+            os.close(descriptor)
+
+
+def _open_locked(path: Path) -> int:
+    has_waited = False
     while True:
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "rb") as file:
-            with suppress(OSError):  # not every network file system has locks
-                fcntl.flock(file, fcntl.LOCK_EX)
-            if not _is_at(file.fileno(), path):
-                continue  # the previous holder has deleted it
             try:
-                yield
-            finally:
-                with suppress(OSError):
-                    path.unlink()
-            return
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if not has_waited:
+                    log.warning("waiting for the process that has locked %s", path)
+                has_waited = True
+                fcntl.flock(file, fcntl.LOCK_EX)
+            except OSError:
+                pass  # not every network file system has locks
+            if _is_at(file.fileno(), path):  # else the previous holder has deleted it
+                return os.dup(file.fileno())
 
 
 def _is_at(descriptor: int, path: Path) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import stat
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -64,6 +65,22 @@ def test_all_of_several_changes_at_once_take_effect(
     written = tomllib.loads((file.parent / "conf.d" / "90-config-set.toml").read_text())
     assert (codes, sorted(written["keep"])) == ({0}, images)
     assert not list(file.parent.glob(".*"))
+
+
+def test_a_change_that_waits_for_a_pipe_holds_up_no_other(file: Path) -> None:
+    os.mkfifo("pipe")
+    with ThreadPoolExecutor(2) as threads:
+        waiting = threads.submit(main, ["config", "set", "--from", "pipe"])
+        with Path("pipe").open("w") as pipe:
+            assert threads.submit(main, ["config", "set", "keep", "nginx"]).result(30) == 0
+            pipe.write("zone = 'b'")
+    written = tomllib.loads((file.parent / "conf.d" / "90-config-set.toml").read_text())
+    assert (waiting.result(), written) == (0, {"zone": "b"})
+
+
+def test_a_refused_change_creates_no_directory(cli: Cli) -> None:
+    assert "cache-size" in cli.error("config set cache-size much --config new/config.toml")
+    assert not Path("new").exists()
 
 
 def test_a_file_replaces_all_that_was_set(cli: Cli, tmp_path: Path) -> None:
