@@ -86,9 +86,9 @@ def mirror(arguments: argparse.Namespace) -> Exit:
             return report(read_findings(path), as_json=arguments.json)
         remedy = f"name one with --runtime {'|'.join(Runtime)}"
         raise UsageError(f"no container runtime is installed in {files.root}; {remedy}")
-    backup, _ = system_files.read_backup(files)
     if arguments.action in ("install", "uninstall"):
-        return _change(arguments, _plan(arguments, files, runtimes, backup))
+        return _change(arguments, files, runtimes)
+    backup, _ = system_files.read_backup(files)
     wanted = _wanted(arguments, runtimes, backup)
     if arguments.action == "check":
         findings = asyncio.run(check(files, runtimes, wanted, os.environ))
@@ -158,15 +158,16 @@ def set_up(config: Config, wanted: RuntimeSetUp, *, assume_yes: bool) -> Exit:
     if not (runtimes := mirrors.installed_runtimes(files)):
         print("no container runtime is installed; after you install one: eagle-node mirror install")
         return Exit.OK
-    backup, _ = system_files.read_backup(files)
     mirror = Mirror(url=_proxy_url(config), registries=wanted.registries, keeps_defaults=True)
-    has_proxy = wanted.has_https_proxy or docker.installed_proxy(files) is not None
     needs_proxy = any(map(https_proxy.needs_proxy, wanted.registries))
-    if Runtime.DOCKER in runtimes and has_proxy and needs_proxy:
-        operation = _plan_https_proxy(files, runtimes, backup, mirror, config)
-    else:
-        operation = _plan_install(files, runtimes, backup, mirror)
-    _apply(operation)
+    with files.locked():
+        backup, _ = system_files.read_backup(files)
+        has_proxy = wanted.has_https_proxy or docker.installed_proxy(files) is not None
+        if Runtime.DOCKER in runtimes and has_proxy and needs_proxy:
+            operation = _plan_https_proxy(files, runtimes, backup, mirror, config)
+        else:
+            operation = _plan_install(files, runtimes, backup, mirror)
+        _apply(operation)
     _print_changes(operation, _notes(operation), dry_run=False)
     if left := _activate(operation, restarts=True, assume_yes=assume_yes):
         _print_commands(left)
@@ -215,9 +216,10 @@ def take_back(*, assume_yes: bool) -> list[str]:
     commands of those that were refused. Raises `EagleError`.
     """
     files = HostFiles()
-    backup, _ = system_files.read_backup(files)
-    operation = _plan_uninstall(files, _runtimes_to_restore(files), backup)
-    _apply(operation)
+    with files.locked():
+        backup, _ = system_files.read_backup(files)
+        operation = _plan_uninstall(files, _runtimes_to_restore(files), backup)
+        _apply(operation)
     if operation.plan.needed or operation.ca_changes:
         _print_changes(operation, operation.plan.notes, dry_run=False)
     activations = _activate(operation, restarts=False, assume_yes=False)
@@ -412,13 +414,14 @@ def _plan_uninstall(files: HostFiles, runtimes: Sequence[Runtime], backup: Backu
 
 
 def _plan(
-    arguments: argparse.Namespace, files: HostFiles, runtimes: Sequence[Runtime], backup: Backup
+    arguments: argparse.Namespace, files: HostFiles, runtimes: Sequence[Runtime]
 ) -> _Operation:
     """Plan ``install`` or ``uninstall``."""
     if arguments.yes and not arguments.restart:
         raise UsageError("--yes answers the question of --restart; add that, or leave out --yes")
     if arguments.restart and not files.is_this_host:
         raise UsageError("--restart is for this host; leave out --root")
+    backup, _ = system_files.read_backup(files)
     if arguments.action == "uninstall":
         return _plan_uninstall(files, runtimes, backup)
     wanted = _wanted(arguments, runtimes, backup)
@@ -438,12 +441,16 @@ def _plan(
     return _plan_https_proxy(files, runtimes, backup, wanted, config)
 
 
-def _change(arguments: argparse.Namespace, operation: _Operation) -> Exit:
-    """Apply and report ``install`` or ``uninstall``."""
-    plan = operation.plan
+def _change(arguments: argparse.Namespace, files: HostFiles, runtimes: Sequence[Runtime]) -> Exit:
+    """Plan, apply and report ``install`` or ``uninstall``."""
     dry_run = arguments.dry_run
-    if not dry_run:
-        _apply(operation)
+    if dry_run:
+        operation = _plan(arguments, files, runtimes)
+    else:
+        with files.locked():
+            operation = _plan(arguments, files, runtimes)
+            _apply(operation)
+    plan = operation.plan
     notes = _notes(operation)
     if not arguments.json:
         _print_changes(operation, notes, dry_run=dry_run)

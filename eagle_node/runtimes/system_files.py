@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import quote
@@ -22,6 +23,7 @@ from urllib.parse import quote
 from msgspec import MsgspecError, Struct, json
 
 from eagle_node.common.errors import EagleError
+from eagle_node.common.files import lock_file
 from eagle_node.config.values import MIRROR_ADDRESS, PROXY_ADDRESS
 
 DEFAULT_PROXY = f"http://{MIRROR_ADDRESS}"
@@ -33,6 +35,7 @@ ALL_OTHERS = "all other registries"
 """Stands for the registries without settings of their own."""
 BACKUP_DIRECTORY = "/etc/eagle-node/mirror"
 RECORD = f"{BACKUP_DIRECTORY}/record.json"
+_LOCK = ".eagle-node-mirror.lock"
 PROGRAM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 """Where runtimes are installed."""
 _MAX_FILE_SIZE = 4 << 20
@@ -227,6 +230,14 @@ class HostFiles:
     def __init__(self, root: Path = Path("/")) -> None:
         self.root = root
         self.is_this_host = root == Path("/")
+
+    def locked(self) -> AbstractContextManager[None]:
+        """Take turns with other commands, from reading the backup until the plan is applied.
+
+        Restart no runtime in the block: its unit may run such a command.
+        """
+        # Below another root, the block itself may create or delete even ``etc``.
+        return lock_file((Path("/etc") if self.is_this_host else self.root) / _LOCK)
 
     def read(self, path: str) -> bytes | None:
         """A file's content, through symbolic links; None when there is none.

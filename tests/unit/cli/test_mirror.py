@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from eagle_node.cli.main import main
 from tests.support import write
 from tests.unit.cli.conftest import Cli
 
@@ -19,6 +21,25 @@ def test_a_dry_run_prints_a_diff_and_changes_nothing(cli: Cli) -> None:
     assert '+    "http://127.0.0.1:32"\n' in out
     assert "would be created" in out
     assert list(Path().iterdir()) == []
+
+
+def test_commands_for_several_runtimes_at_once_lose_no_backup() -> None:
+    originals = {
+        "docker": write(DOCKER, '{"debug":true}'),
+        "k3s": write(K3S, "configs: {}\n"),
+        "containerd": write(Path("etc/containerd/config.toml"), "version = 2\n"),
+        "buildkit": write(Path("etc/buildkit/buildkitd.toml"), "debug = true\n"),
+    }
+
+    def contents() -> dict[Path, str | None]:
+        return {each: each.read_text() if each.is_file() else None for each in Path().rglob("*")}
+
+    before = contents()
+    for action in ("install", "uninstall") * 3:
+        commands = [["mirror", action, "--root=.", f"--runtime={each}"] for each in originals]
+        with ThreadPoolExecutor(len(commands)) as threads:
+            assert set(threads.map(main, commands)) == {0}
+        assert (contents() == before) == (action == "uninstall")
 
 
 def test_a_diff_shows_no_password(cli: Cli) -> None:
