@@ -12,6 +12,7 @@ from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit, print_json
 from eagle_node.cli.service import give_to_service
 from eagle_node.common.errors import UsageError
+from eagle_node.common.files import lock_file
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import HostPattern
@@ -20,6 +21,7 @@ from eagle_node.security.cluster_key import KeyRing, load_key_file
 from eagle_node.security.local_ca import LocalCa
 from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
+_LOCK = ".eagle-node-keys.lock"
 _RESTART_HINT = "restart containerd and dockerd: they read the system's CAs only when they start"
 
 
@@ -38,9 +40,11 @@ def keys(arguments: argparse.Namespace) -> Exit:
         done = f"new key {cluster_key.create_key_file(path).key_id()}; copy the file to every node"
         give_to_service(path)
     elif arguments.action != "list":
-        (first, *others), done = _change(arguments, path, load_key_file(path).ring())
-        ring = KeyRing(primary=first.primary, others=tuple(each.primary for each in others))
-        cluster_key.replace_key_file(path, ring)
+        directory = Path(os.path.realpath(path)).parent
+        with lock_file(directory / _LOCK):
+            (first, *others), done = _change(arguments, path, load_key_file(path).ring())
+            ring = KeyRing(primary=first.primary, others=tuple(each.primary for each in others))
+            cluster_key.replace_key_file(path, ring)
     listed = [
         {"id": key.key_id(), "state": "accepted" if number else "in use"}
         for number, key in enumerate(load_key_file(path).ring())

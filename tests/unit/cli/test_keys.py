@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from eagle_node.cli.main import main
 from eagle_node.security import local_ca
 from eagle_node.security.cluster_key import KeyRing, create_key_file, load_key_file
 from tests.support import write
@@ -111,3 +113,14 @@ def test_manual_trust_only_marks_the_ca(cli: Cli) -> None:
     assert local_ca.is_trusted(saved_ca(), CA)
     cli("ca trust --remove")
     assert not local_ca.is_trusted(saved_ca(), CA)
+
+
+def test_keys_that_are_removed_at_once_are_all_gone(cli: Cli) -> None:
+    cli("keys generate cluster.key")
+    for _ in range(3):
+        cli("keys add cluster.key")
+    in_use, *others = load_key_file(Path("cluster.key")).ring()
+    commands = [["keys", "remove", "cluster.key", each.key_id()] for each in others]
+    with ThreadPoolExecutor(len(commands)) as threads:
+        assert set(threads.map(main, commands)) == {0}
+    assert load_key_file(Path("cluster.key")) == in_use
