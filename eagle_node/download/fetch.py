@@ -65,8 +65,8 @@ _POLL_S = 0.1
 """A fetch that waits for an election or for its first plan looks again so often. That adds little
 to either wait."""
 _END_S = 0.25
-"""Once all bytes are here, transfers and the call get so long to end by themselves, so that their
-connections are used again. It allows for one retransmission, which Linux makes after 0.2 s."""
+"""Transfers and calls that may be nearly done get so long to end by themselves, which keeps their
+connections. It allows for one retransmission, which Linux makes after 0.2 s."""
 _AVOID_PEERS_S = COMPLAINT_TTL_S / 2
 """After other nodes have failed, further ranges come from the origin for so long. Each would
 otherwise wait for the same timeouts."""
@@ -431,13 +431,14 @@ class _Fetch:
     # The parents
 
     async def _follow_parents(self, file: BlobFile, parents: Sequence[PeerAddress | None]) -> None:
-        """Run one task for each stripe. A former parent is left at once: it may be a child now."""
+        """Run one task for each stripe. A former parent is left, because it may be a child now."""
         count = len(parents)
         wanted = [Stripe(index, count, parent) for index, parent in enumerate(parents) if parent]
         over = [each for each, task in self._stripes.items() if each not in wanted or task.done()]
         if wanted and any(not self._stripes[each].done() for each in over):
             names = ", ".join(dict.fromkeys(str(each.parent.address) for each in wanted))
             self._download.trace.note_change(f"the plan has changed: from {names} now")
+            await self._let_remote_transfers_end(over, wanted)
         if self._losses != file.losses and self._roots.is_streaming:
             over = list(self._stripes)  # the lost pieces may lie behind the streams
         self._losses = file.losses
@@ -448,6 +449,18 @@ class _Fetch:
         for stripe in wanted:
             if stripe not in self._stripes:
                 self._stripes[stripe] = self._start(self._receive(file, stripe), "stripe")
+
+    async def _let_remote_transfers_end(
+        self, former: Sequence[Stripe], wanted: Sequence[Stripe]
+    ) -> None:
+        """Wait up to `_END_S` if the former parents and the new ones are all in other zones.
+
+        A stopped transfer loses the bytes in its socket, so they would enter this zone twice. On a
+        fast line, that can be most of a layer.
+        """
+        parents = (each.parent.node_id for each in (*former, *wanted))
+        if not any(map(self._peers.own_node.is_in_zone, parents)):
+            await asyncio.wait([self._stripes[each] for each in former], timeout=_END_S)
 
     async def _stop(self, stripes: Sequence[Stripe]) -> None:
         tasks = [self._stripes.pop(each) for each in stripes]

@@ -14,6 +14,8 @@ from eagle_node.common.http_server import SocketHandler
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import by_label, total
 from eagle_node.common.ranges import ByteRange
+from eagle_node.download import fetch
+from eagle_node.download.own_node import OwnNode
 from eagle_node.download.reader import BlobReader
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import Frame, Header, Heartbeat, TransferRequest
@@ -176,6 +178,31 @@ async def test_a_former_parent_is_left_at_once_and_no_byte_is_written_twice(
     assert file.received == SIZE
     assert swarm.first.uploaded < SIZE / 2
     assert by_label(child.metrics.fallbacks) == {}
+
+
+@pytest.mark.parametrize(
+    ("is_next_remote", "end_s", "stays"),
+    [(True, 60, True), (True, 0.01, False), (False, 60, False)],
+)
+async def test_a_transfer_from_another_zone_may_end_unless_the_next_parent_is_near(
+    nodes: Nodes,
+    swarm: Swarm,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_next_remote: bool,
+    end_s: float,
+    stays: bool,
+) -> None:
+    near = [] if is_next_remote else [swarm.second.peer.node_id]
+    monkeypatch.setattr(OwnNode, "is_in_zone", lambda _, node_id: node_id in near)
+    monkeypatch.setattr(fetch, "_END_S", end_s)
+    swarm.first.traffic.change(upload=MIB if stays else MIB // 4)
+    swarm.child.tracker.set_plan([swarm.first])
+    reading = nodes.start_reading(swarm.child, BLOB)
+    await until(lambda: swarm.first.uploaded)
+    swarm.child.tracker.set_plan([swarm.second])
+    assert await reading == DATA
+    assert (swarm.second.transfers == 0) == stays
 
 
 async def test_a_dead_parent_is_replaced_at_once_and_reported(swarm: Swarm) -> None:
