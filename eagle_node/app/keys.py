@@ -110,6 +110,7 @@ class KeyService:
         except ValueError as error:
             raise web.HTTPBadRequest(text=str(error)) from error
         async with self._one_step:
+            await self._file.reload()  # else the step would undo a change of the last seconds
             try:
                 keys = self._rotation.take(step, self._file.keys, monotonic())
                 if keys != self._file.keys:

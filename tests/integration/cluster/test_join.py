@@ -29,7 +29,7 @@ from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity
-from eagle_node.security.cluster_key import new_key, replace_key_file
+from eagle_node.security.cluster_key import KeyRing, new_key, replace_key_file
 from eagle_node.security.join import JoinToken
 from tests.integration.catalog.commands import command, holders, imported
 from tests.integration.cluster.hosts import Hosts, settings_of
@@ -589,6 +589,17 @@ async def test_an_interrupted_rotation_says_what_to_do(hosts: Hosts, tmp_path: P
         assert f"a (127.0.0.1, id {own_id[:8]}) gets the new key" in command.log()
     assert "Run this again in a minute" in await hosts.refused("a", "keys", "rotate")
     assert "is being rotated" in await hosts.refused("b", "join", *invitation)
+
+
+async def test_a_rotation_does_not_restore_a_key_that_was_just_removed(hosts: Hosts) -> None:
+    """The rotation begins before the node looks at its key file again."""
+    (node,) = await hosts.cluster("a")
+    own = hosts.keys("a")
+    replace_key_file(hosts.key_file("a"), KeyRing(primary=own.primary, others=(new_key().primary,)))
+    await node.until_logged("1 more accepted")
+    replace_key_file(hosts.key_file("a"), own)
+    assert (await hosts.rotate("a"))["followed"] == ["a"]
+    assert "2 more accepted" not in node.log()
 
 
 async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts: Hosts) -> None:
