@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
@@ -51,10 +50,6 @@ from eagle_node.rollouts.service import RolloutService
 from eagle_node.security.trust import GET_A_KEY
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_SUMMARY
-
-if TYPE_CHECKING:
-    pass
-
 
 log = logging.getLogger(__name__)
 _LEVELS = ("debug", "info", "warning", "error")

@@ -344,7 +344,8 @@ def _set_for_host(arguments: argparse.Namespace) -> None:
         has_changes = files.has_changes
         files.write()
     _print_result(files, change.options, str(files.drop_in(SET_FILE)), has_changed=has_changes)
-    before, after = change.before, change.after
+    before = change.before
+    after = change.after
     changed = differences(before, after) if before else list(change.options)
     if changed and signal_node((before or after).data_dir, signal.SIGHUP):
         _print_activation(changed)
