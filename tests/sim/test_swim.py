@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from eagle_node.cluster.swim.messages import MemberState, Packet, RawId, Suspect
 from eagle_node.cluster.swim.node import DuplicateId
 from eagle_node.cluster.swim.timing import SwimTiming
+from eagle_node.common.net import Address
 from tests.sim.swim_net import Host, Net
 from tests.sim.swim_sim import run_scenario
 from tests.support.examples import seeds
@@ -223,6 +225,21 @@ def test_the_address_of_a_host_that_is_back_is_not_silent(
     for _ in range(20):
         net.run(1)
         assert not any(each.swim.silent_addresses(net.now) for each in net.hosts)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_address_stays_silent_after_packet_loss_has_ended(seed: int) -> None:
+    """After 10 s a node would report that UDP is blocked. A member's next probe may be later."""
+    net = cluster(12, seed=seed, checked=False)
+    net.faults.loss = 0.5
+    net.run(15 + seed)
+    net.faults.loss = 0.0
+    silent_s: Counter[tuple[Host, Address]] = Counter()
+    for _ in range(30):
+        net.run(1)
+        for host in net.hosts:
+            silent_s.update((host, each) for each in host.swim.silent_addresses(net.now))
+    assert max(silent_s.values(), default=0) < 10
 
 
 def test_a_node_that_moved_is_back_once_its_old_address_is_silent() -> None:

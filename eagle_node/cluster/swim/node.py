@@ -343,9 +343,6 @@ class SwimNode:
             self._set_suspicion_timers(node_id)
             if (change := change_of(before, others.by_id[node_id])) is not None:
                 self._effects.append(change)
-            if isinstance(update, Alive) and update.member.address in self._failed_probes:
-                # Its next probe may be far off. An ack shows now that UDP passes again.
-                self._send(update.member.address, Ping(self._rng.getrandbits(64), node_id), node_id)
             if was_alone != (not others.live):
                 self._schedule_reconnect()
 
@@ -452,6 +449,23 @@ class SwimNode:
                 target = self.others.next_target()
             nonce = self._ping(target.address, target.id, timing.ack_timeout_s * factor)
             self._probes[nonce] = _Probe(target.id, target.incarnation)
+        self._ping_silent()
+
+    def _ping_silent(self) -> None:
+        """Ping each silent address, whose next probe may be far off. An ack ends its silence.
+
+        These pings carry no updates, because they are probably lost.
+        """
+        if not (silent := self.silent_addresses(self._now)):
+            return
+        targets: dict[Address, RawId] = {}
+        for member in self.others.by_id.values():
+            # After a reinstallation, an address also has a dead member.
+            if member.address in silent and (member.state.live or member.address not in targets):
+                targets[member.address] = member.id
+        for address, node_id in targets.items():
+            ping = Ping(self._rng.getrandbits(64), node_id)
+            self._effects.append(SendDatagram(address, Packet(self.own.id, ping)))
 
     @property
     def _is_idle(self) -> bool:
@@ -484,6 +498,7 @@ class SwimNode:
         if sender == partner and self._now >= turn_at - self._timing.partner_wait_s:
             self._awaited = None
             self._begin_turn(after=turn_at)
+            self._ping_silent()
 
     def _relay(self, request: PingReq, requester: Address) -> None:
         """Ping a target on behalf of another member."""
