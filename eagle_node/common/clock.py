@@ -35,7 +35,10 @@ _PRECISION_S = 0.01
 
 
 def now() -> float:
-    """Monotonic seconds that skip the stalls of this process. Only differences have a meaning."""
+    """Monotonic seconds that skip the stalls of this process. Only differences have a meaning.
+
+    All events of one stall have the same time, so equal times say nothing about their order.
+    """
     return _source.now()
 
 

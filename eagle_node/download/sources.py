@@ -210,7 +210,7 @@ class Sources:
         if earlier is not None and earlier.is_complaint and isinstance(error, Missing):
             return True
         excuses = earlier.excuses if earlier is not None else {}
-        if began_at < excuses.get(type(error), -math.inf):
+        if began_at <= excuses.get(type(error), -math.inf):
             return False
         is_excused = isinstance(error, Disconnected | DamagedPiece) and type(error) not in excuses
         if is_excused:

@@ -300,22 +300,27 @@ def test_a_failed_parent_is_skipped_for_a_while_and_blamed_only_for_its_own_faul
     fetch = planned([4, 5], [6, 4])
     for _ in range(attempts):
         assert (fetch.parents(), fetch.complaints()) == ([4, 6], [])
+        fetch.now += STEP_S
         fetch.fail_parent(4, error)
     assert (fetch.parents(), fetch.complaints()) == ([5, 6], complaints)
     assert fetch.sources.must_verify(fetch.now, PEERS[4]) == isinstance(error, DamagedPiece)
-    fetch.now = COMPLAINT_TTL_S
+    fetch.now += COMPLAINT_TTL_S
     assert (fetch.parents(), fetch.complaints()) == ([4, 6], [])
 
 
 @pytest.mark.parametrize("error", [Disconnected(), DamagedPiece()])
-def test_transfers_that_fail_together_leave_a_parent_its_second_attempt(error: EagleError) -> None:
+@pytest.mark.parametrize("step_s", [0.1, pytest.param(0.0, id="during a stall")])
+def test_transfers_that_fail_together_leave_a_parent_its_second_attempt(
+    error: EagleError, step_s: float
+) -> None:
     fetch = planned([4, 5], [4, 5], [4, 5])
     began_at = fetch.now
     for _stripe in range(3):
-        fetch.now += 0.1
+        fetch.now += step_s
         fetch.choice.parent_failed(fetch.now, PEERS[4], error, 0, began_at=began_at)
     assert (fetch.parents(), fetch.complaints()) == ([4, 4, 4], [])
-    fetch.choice.parent_failed(fetch.now, PEERS[4], error, 0, began_at=began_at + 0.1)
+    fetch.now += 0.1
+    fetch.fail_parent(4, error)
     assert (fetch.parents(), fetch.complaints()) == ([5, 5, 5], [4])
 
 
