@@ -493,8 +493,14 @@ async def test_a_cancelled_opening_does_not_disturb_the_next(
         with suppress(asyncio.CancelledError):
             await opening
     await until(lambda: not cache.is_in_use(DIGEST))
-    async with opened(cache, DIGEST) if cache.has_any(DIGEST) else creating(cache, DATA) as file:
-        await complete(cache, file, DATA)
+    handle = await cache.open(DIGEST, [ORIGIN])
+    if handle is None:
+        assert not cache.has_any(DIGEST)  # the cancelled creation has replaced the partial blob
+        async with creating(cache, DATA) as file:
+            await complete(cache, file, DATA)
+    else:
+        with handle:
+            await complete(cache, handle.file, DATA)
     assert await read_back(cache, DIGEST) == DATA
 
 
