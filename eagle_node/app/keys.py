@@ -124,10 +124,6 @@ class KeyService:
     async def _store(self, keys: KeyRing) -> None:
         try:
             await self._file.store(keys)
-        except UsageError as error:
+        except UsageError:
             self._rotation = Rotation()
-            remedy = (
-                "if its disk is full, make room; if others manage the file, change it there "
-                "(eagle-node keys --help)"
-            )
-            raise UsageError(f"{error}; {remedy}") from error
+            raise

@@ -45,6 +45,7 @@ from eagle_node.security.cluster_key import (
     load_key_file,
     new_key,
     parse_keys,
+    refuse_link,
     replace_key_file,
 )
 from eagle_node.security.join import JoinToken, Welcome, request_join
@@ -278,6 +279,8 @@ class _Host:
         if not self._has_changed:
             print(f"this host is set up already, with key {keys.key_id()}")
             return
+        if keys != own:
+            refuse_link(key_path)
         if self.files.is_of_service:
             service.require_restart()
         try:

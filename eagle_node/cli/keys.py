@@ -40,8 +40,7 @@ def keys(arguments: argparse.Namespace) -> Exit:
         done = f"new key {cluster_key.create_key_file(path).key_id()}; copy the file to every node"
         give_to_service(path)
     elif arguments.action != "list":
-        directory = Path(os.path.realpath(path)).parent
-        with lock_file(directory / _LOCK):
+        with lock_file(path.parent / _LOCK):
             (first, *others), done = _change(arguments, path, load_key_file(path).ring())
             ring = KeyRing(primary=first.primary, others=tuple(each.primary for each in others))
             cluster_key.replace_key_file(path, ring)

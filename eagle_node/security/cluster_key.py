@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import errno
 import logging
 import os
 import re
@@ -25,6 +26,7 @@ KEY_BYTES = 32
 SERVICE_USER = "eagle-node"
 """The user and the group of the packaged service."""
 _FLAG = "--cluster-key-file"
+_IF_MANAGED = "if others manage the file, change it there (eagle-node keys --help)"
 _MAX_FILE_SIZE = 64 << 10
 _HEX = re.compile(r"[0-9a-fA-F]{64}\Z")
 _CONTEXT = b"eagle-node/1 "
@@ -107,14 +109,41 @@ def create_key_file(path: Path) -> KeyRing:
     return key
 
 
+def refuse_link(path: Path) -> None:
+    """Raises `UsageError` if a key file that has to change is a symbolic link.
+
+    To replace the link would leave the old keys in its target. To follow it would let the service,
+    which owns the directory, choose a file that root overwrites.
+    """
+    if os.path.islink(path):
+        raise UsageError(
+            f"cannot write {path} ({_FLAG}): it is a symbolic link; "
+            f"name {os.path.realpath(path)} instead, or {_IF_MANAGED}"
+        )
+
+
 def replace_key_file(path: Path, key: KeyRing) -> None:
     """Replace the key file atomically; owner and mode stay. Raises `UsageError`."""
+    refuse_link(path)
     try:
         old = path.stat()
         mode = stat.S_IMODE(old.st_mode)
         write_atomically(path, format_keys(key).encode(), mode=mode, owner=old, is_durable=True)
     except OSError as error:
-        raise UsageError(f"cannot write {path} ({_FLAG}): {error.strerror}") from error
+        remedy = _write_remedy(error)
+        raise UsageError(f"cannot write {path} ({_FLAG}): {error.strerror}; {remedy}") from error
+
+
+def _write_remedy(error: OSError) -> str:
+    match error.errno:
+        case errno.ENOENT:
+            return "copy it from another node"
+        case errno.ENOSPC | errno.EDQUOT:
+            return "make room on its disk"
+        case errno.EACCES:
+            return f"that takes write access to its directory; {_IF_MANAGED}"
+        case _:
+            return _IF_MANAGED
 
 
 def parse_keys(text: str, *, source: str) -> KeyRing:

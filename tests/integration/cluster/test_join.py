@@ -602,6 +602,24 @@ async def test_a_rotation_does_not_restore_a_key_that_was_just_removed(hosts: Ho
     assert "2 more accepted" not in node.log()
 
 
+async def test_a_linked_key_file_stops_a_rotation_and_a_join_before_any_change(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    await hosts.cluster("a", "b")
+    await hosts.run("c", "init")
+    for name in "bc":
+        target = hosts.key_file(name).rename(tmp_path / f"managed-{name}.key")
+        hosts.key_file(name).symlink_to(target)
+    keys = [hosts.keys(name) for name in "abc"]
+    config = await hosts.run("c", "config", "show")
+
+    assert "managed-b.key instead" in await hosts.refused("a", "keys", "rotate")
+    invitation = await hosts.invitation("a")
+    assert "managed-c.key instead" in await hosts.refused("c", "join", *invitation, "--force")
+    assert [hosts.keys(name) for name in "abc"] == keys
+    assert await hosts.run("c", "config", "show") == config
+
+
 async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts: Hosts) -> None:
     """As configuration management changes it."""
     (node,) = await hosts.cluster("a")

@@ -124,3 +124,14 @@ def test_keys_that_are_removed_at_once_are_all_gone(cli: Cli) -> None:
     with ThreadPoolExecutor(len(commands)) as threads:
         assert set(threads.map(main, commands)) == {0}
     assert load_key_file(Path("cluster.key")) == in_use
+
+
+def test_a_link_to_a_key_file_is_not_replaced(cli: Cli) -> None:
+    """The file behind it would keep a removed key, and its later changes would not be seen."""
+    cli("keys generate managed.key")
+    cli("keys add managed.key")
+    keys = load_key_file(Path("managed.key"))
+    KEY.symlink_to("managed.key")
+    message = cli.error(f"keys remove {KEY} {keys.ring()[1].key_id()}")
+    assert f"symbolic link; name {KEY.resolve()} instead" in message
+    assert (KEY.is_symlink(), load_key_file(KEY)) == (True, keys)

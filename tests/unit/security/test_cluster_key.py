@@ -172,3 +172,12 @@ async def test_a_broken_file_changes_nothing(path: Path, caplog: pytest.LogCaptu
     await file.reload()
     assert caplog.messages[-1].endswith("is valid again")
     assert keys.primary.hex() not in caplog.text
+
+
+async def test_a_deleted_file_is_not_taken_for_a_full_disk(path: Path) -> None:
+    file = ClusterKeyFile(path)
+    keys = file.keys
+    await asyncio.to_thread(path.unlink)
+    with pytest.raises(UsageError, match=r"No such file or directory; copy it from another node$"):
+        await file.store(RING)
+    assert file.keys == keys
