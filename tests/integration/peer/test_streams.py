@@ -12,7 +12,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, background
+from eagle_node.common.tasks import TaskSet, background, monotonic
 from eagle_node.common.values import Origin, digest_of
 from eagle_node.peer.health import Missing
 from eagle_node.peer.protocol import FRAME_HEAD, WAITING_S, Frame, TransferRequest
@@ -258,8 +258,10 @@ async def test_a_stream_ends_at_the_first_record_that_was_tampered_with(
 
 @pytest.mark.parametrize("is_stream", [True, False])
 async def test_batches_begin_as_planned_and_grow_on_a_fast_link(
-    peers: Peers, is_stream: bool
+    peers: Peers, is_stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The sender's time runs slowly, so that the link is fast on a busy machine too."""
+    monkeypatch.setattr("eagle_node.peer.sender.monotonic", lambda: monotonic() / 100)
     data = content(64 * MIB)
     planned = layout_of(len(data)).piece_size
     sizes: list[int] = []
