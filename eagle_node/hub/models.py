@@ -284,12 +284,9 @@ class Models:
         if (snapshot := self._snapshot_of(listing)) is None:
             return []
         sizes = {each.size for each in blobs}
-        digests = set()
-        for file in filter(None, snapshot.tree.files.values()):
-            digests.add(file.digest)
-            if file.git_blob is not None and file.size in sizes:
-                known = await self._store.git_blob(replace(found.url, git_blob=file.git_blob))
-                digests.add(known.digest if known else None)
+        files = [each for each in snapshot.tree.files.values() if each and each.size in sizes]
+        in_git = (replace(found.url, git_blob=each.git_blob) for each in files if each.git_blob)
+        digests = {each.digest for each in files} | await self._store.git_blob_digests(in_git)
         return [each for each in blobs if each.digest in digests]
 
     async def select(

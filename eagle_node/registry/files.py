@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -166,22 +167,29 @@ class FileStore(AnswerStore):
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
-        row = await self._row(
-            tuple[Digest, int, str, object],
-            "SELECT digest, size, validator, crc FROM seen"
-            " LEFT JOIN checksum ON seen_row = seen.rowid WHERE name = ?",
-            name,
-        )
-        if row is None:
+        if not (found := await self._last_fetches([name])):
             return None
-        digest, size, validator, crc = row
-        if crc not in (None, row_checksum(name, digest, size, validator)):
-            log.warning("file %s: its digest is damaged on disk, and computed again", name)
-            return None
+        file, validator = found[0]
         is_same = state is None or (
-            bool(state.validator) and state.validator == validator and state.size in (None, size)
+            bool(validator) and state.validator == validator and state.size in (None, file.size)
         )
-        return FileDigest(digest=digest, size=size) if is_same else None
+        return file if is_same else None
+
+    async def _last_fetches(self, names: Sequence[str]) -> list[tuple[FileDigest, str]]:
+        """The result and the validator for each of ``names`` that has an intact record."""
+        rows = await self._rows(
+            tuple[str, Digest, int, str, object],
+            "SELECT value, digest, size, validator, crc FROM json_each(?) JOIN seen ON name = value"
+            " LEFT JOIN checksum ON seen_row = seen.rowid",
+            json.dumps(names),
+        )
+        intact = []
+        for name, digest, size, validator, crc in rows:
+            if crc in (None, row_checksum(name, digest, size, validator)):
+                intact.append((FileDigest(digest=digest, size=size), validator))
+            else:
+                log.warning("file %s: its digest is damaged on disk, and computed again", name)
+        return intact
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
         """Replace the last fetch of ``name``, if the database works. The oldest records go.
@@ -204,6 +212,15 @@ class FileStore(AnswerStore):
         """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
         unsaved = self._unsaved_git_blobs.rows.get(file.name)
         return unsaved or await self._attempt(self.last_fetch(file.name))
+
+    async def git_blob_digests(self, files: Iterable[FileRef]) -> set[Digest]:
+        """The digests that `git_blob` finds for ``files``, with one read of the database."""
+        if not (names := [each.name for each in files]):
+            return set()
+        unsaved = self._unsaved_git_blobs.rows
+        digests = {unsaved[name].digest for name in names if name in unsaved}
+        saved = await self._attempt(self._last_fetches(names))
+        return digests | {file.digest for file, _ in saved or ()}
 
     def record_git_blob(self, file: FileRef, found: FileDigest) -> None:
         """Record the digest of a verified `FileRef.git_blob`, if the database works."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from yarl import URL
@@ -92,6 +93,21 @@ async def test_the_digest_of_a_git_blob_counts_at_once_and_until_it_is_withdrawn
     async with FileStore(tmp_path / "files.sqlite") as store:
         assert await store.git_blob(kept) == FOUND
         assert await store.git_blob(withdrawn) is None
+
+
+async def test_the_digests_of_many_git_blobs_take_one_read(tmp_path: Path) -> None:
+    """A client waits meanwhile, and each read takes several turns of a busy event loop."""
+    files = [FileRef("hub", "/a", git_blob=GitBlob(f"{number:040}", 4)) for number in range(4000)]
+    found = [FileDigest(digest=digest_of(each.name.encode()), size=4) for each in files]
+    async with FileStore(tmp_path / "files.sqlite") as store:
+        for number in range(2000):
+            store.record_git_blob(files[number], found[number])
+    async with FileStore(tmp_path / "files.sqlite") as store:
+        store.record_git_blob(files[2000], found[2000])
+        with patch.object(store, "read", wraps=store.read) as read:
+            digests = await store.git_blob_digests(files[1000:])
+    assert digests == {each.digest for each in found[1000:2001]}
+    assert read.call_count == 1
 
 
 async def test_a_damaged_fetch_is_a_miss_and_trusted_digests_stay(tmp_path: Path) -> None:
