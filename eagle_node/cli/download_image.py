@@ -303,6 +303,8 @@ class Fetcher:
                     text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
                     if reply.status == 401 and "ns" in query:
                         text += f"; check the name, and log in: docker login {query['ns']}"
+                    if (wait_s := reply.headers.get("Retry-After", "")).isdecimal():
+                        text += f"; try again in {wait_s} s"
                     raise Unavailable(text) if reply.status >= 500 else Refused(text, reply.status)
                 yield reply
         except aiohttp.ClientConnectorError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from contextlib import AbstractAsyncContextManager
 
 import msgspec
@@ -48,8 +47,6 @@ MAX_RANGE = 8 << 30
 """Bytes of one request. The hub's storage refuses to send more than some 50 GB at once."""
 _MAX_PAGES = 256
 _MAX_MESSAGE = 500
-_RESET = re.compile(r"\bt=([0-9]{1,5})\b")
-"""Seconds until a limit ends, in ``RateLimit`` (draft-ietf-httpapi-ratelimit-headers)."""
 
 
 class HubUpstream(Struct, frozen=True):
@@ -235,11 +232,10 @@ def _error_of(reply: Reply, resource: Resource) -> EagleError:
     )
     if not isinstance(error, Denied):
         return error
-    reset = _RESET.search(headers.get("RateLimit", "")) if error.status == 429 else None
     return Denied(
         printable(headers.get("X-Error-Message", ""))[:_MAX_MESSAGE] or str(error),
         status=error.status,
         code=printable(headers.get("X-Error-Code", ""))[:64] or error.code,
         challenge=error.challenge,
-        retry_after=error.retry_after or (reset[1] if reset else None),
+        retry_after=error.retry_after,
     )

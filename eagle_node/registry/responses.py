@@ -156,6 +156,8 @@ MAX_ERROR_BODY = 1 << 16
 _CODES = {401: "UNAUTHORIZED", 403: "DENIED", 416: "RANGE_INVALID", 429: "TOOMANYREQUESTS"}
 _TRANSIENT = frozenset({407, 408, 421, 425})
 """4xx statuses that are about the connection, not about the resource."""
+_RESET = re.compile(r"\bt=([0-9]{1,5})\b")
+"""Seconds until a limit ends, in ``RateLimit`` (draft-ietf-httpapi-ratelimit-headers)."""
 
 
 def error_for_status(
@@ -183,8 +185,13 @@ def error_for_status(
         status=status,
         code=code or fallback,
         challenge=challenge if status == 401 else None,
-        retry_after=headers.get("Retry-After") if status == 429 else None,
+        retry_after=_retry_after(headers) if status == 429 else None,
     )
+
+
+def _retry_after(headers: Mapping[str, str]) -> str | None:
+    reset = _RESET.search(headers.get("RateLimit", ""))
+    return headers.get("Retry-After") or (reset[1] if reset else None)
 
 
 def is_from_registry(headers: Mapping[str, str], body: bytes) -> bool:

@@ -11,6 +11,7 @@ import hashlib
 import json
 import math
 import re
+import time
 from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -138,6 +139,12 @@ class Hub:
         """Each response waits so long."""
         self.refusals: dict[str, int] = {}
         """The status for a route of the API, such as ``tree``; 0 never answers."""
+        self.quota = math.inf
+        """Requests to ``resolve`` that are left. Further ones get 429, as from the public hub."""
+        self.quota_reset_s = 1
+        """The wait that such a 429 names."""
+        self.limited_at: dict[str, float] = {}
+        """The monotonic time of the latest such 429, by method."""
         self._by_etag: dict[str, File] = {}
 
     @property
@@ -174,7 +181,10 @@ class Hub:
         if self.status:
             return web.Response(status=self.status)
         if found := _FILE.fullmatch(path):
-            return await self._resolve(request, found, is_cache=path.startswith("/api/"))
+            is_cache = path.startswith("/api/")
+            if not is_cache:
+                self._use_quota(request.method)
+            return await self._resolve(request, found, is_cache=is_cache)
         if found := _API.fullmatch(path):
             return await self._api(request, found)
         return web.Response(status=404)
@@ -185,6 +195,13 @@ class Hub:
         await asyncio.sleep(self.latency_s)
         file = self._by_etag[request.match_info["etag"]]
         return await self._send(request, file, {"ETag": '"of-the-storage"'})
+
+    def _use_quota(self, method: str) -> None:
+        if self.quota <= 0:
+            self.limited_at[method] = time.monotonic()
+            limit = f'"resolvers";r=0;t={self.quota_reset_s}'
+            raise web.HTTPTooManyRequests(headers={"RateLimit": limit})
+        self.quota -= 1
 
     def _open(self, request: web.Request, name: str, revision: str) -> tuple[Repository, str]:
         repository = self.repositories.get(name)

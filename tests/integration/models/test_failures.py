@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import signal
 from pathlib import Path
 
 import aiohttp
 import pytest
 
-from eagle_node.common.tasks import background
+from eagle_node.common.tasks import background, monotonic
+from eagle_node.download.resuming_stream import MAX_LIMITED_S
 from tests.integration.models.builders import FILES, MODEL, OLD, VERSIONS, WEIGHTS, ask, mirrors
 from tests.support import MIB
 from tests.support.hub import running_hub
@@ -177,3 +179,38 @@ async def test_nodes_without_a_key_share_large_files_and_keep_the_client_waiting
                 assert moved["peer_download_bytes"] >= len(LARGE)
                 assert moved["served_bytes"] < len(LARGE) + MIB
                 assert "the connection was closed" not in node.log()
+
+
+@pytest.mark.parametrize(
+    ("method", "path"), [("GET", "config.json"), ("GET", WEIGHTS), ("HEAD", WEIGHTS)]
+)
+async def test_a_client_learns_when_the_hubs_quota_is_renewed(
+    tmp_path: Path, method: str, path: str
+) -> None:
+    """huggingface_hub waits that long. Without a time it gives up within half a minute."""
+    async with mirrors(tmp_path, 2) as here:
+        host = here.nodes[1]
+        if method == "HEAD":
+            here.hub.refusals["tree"] = 403  # else the listing answers
+        assert (await ask(host, "main/README.md")).status == 200
+        here.hub.quota = 0
+        here.hub.quota_reset_s = 240
+        response = await ask(host, f"main/{path}", method)
+        assert (response.status, response.headers.get("Retry-After")) == (429, "240")
+        assert response.headers["RateLimit"] == '"hub";r=0;t=240'
+
+
+@pytest.mark.parametrize("path", ["config.json", WEIGHTS])
+async def test_a_client_waits_for_the_hubs_quota(tmp_path: Path, path: str) -> None:
+    """The wait is too long for the node. The client's own back-off would ask after a second."""
+    async with mirrors(tmp_path, 1) as here:
+        hub = here.hub
+        (node,) = here.nodes
+        await ask(node, "main/README.md")
+        hub.quota = 0
+        hub.quota_reset_s = int(MAX_LIMITED_S) + 1
+        async with background(here.client(node).content(MODEL, path), name="client") as client:
+            await until(lambda: "GET" in hub.limited_at)
+            hub.quota = math.inf
+            assert await client == FILES[path]
+        assert monotonic() - hub.limited_at["GET"] >= hub.quota_reset_s
