@@ -32,7 +32,7 @@ from eagle_node.common.errors import (
     Unverifiable,
     is_outage,
 )
-from eagle_node.common.tasks import TaskSet, background, monotonic
+from eagle_node.common.tasks import Subtasks, TaskSet, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of
 from eagle_node.hub.documents import (
     JOINED,
@@ -69,6 +69,8 @@ _COMMIT_S = 60.0
 gated can change, and a load of many files does not wait for that again and again."""
 _STALE_LISTING_S = 4 * STALE_AFTER_S
 """In an outage a listing is made of three stale answers. Clients wait 10 s."""
+_PARALLEL_FILES = 8
+"""Files that `Models.blobs` downloads at a time, as huggingface_hub does."""
 _MAX_LISTINGS = 64
 _MAX_TREES = 8
 _MAX_NAMES = 1024
@@ -259,6 +261,20 @@ class Models:
     async def blob(self, found: ModelFile) -> BlobRef:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
         return (await self.resolve(found))[0]
+
+    async def blobs(self, files: Sequence[ModelFile]) -> list[BlobRef]:
+        """The `blob` of each file, in order. The first error ends all downloads."""
+        blobs: dict[int, BlobRef] = {}
+        left = enumerate(files)
+
+        async def resolve_files() -> None:
+            for index, found in left:
+                blobs[index] = await self.blob(found)
+
+        async with Subtasks() as tasks:
+            workers = [tasks.start(resolve_files(), name="files") for _ in range(_PARALLEL_FILES)]
+            await asyncio.wait(workers)
+        return [blobs[index] for index in range(len(files))]
 
     async def resolve(self, found: ModelFile) -> tuple[BlobRef, FetchedFile | None]:
         """As `blob`, with the file if this node has downloaded it for its digest."""

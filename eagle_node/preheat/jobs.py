@@ -21,12 +21,12 @@ from eagle_node.api.events import wall_clock
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget, decode
 from eagle_node.api.server import ApiError
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.errors import Denied, EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
-from eagle_node.hub.models import HubClient, Models
+from eagle_node.hub.models import HubClient, ModelFile, Models
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.authorization import Imports
@@ -42,6 +42,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
+from eagle_node.registry.health import retry_after_s
 from eagle_node.registry.images import parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
@@ -455,12 +456,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         files = await self.models.select(parse_model(job.image), job.include, client)
         blobs = [
             TaskBlob(
-                digest=(await self.models.blob(each)).digest,
+                digest=blob.digest,
                 size=each.file.size,
                 url_path=each.url.url_path,
                 git_oid=each.file.etag if each.file.git_blob else "",
             )
-            for each in files
+            for each, blob in zip(files, await self._blobs_of(job, files), strict=True)
         ]
         commit = files[0].commit.revision
         return PreheatTask(
@@ -472,6 +473,21 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             reference=commit,
             manifest=model_digest(commit),
         )
+
+    async def _blobs_of(self, job: PreheatJob, files: Sequence[ModelFile]) -> list[BlobRef]:
+        """A data set may have more small files than the hub's quota allows in one period."""
+        deadline = monotonic() + STALL_TIMEOUT_S
+        while True:
+            try:
+                return await self.models.blobs(files)
+            except Denied as error:
+                if error.retry_after is None:
+                    raise
+                wait_s = max(_POLL_S, retry_after_s({"Retry-After": error.retry_after}))
+                if monotonic() + wait_s > deadline:
+                    raise
+                log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
+                await asyncio.sleep(wait_s)
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:
         """The address of each selected node.

@@ -222,11 +222,11 @@ class Keeper:
         model = parse_model(item.name)
         credentials = await asyncio.to_thread(_read_token, item.entry.token_file)
         client = HubClient(credentials, NamedBy.THIS_HOST)
-        blobs = {}
         files = await self._models.select(model, item.entry.include, client)
-        for found in files:
-            blob = await self._models.blob(found)
-            blobs[blob] = BlobDescriptor(digest=blob.digest, size=found.file.size)
+        blobs = {
+            blob: BlobDescriptor(digest=blob.digest, size=found.file.size)
+            for found, blob in zip(files, await self._models.blobs(files), strict=True)
+        }
         self._on_model(model, files[0].commit.revision, list(blobs.values()))
         return _Resolved(blobs, credentials)
 

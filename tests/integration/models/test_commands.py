@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from pathlib import Path
 
 import pytest
 
+from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
 from tests.integration.models.builders import (
     FILES,
@@ -23,9 +25,10 @@ from tests.support.hub import TOKEN
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.process import CommandFailed, run
-from tests.support.waiting import until_value
+from tests.support.waiting import until, until_value
 
 NAME = f"hf://{MODEL}"
+SMALL_FILES = {f"data/{number}.json": b"%04d" % number for number in range(24)}
 
 
 async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Path) -> None:
@@ -171,3 +174,52 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
         for path in filter(FILES.get, FILES):
             assert (await ask(host, f"main/{path}", headers=READER)).body == FILES[path]
             assert (await ask(host, f"main/{path}")).status == (502 if is_gated else 200)
+
+
+async def test_a_preheat_fetches_small_files_side_by_side(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1, "--tag-ttl=600") as here:
+        hub = here.hub
+        (node,) = here.nodes
+        hub.commit(MODEL, SMALL_FILES)
+        await command(node, "preheat", NAME, "--include", WEIGHTS)
+        hub.requests.clear()
+        hub.answering.clear()
+        async with background(command(node, "preheat", NAME), name="preheat") as preheat:
+            await until(lambda: len(set(hub.requests)) >= 8)
+            hub.answering.set()
+            await preheat
+        hub.status = 503
+        for path, content in SMALL_FILES.items():
+            assert (await ask(node, f"main/{path}")).body == content
+
+
+async def test_a_preheat_waits_for_the_hubs_quota_unless_that_takes_too_long(
+    tmp_path: Path,
+) -> None:
+    async with mirrors(tmp_path, 1, "--registry-retries=0") as here:
+        hub = here.hub
+        (node,) = here.nodes
+        hub.commit(MODEL, SMALL_FILES)
+        hub.quota = 12
+        hub.quota_reset_s = 3600
+        with pytest.raises(CommandFailed, match="answered 429"):
+            await command(node, "preheat", NAME)
+        hub.quota_reset_s = 1
+        async with background(command(node, "preheat", NAME), name="preheat") as preheat:
+            await node.until_logged("for the hub's quota")
+            hub.quota = math.inf
+            assert "succeeded" in await preheat
+
+
+async def test_get_says_when_to_try_again_and_then_fetches_only_the_rest(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        hub = here.hub
+        hub.commit(MODEL, SMALL_FILES)
+        get = ("get", NAME, "--include", "data/*", "-o", str(tmp_path / "out"))
+        hub.quota = 20
+        hub.quota_reset_s = 240
+        with pytest.raises(CommandFailed, match="try again in 240 s"):
+            await command(here.nodes[0], *get)
+        hub.quota = 20
+        await command(here.nodes[0], *get)
+        assert files_in(tmp_path / "out") == SMALL_FILES
