@@ -26,7 +26,7 @@ from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
-from eagle_node.hub.models import HubClient, ModelFile, Models
+from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.authorization import Imports
@@ -451,6 +451,24 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         )
 
     async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
+        """A data set may have more small files than the hub's quota allows in one period.
+
+        Each attempt checks the permissions again, and downloads only the files that are left.
+        """
+        deadline = monotonic() + STALL_TIMEOUT_S
+        while True:
+            try:
+                return await self._resolve_files(job, options)
+            except Denied as error:
+                if error.retry_after is None:
+                    raise
+                wait_s = max(_POLL_S, retry_after_s({"Retry-After": error.retry_after}))
+                if monotonic() + wait_s > deadline:
+                    raise
+                log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
+                await asyncio.sleep(wait_s)
+
+    async def _resolve_files(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         credentials = forwarded_credentials(authorization_of(options.credentials))
         client = HubClient(credentials, NamedBy.ANOTHER_HOST)
         files = await self.models.select(parse_model(job.image), job.include, client)
@@ -461,7 +479,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 url_path=each.url.url_path,
                 git_oid=each.file.etag if each.file.git_blob else "",
             )
-            for each, blob in zip(files, await self._blobs_of(job, files), strict=True)
+            for each, blob in zip(files, await self.models.blobs(files), strict=True)
         ]
         commit = files[0].commit.revision
         return PreheatTask(
@@ -473,21 +491,6 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             reference=commit,
             manifest=model_digest(commit),
         )
-
-    async def _blobs_of(self, job: PreheatJob, files: Sequence[ModelFile]) -> list[BlobRef]:
-        """A data set may have more small files than the hub's quota allows in one period."""
-        deadline = monotonic() + STALL_TIMEOUT_S
-        while True:
-            try:
-                return await self.models.blobs(files)
-            except Denied as error:
-                if error.retry_after is None:
-                    raise
-                wait_s = max(_POLL_S, retry_after_s({"Retry-After": error.retry_after}))
-                if monotonic() + wait_s > deadline:
-                    raise
-                log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
-                await asyncio.sleep(wait_s)
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:
         """The address of each selected node.

@@ -211,6 +211,20 @@ async def test_a_preheat_waits_for_the_hubs_quota_unless_that_takes_too_long(
             assert "succeeded" in await preheat
 
 
+async def test_a_preheat_that_waits_does_not_renew_a_withdrawn_permission(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1, "--registry-retries=0", "--tag-ttl=0") as here:
+        hub = here.hub
+        (node,) = here.nodes
+        hub.commit(MODEL, SMALL_FILES, access="private")
+        hub.quota = 12
+        async with background(command(node, "preheat", NAME), name="preheat") as preheat:
+            await node.until_logged("for the hub's quota")
+            hub.readers.clear()
+            await node.until_logged("has failed")
+            with pytest.raises(CommandFailed, match="Invalid username"):
+                await preheat
+
+
 async def test_get_says_when_to_try_again_and_then_fetches_only_the_rest(tmp_path: Path) -> None:
     async with mirrors(tmp_path, 1) as here:
         hub = here.hub
