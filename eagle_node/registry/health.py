@@ -220,6 +220,7 @@ class RegistryHealth:
         return registry, hashlib.blake2b(identity, key=self._salt).digest()
 
 
+_WAIT_FOR_QUOTA = "wait until the quota is renewed, or pull with an account that has more"
 _REMEDIES = {
     "certificate has expired": "have the registry's owner renew its certificate",
     "certificate is not yet valid": "set this host's clock",
@@ -235,12 +236,14 @@ _REMEDIES = {
     ": the proxy ": "correct --https-proxy or --no-proxy",
     ": cannot connect": "check that the registry runs, and this host's route and firewall to it",
     ": no data for": "check that the registry runs, and this host's route and firewall to it",
+    " answers 429": _WAIT_FOR_QUOTA,
+    " answered 429": _WAIT_FOR_QUOTA,
 }
-"""By a part of the transport's error messages. The first match counts."""
+"""By a part of the error's message. The first match counts."""
 
 
 def remedy_for(reason: str) -> str:
-    """What to do about a failed connection to a registry; empty for other failures.
+    """What to do about a failed connection to a registry, or its quota; empty for other failures.
 
     It reads the message, because only that arrives from a seeder.
     """

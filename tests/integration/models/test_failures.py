@@ -214,3 +214,11 @@ async def test_a_client_waits_for_the_hubs_quota(tmp_path: Path, path: str) -> N
             hub.quota = math.inf
             assert await client == FILES[path]
         assert monotonic() - hub.limited_at["GET"] >= hub.quota_reset_s
+
+
+async def test_the_remedy_for_a_used_up_quota_is_to_wait(tmp_path: Path) -> None:
+    """There are two problems: the hub's, and that of the kept model."""
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.status = 429
+        node = await here.add("host", f"--keep=hf://{MODEL}")
+        await node.until_status(lambda status: str(status).count("the quota is renewed") == 2)
