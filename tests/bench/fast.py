@@ -20,7 +20,7 @@ from pathlib import Path
 from subprocess import CalledProcessError
 from tempfile import TemporaryDirectory
 
-from tests.bench import fast_pulls, fast_waves
+from tests.bench import fast_files, fast_pulls, fast_waves
 from tests.bench.fast_figures import Figure, Images, Samples, Trial, fast_report
 from tests.bench.report import Report, bench
 from tests.bench.usage import TMPFS
@@ -57,6 +57,8 @@ ROWS: Mapping[str, Row] = {
     "window": Row(fast_pulls.window),
     "damaged": Row(fast_pulls.damaged),
     "squashed": Row(fast_waves.squashed),
+    "files": Row(fast_files.get),
+    "preheat": Row(fast_files.preheat),
     "fast-origin": Row(fast_waves.fast_origin),
     "limited": Row(fast_pulls.limited),
     "ranges": Row(fast_pulls.ranges),
