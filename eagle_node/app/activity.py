@@ -319,10 +319,9 @@ def _subject_of(images: KnownImages, digest: Digest) -> Subject:
     names = images.names(digest)
     by_digest = (each for each in reversed(images.by_name.values()) if "@" in each.name)
     for image in chain(filter(None, map(images.by_name.get, names)), by_digest):
-        sizes = {blob.digest: blob.size for blob in image.blobs}
-        if digest in sizes or digest in image.manifests:
-            top = image.manifests[0] if image.manifests else min(sizes)
-            return Subject(digest=top, name=image.name, sizes=sizes)
+        if digest in image.sizes or digest in image.manifests:
+            top = image.manifests[0] if image.manifests else min(image.sizes)
+            return Subject(digest=top, name=image.name, sizes=image.sizes)
     return Subject(digest=digest, name=f"{names[0]}@{digest}" if names else "", sizes={})
 
 

@@ -380,7 +380,7 @@ def start_keeper(parts: Parts) -> Keeper:
 
     def known_blobs(name: str) -> Sequence[BlobDescriptor]:
         image = parts.images.by_name.get(name)
-        return image.blobs if image else ()
+        return image.descriptors() if image else ()
 
     keeper = Keeper(
         parts.config,

@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -65,10 +65,18 @@ class KnownImage(Struct, frozen=True, kw_only=True):
     """``registry/repository:tag``, ``registry/repository@digest``, or a `HubReference`."""
     manifests: tuple[Digest, ...]
     """The top manifest or index, then the platform manifests. A model has its `model_digest`."""
-    blobs: tuple[BlobDescriptor, ...] = ()
-    """Configs and layers of the requested platforms."""
+    sizes: Mapping[Digest, int] = {}
+    """Bytes of each config and layer of the requested platforms, or of each file of a model."""
+    configs: frozenset[Digest] = frozenset()
     pulled_at: float = 0.0
     """Unix time of the last pull through this node; 0 if there was none."""
+
+    def descriptors(self) -> list[BlobDescriptor]:
+        """Those of its blobs, in the order in which they were recorded."""
+        return [
+            BlobDescriptor(digest=digest, size=size, is_config=digest in self.configs)
+            for digest, size in self.sizes.items()
+        ]
 
     @property
     def name_by_digest(self) -> str:
@@ -124,7 +132,9 @@ class KnownImages:
     def former_files(self, model: HubReference, commit: str) -> Sequence[BlobDescriptor]:
         """The files that `record_model` would drop for this commit."""
         image = self.by_name.get(str(model))
-        return () if image is None or model_digest(commit) in image.manifests else image.blobs
+        if image is None or model_digest(commit) in image.manifests:
+            return ()
+        return image.descriptors()
 
     def record_manifest(
         self,
@@ -156,7 +166,7 @@ class KnownImages:
     def forget(self, name: str) -> None:
         """Record that an image was evicted. Its remaining blobs belong to other images."""
         if (image := self.by_name.get(name)) is not None:
-            self.by_name[name] = replace(image, blobs=())
+            self.by_name[name] = replace(image, sizes={}, configs=frozenset())
             self.unsaved.add(name)
 
     def _add_manifest(
@@ -166,18 +176,25 @@ class KnownImages:
         image = self.by_name.get(name)
         if image is None or digest not in image.manifests:
             if image is not None and self._has_sole_pin(image):
-                content = ManifestContent(blobs=image.blobs, manifests=image.manifests)
+                content = ManifestContent(blobs=image.descriptors(), manifests=image.manifests)
                 self._add_manifest(image.name_by_digest, image.manifests[0], content, False)
             image = KnownImage(name=name, manifests=(digest,))
         manifests = dict.fromkeys([*image.manifests, *named.manifests])
-        blobs = {blob.digest: blob for blob in (*image.blobs, *named.blobs)}
         max_blobs = MAX_FILES if is_model(name) else _MAX_DIGESTS_PER_IMAGE
+        sizes = dict(image.sizes)
+        configs = set(image.configs)
+        for blob in named.blobs:
+            if blob.digest in sizes or len(sizes) < max_blobs:
+                sizes[blob.digest] = blob.size
+                if blob.is_config:
+                    configs.add(blob.digest)
         if name not in self.by_name and len(self.by_name) >= MAX_IMAGES:
             self._renew_pinned()
         self.by_name[name] = KnownImage(
             name=name,
             manifests=tuple(manifests)[:_MAX_DIGESTS_PER_IMAGE],
-            blobs=tuple(blobs.values())[:max_blobs],
+            sizes=sizes,
+            configs=frozenset(configs),
             pulled_at=time() if is_pull else image.pulled_at,
         )
         self.unsaved.add(name)
@@ -190,9 +207,9 @@ class KnownImages:
 
     def _has_sole_pin(self, image: KnownImage) -> bool:
         """Whether it has a pinned blob that no other image has."""
-        pinned = {blob.digest for blob in image.blobs if self._has_pin(blob.digest)}
+        pinned = set(filter(self._has_pin, image.sizes))
         others = (each for each in self.by_name.values() if each is not image)
-        return bool(pinned and pinned.difference(b.digest for each in others for b in each.blobs))
+        return bool(pinned and pinned.difference(*(each.sizes for each in others)))
 
     def _names_in(self, digest: Digest, repository: Repository) -> list[str]:
         """Names of a blob within a repository: at least the repository's own."""
@@ -325,19 +342,18 @@ class SavedState(TableStore):
 
 
 def _row(image: KnownImage) -> tuple[object, ...]:
-    blobs = [(blob.digest, blob.size, blob.is_config) for blob in image.blobs]
+    blobs = [(digest, size, digest in image.configs) for digest, size in image.sizes.items()]
     return image.name, "\n".join(image.manifests), json.dumps(blobs), image.pulled_at
 
 
 def _image(name: str, manifests: str, blobs: str, pulled_at: float) -> KnownImage:
     """The opposite of `_row`."""
+    rows = json.loads(blobs)
     return KnownImage(
         name=name,
         manifests=tuple(map(Digest, manifests.split("\n"))),
-        blobs=tuple(
-            BlobDescriptor(digest=Digest(digest), size=size, is_config=is_config)
-            for digest, size, is_config in json.loads(blobs)
-        ),
+        sizes={digest: size for digest, size, _ in rows},
+        configs=frozenset(digest for digest, _, is_config in rows if is_config),
         pulled_at=pulled_at,
     )
 
@@ -378,7 +394,7 @@ class CachedImages(Struct, frozen=True):
             raise ApiError(f"{name} {why}", status=409)
         act = {"pin": self._pin, "unpin": self._unpin, "evict": self._evict}[action]
         text = await act(image, own)
-        if len(image.blobs) >= MAX_FILES:
+        if len(image.sizes) >= MAX_FILES:
             text += f"; this covers only its first {MAX_FILES:,} files"
         return schema.ImageAction(image=name, action=action, text=text)
 
@@ -397,19 +413,19 @@ class CachedImages(Struct, frozen=True):
 
     def _present(self) -> list[KnownImage]:
         latest_first = reversed(self.images.by_name.values())
-        return [each for each in latest_first if any(b.digest in self.cache for b in each.blobs)]
+        return [each for each in latest_first if any(blob in self.cache for blob in each.sizes)]
 
     def _row(self, image: KnownImage) -> schema.ImageStatus:
-        cached = [blob for blob in image.blobs if blob.digest in self.cache]
+        cached = {digest: size for digest, size in image.sizes.items() if digest in self.cache}
         counted = self._holders.get(image.name)
-        is_complete = len(cached) == len(image.blobs)
+        is_complete = len(cached) == len(image.sizes)
         return schema.ImageStatus(
             image=image.name,
             digest=image.manifests[0],
-            layers=sum(not blob.is_config for blob in image.blobs),
-            have_layers=sum(not blob.is_config for blob in cached),
-            size=sum(blob.size for blob in image.blobs),
-            have_bytes=sum(blob.size for blob in cached),
+            layers=len(image.sizes) - len(image.configs),
+            have_layers=len(cached.keys() - image.configs),
+            size=sum(image.sizes.values()),
+            have_bytes=sum(cached.values()),
             pinned=self._is_pinned(image),
             last_pulled_s=round(max(0.0, time() - image.pulled_at), 3) if image.pulled_at else None,
             nodes=None if counted is None else max(counted[0], int(is_complete)),
@@ -417,7 +433,7 @@ class CachedImages(Struct, frozen=True):
 
     def _own_blobs(self, image: KnownImage) -> list[Digest]:
         """The image's blobs in the cache directory, without those only in external files."""
-        return [blob.digest for blob in image.blobs if self.cache.has_own_copy(blob.digest)]
+        return list(filter(self.cache.has_own_copy, image.sizes))
 
     def _is_pinned(self, image: KnownImage) -> bool:
         own = self._own_blobs(image)
@@ -426,7 +442,7 @@ class CachedImages(Struct, frozen=True):
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
         for digest in own:
             await self.cache.space.pin(digest, pinned=True)
-        if not all(blob.digest in self.cache for blob in image.blobs):
+        if not all(digest in self.cache for digest in image.sizes):
             return "pinned the layers that are cached; preheat it for the rest"
         return "stays until it is unpinned"
 
@@ -434,7 +450,7 @@ class CachedImages(Struct, frozen=True):
         """Unpin the blobs that no other pinned image needs. Tags of one image share their pin."""
         pinned = filter(self._is_pinned, self._present())
         others = [each for each in pinned if set(self._own_blobs(each)) != set(own)]
-        needed = {blob.digest: each.name for each in others for blob in each.blobs}
+        needed = {digest: each.name for each in others for digest in each.sizes}
         if not (free := [digest for digest in own if digest not in needed]):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
@@ -447,7 +463,7 @@ class CachedImages(Struct, frozen=True):
         if self._is_pinned(image):
             raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
         others = [each for each in self._present() if each is not image]
-        needed = {blob.digest for each in others for blob in each.blobs}
+        needed = {digest for each in others for digest in each.sizes}
         free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]
         sizes = {digest: self.cache.size(digest) for digest in free}
         dropped = []
@@ -469,8 +485,8 @@ class CachedImages(Struct, frozen=True):
 
     async def _count(self, image: KnownImage) -> None:
         """Refresh an expired node count. It asks about at most `MAX_COUNTED` of the blobs."""
-        step = len(image.blobs) // MAX_COUNTED + 1
-        offered = [blob.digest for blob in image.blobs[::step]]
+        step = len(image.sizes) // MAX_COUNTED + 1
+        offered = list(image.sizes)[::step]
         now = self.clock()
         if offered and self._count_expires_at(image) <= now:
             count = await self.count_holders(offered)

@@ -135,12 +135,16 @@ class _Image:
         self._rate = _Rate(started_at)
         self._waits = _RecentWaits()
 
-    def add(self, blob: _Blob, subject: Subject, cache: BlobCache) -> None:
+    def add(self, blob: _Blob, subject: Subject) -> None:
         """A blob of it is downloaded. ``subject`` is its latest state: a model grows by files."""
         self.subject = subject
         self.blobs[blob.digest] = blob
         self.unreported.add(short_digest(blob.digest))
-        self._cached = {digest: size for digest, size in subject.sizes.items() if digest in cache}
+
+    def count_cached(self, cache: BlobCache) -> None:
+        """Note which of its blobs need no download. A data set has thousands to look up."""
+        sizes = self.subject.sizes
+        self._cached = {digest: size for digest, size in sizes.items() if digest in cache}
 
     def sample(self, now: float, wait: Bottleneck | None, idle: Bottleneck) -> None:
         """It ends when it is complete, or after a pause: its client has the other blobs."""
@@ -256,6 +260,7 @@ class Progress:
     def sample(self, now: float) -> dict[str, Bottleneck]:
         """Look at all that moves. Returns what each download waits for, the largest first."""
         waits: dict[str, Bottleneck] = {}
+        grown: set[_Image] = set()
         for blob in sorted(self._blobs, key=lambda each: -each.size):
             if (download := blob.download) is not None:
                 self._received -= blob.received
@@ -264,7 +269,9 @@ class Progress:
                 if blob.ended_at is None:
                     waits[blob.digest] = self._observer.of_download(download)
                 if blob.trace.is_for_this_host and not blob.has_image:
-                    self._add_to_image(blob)
+                    grown.add(self._add_to_image(blob))
+        for image in grown:
+            image.count_cached(self._observer.cache)
         self._add_small_blobs()
         self._waits.add(now, foremost(waits.values()))
         self._rate.add(now, self._received)
@@ -321,7 +328,7 @@ class Progress:
     def _images_of(self, digest: str) -> list[_Image]:
         return [each for each in self._images if each.subject.digest == digest]
 
-    def _add_to_image(self, blob: _Blob) -> None:
+    def _add_to_image(self, blob: _Blob) -> _Image:
         subject = self._subject_of(blob.digest)
         known = self._images_of(subject.digest)
         image = next((each for each in known if each.ended_at is None), None)
@@ -331,8 +338,9 @@ class Progress:
                 image.unreported |= ended.unreported
                 ended.unreported.clear()
             self._images.append(image)
-        image.add(blob, subject, self._observer.cache)
+        image.add(blob, subject)
         blob.has_image = True
+        return image
 
     def _add_small_blobs(self) -> None:
         """No client has waited for them, so they begin no roll-out. Their bytes count in one."""
