@@ -29,6 +29,7 @@ from eagle_node.api.schema import PreheatJob
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
 from eagle_node.common.local_sockets import socket_name
 from eagle_node.common.net import error_text, new_session
+from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.text import printable
 
 D = TypeVar("D", bound=Struct)
@@ -258,19 +259,17 @@ class ApiClient:
         """Ask all live nodes. Returns answers and errors by node name; 404 is ignored."""
         members = [each for each in (await self.members()).members if each.state == "alive"]
         names = labels(members)
-        slots = asyncio.Semaphore(_MAX_PARALLEL_NODES)
         answers: dict[str, D] = {}
         failed: dict[str, str] = {}
 
         async def ask_one(node: str) -> None:
             try:
-                async with slots:
-                    answers[names.get(node, node)] = await ask(self.of_node(node))
+                answers[names.get(node, node)] = await ask(self.of_node(node))
             except Unavailable as error:
                 if not (isinstance(error, ApiRefused) and error.status == 404):
                     failed[names.get(node, node)] = str(error)
 
-        await asyncio.gather(*(ask_one(member.id) for member in members))
+        await map_concurrently(ask_one, [each.id for each in members], limit=_MAX_PARALLEL_NODES)
         return dict(sorted(answers.items())), dict(sorted(failed.items()))
 
     async def events(

@@ -29,7 +29,7 @@ from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Checksum, Entr
 from eagle_node.common import clock, json
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import Address, error_text, peer_address, read_body
-from eagle_node.common.tasks import monotonic, wait_for_event
+from eagle_node.common.tasks import map_concurrently, monotonic, wait_for_event
 from eagle_node.common.text import printable
 from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.peer.health import SILENCE_S
@@ -149,16 +149,14 @@ async def ask_each(
     nodes: Iterable[Node], ask: Callable[[Node], Awaitable[T]]
 ) -> dict[Node, T | EagleError]:
     """The answer or the error of each node. A few are asked at a time."""
-    slots = asyncio.Semaphore(_MAX_PARALLEL)
 
     async def outcome(node: Node) -> tuple[Node, T | EagleError]:
         try:
-            async with slots:
-                return node, await ask(node)
+            return node, await ask(node)
         except EagleError as error:
             return node, error
 
-    return dict(await asyncio.gather(*map(outcome, nodes)))
+    return dict(await map_concurrently(outcome, nodes, limit=_MAX_PARALLEL))
 
 
 class Exchange:

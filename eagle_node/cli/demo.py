@@ -24,13 +24,13 @@ from rich.table import Table
 from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import TrafficStatus
 from eagle_node.cli.demo_registry import REPOSITORY, TAG, DemoRegistry
-from eagle_node.cli.download_image import Fetcher, blob_source, gather_or_cancel, resolve_image
+from eagle_node.cli.download_image import Fetcher, blob_source, resolve_image
 from eagle_node.cli.node_api import read_ports
 from eagle_node.cli.output import Exit, new_console, own_command, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import StartError, Unavailable, UsageError
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import background
+from eagle_node.common.tasks import background, map_concurrently
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, short_digest
 from eagle_node.config.config import ENVIRONMENT_PREFIX
@@ -134,7 +134,7 @@ async def _run_wave(
         address = f"127.0.0.1:{first['peer']}"
         flags += ["--role", "proxy,peer", "--seeder", address, "--tracker", f"http://{address}"]
         homes = [directory / f"node-{number}" for number in range(2, arguments.nodes + 1)]
-        others = await gather_or_cancel(start(home, flags) for home in homes)
+        others = await map_concurrently(partial(start, flags=flags), homes, limit=len(homes))
         return await _pull_through([first, *others])
 
 
@@ -206,7 +206,10 @@ async def slow_wave(
         first = await start(0, stack)
         others = [AsyncExitStack() for _ in range(1, nodes)]
         stack.push_async_callback(lambda: asyncio.gather(*(each.aclose() for each in others)))
-        ports = [first, *await gather_or_cancel(map(start, range(1, nodes), others))]
+        ports = [first]
+        ports += await map_concurrently(
+            lambda number: start(number, others[number - 1]), range(1, nodes), limit=nodes
+        )
         async with background(_pull_through(ports, _ARRIVAL_S), name="pulls") as pulls:
             yield Wave(registry, f"http://127.0.0.1:{ports[0]['api']}", pulls)
 
@@ -262,8 +265,9 @@ async def _stop(process: Process) -> None:
 
 async def _pull_through(nodes: Sequence[Mapping[str, int]], gap_s: float = 0.0) -> list[DemoPull]:
     """Pull through the nodes with these ports. Each starts ``gap_s`` after the one before."""
-    results = await gather_or_cancel(
-        _pull(ports["proxy"], number * gap_s) for number, ports in enumerate(nodes)
+    count = len(nodes)
+    results = await map_concurrently(
+        lambda number: _pull(nodes[number]["proxy"], number * gap_s), range(count), limit=count
     )
     pulls = []
     for number, ports in enumerate(nodes):
@@ -279,9 +283,8 @@ async def _pull(port: int, delay_s: float) -> tuple[Digest, dict[Digest, int], f
     async with aclosing(Fetcher(f"http://127.0.0.1:{port}")) as fetcher:
         image = await resolve_image(fetcher, ImageReference(_REPOSITORY, Tag(TAG)))
         digests = [blob.digest for blob in image.blobs]
-        sizes = await gather_or_cancel(
-            fetcher.download(blob_source(_REPOSITORY, digest), None) for digest in digests
-        )
+        blobs = [blob_source(_REPOSITORY, digest) for digest in digests]
+        sizes = await map_concurrently(partial(fetcher.download, out=None), blobs, limit=len(blobs))
     return image.top.digest, dict(zip(digests, sizes, strict=True)), time.monotonic() - started
 
 

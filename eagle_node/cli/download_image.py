@@ -14,15 +14,13 @@ import tempfile
 from collections.abc import (
     AsyncIterator,
     Callable,
-    Coroutine,
-    Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import aiohttp
 from msgspec import Struct
@@ -37,7 +35,7 @@ from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
-from eagle_node.common.tasks import first_error
+from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest, short_digest
 from eagle_node.registry import images
@@ -47,7 +45,6 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import ImageReference, Reference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 
-T = TypeVar("T")
 Destination = Path | BinaryIO | None
 """None discards the bytes: they are only in the node's cache."""
 Advance = Callable[[int], None]
@@ -344,16 +341,6 @@ def writing(path: Path) -> Iterator[None]:
         raise EagleError(f"cannot write {path}: {error.strerror}") from error
 
 
-async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run concurrently; the first error cancels the rest and is raised unwrapped."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each) for each in work]
-    except BaseExceptionGroup as failed:
-        raise first_error(failed) from None
-    return [task.result() for task in tasks]
-
-
 class RemoteImage(Struct, frozen=True):
     """An image whose manifests are here, and whose blobs can be downloaded."""
 
@@ -374,19 +361,17 @@ class RemoteImage(Struct, frozen=True):
 
     async def download_blobs(self, directory: Path | None, bars: ProgressBars) -> None:
         """Write the blobs that ``directory`` lacks. Without one, only the node keeps them."""
-        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
 
         async def download(blob: BlobDescriptor) -> None:
             source = blob_source(self.name.repository, blob.digest, blob.size)
             path = directory / digest_hex(blob.digest) if directory else None
-            async with slots:
-                with bars.bar(blob.digest, blob.size) as advance:
-                    if path is not None and await asyncio.to_thread(_is_complete, path, blob):
-                        advance(blob.size)
-                    else:
-                        await self.fetcher.download(source, path, advance)
+            with bars.bar(blob.digest, blob.size) as advance:
+                if path is not None and await asyncio.to_thread(_is_complete, path, blob):
+                    advance(blob.size)
+                else:
+                    await self.fetcher.download(source, path, advance)
 
-        await gather_or_cancel(map(download, self.blobs))
+        await map_concurrently(download, self.blobs, limit=MAX_PARALLEL_BLOBS)
 
     async def to_layout(self, directory: Path, bars: ProgressBars) -> None:
         """Write an OCI image layout, or add to one (OCI image-spec, image-layout.md).

@@ -18,10 +18,10 @@ from eagle_node.cli.download_image import (
     Fetcher,
     ProgressBars,
     Source,
-    gather_or_cancel,
     writing,
 )
 from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
@@ -69,19 +69,17 @@ class Model(Struct, frozen=True):
 
     async def download(self, directory: Path | None, bars: ProgressBars) -> None:
         """Write the files that ``directory`` lacks; None keeps them only in the node's cache."""
-        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
 
         async def download_file(file: HubFile) -> None:
             source = self._source(file)
             out = None if directory is None else directory / file.path
-            async with slots:
-                with bars.bar(file.path, file.size) as advance:
-                    if out is not None and await asyncio.to_thread(_prepare, out, source):
-                        advance(file.size)
-                        return
-                    await self.fetcher.download_mutable(source, out, advance)
+            with bars.bar(file.path, file.size) as advance:
+                if out is not None and await asyncio.to_thread(_prepare, out, source):
+                    advance(file.size)
+                    return
+                await self.fetcher.download_mutable(source, out, advance)
 
-        await gather_or_cancel(map(download_file, self.files))
+        await map_concurrently(download_file, self.files, limit=MAX_PARALLEL_BLOBS)
 
     def extra_files(self, directory: Path) -> Iterator[str]:
         """The paths in ``directory`` that the commit does not have; blocks."""
@@ -93,16 +91,14 @@ class Model(Struct, frozen=True):
 
     async def sha256_digests(self, bars: ProgressBars) -> dict[str, Digest]:
         """Download into the node's cache. Returns the digests by path; git has another hash."""
-        slots = asyncio.Semaphore(MAX_PARALLEL_BLOBS)
 
         async def digest_of_file(file: HubFile) -> tuple[str, Digest]:
             content = None if file.digest else io.BytesIO()
-            async with slots:
-                with bars.bar(file.path, file.size) as advance:
-                    await self.fetcher.download(self._source(file), content, advance)
+            with bars.bar(file.path, file.size) as advance:
+                await self.fetcher.download(self._source(file), content, advance)
             return file.path, file.digest or digest_of(content.getvalue() if content else b"")
 
-        return dict(await gather_or_cancel(map(digest_of_file, self.files)))
+        return dict(await map_concurrently(digest_of_file, self.files, limit=MAX_PARALLEL_BLOBS))
 
     def _source(self, file: HubFile) -> Source:
         path = mirror_path(self.commit.repository.hub) + self.commit.file_path(file.path)

@@ -24,6 +24,7 @@ from eagle_node.cli.settings import change_shared, require_member, until_shared
 from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body
+from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.text import printable
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings, read_settings
@@ -263,19 +264,17 @@ class _Rotation:
     async def _take(self, session: ClientSession, step: Step) -> bool:
         """Have all nodes take a step. Returns whether the next one may begin."""
         body = msgspec.json.encode(StepRequest(step, self._new.primary))
-        slots = asyncio.Semaphore(_MAX_PARALLEL)
         followed: list[KeyHolder] = []
 
         async def ask(node: KeyHolder) -> None:
             try:
-                async with slots:
-                    await _call(session, node.address, f"{STEP_PATH}/{node.id}", body)
+                await _call(session, node.address, f"{STEP_PATH}/{node.id}", body)
                 followed.append(node)
             except Unavailable as error:
                 self._is_locked |= isinstance(error, _Locked)
                 self._stragglers.append(_straggler(node, str(error)))
 
-        await asyncio.gather(*map(ask, self._nodes))
+        await map_concurrently(ask, self._nodes, limit=_MAX_PARALLEL)
         have_all_followed = len(followed) == len(self._nodes)
         self._nodes = followed
         return bool(followed) and (have_all_followed or (self._is_forced and not self._is_locked))

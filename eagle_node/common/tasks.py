@@ -6,7 +6,16 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterator
+from collections import deque
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Iterator,
+)
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -14,6 +23,7 @@ from typing import Any, Generic, Self, TypeVar
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+R = TypeVar("R")
 K = TypeVar("K", bound=Hashable)
 Clock = Callable[[], float]
 """Returns monotonic seconds."""
@@ -158,6 +168,27 @@ class Subtasks:
             self._failure = failure
             if not self._is_ending:
                 self._owner.cancel()
+
+
+async def map_concurrently(
+    work: Callable[[T], Awaitable[R]], items: Iterable[T], *, limit: int
+) -> list[R]:
+    """The result of ``work`` for each item, in their order. At most ``limit`` run at a time.
+
+    The first error cancels the rest, and is raised as it is.
+    """
+    queue = deque(enumerate(items))
+    results: dict[int, R] = {}
+
+    async def run_queued() -> None:
+        while queue:
+            index, item = queue.popleft()
+            results[index] = await work(item)
+
+    if workers := min(limit, len(queue)):
+        async with Subtasks() as tasks:
+            await asyncio.wait([tasks.start(run_queued(), name="worker") for _ in range(workers)])
+    return [results[index] for index in range(len(results))]
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:

@@ -32,7 +32,7 @@ from eagle_node.common.errors import (
     Unverifiable,
     is_outage,
 )
-from eagle_node.common.tasks import Subtasks, TaskSet, background, monotonic
+from eagle_node.common.tasks import TaskSet, background, map_concurrently, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of
 from eagle_node.hub.documents import (
     JOINED,
@@ -70,7 +70,7 @@ gated can change, and a load of many files does not wait for that again and agai
 _STALE_LISTING_S = 4 * STALE_AFTER_S
 """In an outage a listing is made of three stale answers. Clients wait 10 s."""
 _PARALLEL_FILES = 8
-"""Files that `Models.blobs` downloads at a time, as huggingface_hub does."""
+"""Files of a model that are checked or downloaded at a time, as huggingface_hub does."""
 _MAX_LISTINGS = 64
 _MAX_TREES = 8
 _MAX_NAMES = 1024
@@ -264,17 +264,7 @@ class Models:
 
     async def blobs(self, files: Sequence[ModelFile]) -> list[BlobRef]:
         """The `blob` of each file, in order. The first error ends all downloads."""
-        blobs: dict[int, BlobRef] = {}
-        left = enumerate(files)
-
-        async def resolve_files() -> None:
-            for index, found in left:
-                blobs[index] = await self.blob(found)
-
-        async with Subtasks() as tasks:
-            workers = [tasks.start(resolve_files(), name="files") for _ in range(_PARALLEL_FILES)]
-            await asyncio.wait(workers)
-        return [blobs[index] for index in range(len(files))]
+        return await map_concurrently(self.blob, files, limit=_PARALLEL_FILES)
 
     async def resolve(self, found: ModelFile) -> tuple[BlobRef, FetchedFile | None]:
         """As `blob`, with the file if this node has downloaded it for its digest."""
@@ -310,7 +300,8 @@ class Models:
     ) -> list[ModelFile]:
         """The files that match, as `Tree.matching` says, but for empty ones. There is one."""
         listed, tree = await self._list(reference, client)
-        found = [await self.find(listed.commit, path, client) for path in tree.matching(patterns)]
+        find = partial(self.find, listed.commit, client=client)
+        found = await map_concurrently(find, tree.matching(patterns), limit=_PARALLEL_FILES)
         if not (found := [each for each in found if each.file.size]):
             raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
         return found

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec import Struct, field
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, NoSpace, Unavailable
-from eagle_node.common.tasks import TaskSet, wait_for_event
+from eagle_node.common.tasks import TaskSet, background, map_concurrently, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, digest_hex, parse_digest
 from eagle_node.download.manager import DownloadManager
 from eagle_node.hub.models import HubClient, Models
@@ -178,11 +178,11 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         try:
             async with self._download_lock:
                 await self._download(task, running, credentials)
-        except* EagleError as errors:
-            running.error = str(errors.exceptions[0])[:_MAX_ERROR]
-            log.warning("preheat task for %s failed: %s", task.repository, errors.exceptions[0])
-        except* Exception as errors:
-            running.error = f"it has raised {type(errors.exceptions[0]).__name__}; see its log"
+        except EagleError as error:
+            running.error = str(error)[:_MAX_ERROR]
+            log.warning("preheat task for %s failed: %s", task.repository, error)
+        except Exception as error:
+            running.error = f"it has raised {type(error).__name__}; see its log"
             log.exception("preheat task for %s failed", task.repository)
         running.ended = True
         self._woken.set()
@@ -190,15 +190,14 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     async def _download(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials
     ) -> None:
-        """Return with all blobs in the cache. Raises `EagleError`, also in a group."""
+        """Return with all blobs in the cache. Raises `EagleError`."""
 
-        async def fetch_blobs(left: Iterator[tuple[BlobRef, TaskBlob]]) -> None:
-            for name, blob in left:
-                running.current.add(blob.digest)
-                await self.manager.fetch(name, credentials)
-                running.current.discard(blob.digest)
-                running.verified += 1
-                running.verified_bytes += blob.size
+        async def fetch(blob: BlobRef) -> None:
+            running.current.add(blob.digest)
+            await self.manager.fetch(blob, credentials)
+            running.current.discard(blob.digest)
+            running.verified += 1
+            running.verified_bytes += sizes[blob.digest]
 
         names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
         cache = self.manager.cache
@@ -207,13 +206,10 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             cache.space.check_room(sizes)
         for digest in sizes:
             cache.space.note_use(digest)
-        left = zip(names, task.blobs, strict=True)
         with cache.space.preheating(sizes):
-            async with asyncio.TaskGroup() as group:
-                for _ in range(MAX_PARALLEL):
-                    group.create_task(fetch_blobs(left), name=f"preheat-{task.id}")
-                if task.reference:
-                    group.create_task(self._resolve(task, credentials), name=f"preheat-{task.id}")
+            async with background(self._resolve(task, credentials), name="resolve") as resolving:
+                await map_concurrently(fetch, names, limit=MAX_PARALLEL)
+                await resolving
         await self.manifests.authorizations.renew(names, credentials)
         if task.is_login_optional:  # in an outage, an anonymous permission counts for every client
             await self._resolve(task, ANONYMOUS)
@@ -223,6 +219,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
 
     async def _resolve(self, task: PreheatTask, credentials: Credentials) -> None:
         """Cache what leads from the name to the blobs. In an outage a new seeder has none of it."""
+        if not task.reference:
+            return
         resolve = self._resolve_model if is_model(task.repository) else self._resolve_image
         try:
             await resolve(task, credentials)

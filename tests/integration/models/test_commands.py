@@ -21,7 +21,7 @@ from tests.integration.models.builders import (
     command,
     mirrors,
 )
-from tests.support.hub import TOKEN
+from tests.support.hub import TOKEN, Access
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.process import CommandFailed, run
@@ -176,11 +176,12 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
             assert (await ask(host, f"main/{path}")).status == (502 if is_gated else 200)
 
 
-async def test_a_preheat_fetches_small_files_side_by_side(tmp_path: Path) -> None:
+@pytest.mark.parametrize("access", ["public", "gated"])
+async def test_a_preheat_asks_for_small_files_side_by_side(tmp_path: Path, access: Access) -> None:
     async with mirrors(tmp_path, 1, "--tag-ttl=600") as here:
         hub = here.hub
         (node,) = here.nodes
-        hub.commit(MODEL, SMALL_FILES)
+        hub.commit(MODEL, SMALL_FILES, access=access)
         await command(node, "preheat", NAME, "--include", WEIGHTS)
         hub.requests.clear()
         hub.answering.clear()
@@ -190,7 +191,7 @@ async def test_a_preheat_fetches_small_files_side_by_side(tmp_path: Path) -> Non
             await preheat
         hub.status = 503
         for path, content in SMALL_FILES.items():
-            assert (await ask(node, f"main/{path}")).body == content
+            assert (await ask(node, f"main/{path}", headers=READER)).body == content
 
 
 async def test_a_preheat_waits_for_the_hubs_quota_unless_that_takes_too_long(

@@ -17,6 +17,7 @@ from eagle_node.common.tasks import (
     background,
     failed_tasks,
     first_error,
+    map_concurrently,
     monotonic,
     run_to_end,
 )
@@ -283,3 +284,36 @@ async def test_threads_and_tasks_share_one_rate() -> None:
 )
 def test_a_step_takes_a_twentieth_of_a_second(rate: int, step: int) -> None:
     assert RateLimit(rate).step(CHUNK) == step
+
+
+@pytest.mark.parametrize("count", [0, 2, 20])
+async def test_a_concurrent_map_keeps_the_order_and_uses_its_limit(count: int) -> None:
+    running: set[int] = set()
+    peak = 0
+
+    async def negate(number: int) -> int:
+        nonlocal peak
+        running.add(number)
+        peak = max(peak, len(running))
+        for _ in range(count - number):
+            await asyncio.sleep(0)
+        running.remove(number)
+        return -number
+
+    assert await map_concurrently(negate, range(count), limit=3) == [-n for n in range(count)]
+    assert peak == min(count, 3)
+
+
+async def test_the_first_error_of_a_concurrent_map_ends_all_its_work() -> None:
+    ended: set[int] = set()
+
+    async def work(number: int) -> None:
+        try:
+            await (fail() if number == 2 else asyncio.Event().wait())
+        finally:
+            await asyncio.sleep(0)
+            ended.add(number)
+
+    with pytest.raises(ValueError, match="broken"):
+        await map_concurrently(work, range(20), limit=3)
+    assert ended == {0, 1, 2}
