@@ -9,6 +9,7 @@ import io
 import json
 import os
 import shutil
+import sys
 import tarfile
 import tempfile
 from collections.abc import (
@@ -32,12 +33,13 @@ from yarl import URL
 from eagle_node.catalog.contents import collect_image, descriptor_of, stored_manifest, subject_of
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.output import new_console
-from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
-from eagle_node.common.tasks import map_concurrently
+from eagle_node.common.tasks import map_concurrently, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest, short_digest
+from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.registry import images
 from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.files import GitBlob
@@ -60,14 +62,6 @@ _MAX_PAGES = 64
 REF_NAME = "org.opencontainers.image.ref.name"
 FULL_NAME = "io.containerd.image.name"
 """containerd, docker and podman read the image name from this annotation."""
-
-
-class Refused(EagleError):
-    """The node has answered with a status of 4xx."""
-
-    def __init__(self, message: str, status: int) -> None:
-        super().__init__(message)
-        self.status = status
 
 
 class _Speed(progress.ProgressColumn):
@@ -155,11 +149,12 @@ def file_source(url: str, digest: Digest, size: int | None = None) -> Source:
 class Fetcher:
     """A client of the node's proxy. The node passes ``authorization`` on to the origin.
 
-    Calls raise `Unavailable`, `DigestMismatch`, or `Refused`.
+    Calls wait for a hub's quota. They raise `Unavailable`, `DigestMismatch`, or `Denied` for a 4xx.
     """
 
     def __init__(self, proxy: str, authorization: str | None = None) -> None:
         self._proxy = proxy
+        self._quota_reset_at = 0.0
         headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
         if authorization:
             headers["Authorization"] = authorization
@@ -292,17 +287,18 @@ class Fetcher:
         self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str]
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """A successful response. Errors while the block reads it are translated too."""
-        accepted = (200, 206, 416) if "Range" in headers else (200,)
         url = URL(self._proxy + path, encoded=True)
+        accepted = (200, 206, 416) if "Range" in headers else (200,)
+
+        async def send() -> aiohttp.ClientResponse:
+            reply = await self._session.request(method, url, params=query, headers=headers)
+            if reply.status not in accepted:
+                async with reply:
+                    raise await _error_of(reply, registry=query.get("ns"))
+            return reply
+
         try:
-            async with self._session.request(method, url, params=query, headers=headers) as reply:
-                if reply.status not in accepted:
-                    text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
-                    if reply.status == 401 and "ns" in query:
-                        text += f"; check the name, and log in: docker login {query['ns']}"
-                    if (wait_s := reply.headers.get("Retry-After", "")).isdecimal():
-                        text += f"; try again in {wait_s} s"
-                    raise Unavailable(text) if reply.status >= 500 else Refused(text, reply.status)
+            async with await retry_at_quota_reset(send, self._report_wait) as reply:
                 yield reply
         except aiohttp.ClientConnectorError as error:
             text = f"no node answers at {self._proxy}: {error_text(error)}"
@@ -310,6 +306,25 @@ class Fetcher:
             raise Unavailable(f"{text}; {remedy}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             raise Unavailable(f"{self._proxy}: {error_text(error)}") from error
+
+    def _report_wait(self, wait_s: float) -> None:
+        """Parallel requests wait for the same reset, so only the first is reported."""
+        if monotonic() >= self._quota_reset_at:
+            self._quota_reset_at = monotonic() + wait_s
+            print(f"the hub's quota is used up; waiting {wait_s:.0f} s", file=sys.stderr)
+
+
+async def _error_of(reply: aiohttp.ClientResponse, registry: str | None) -> Denied | Unavailable:
+    """Only a hub's mirror sends ``RateLimit``. A registry's quota is not waited for."""
+    text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
+    if reply.status == 401 and registry is not None:
+        text += f"; check the name, and log in: docker login {registry}"
+    if (wait_s := reply.headers.get("Retry-After", "")).isdecimal():
+        text += f"; try again in {wait_s} s"
+    if reply.status >= 500:
+        return Unavailable(text)
+    retry_after = wait_s if wait_s and "RateLimit" in reply.headers else None
+    return Denied(text, status=reply.status, code="UNKNOWN", retry_after=retry_after)
 
 
 def partial_path(path: Path) -> Path:
@@ -548,7 +563,7 @@ class _ProxyManifests(Struct, frozen=True):
             return None
         try:
             found = await self.fetcher.manifest(ImageReference(self.repository, reference))
-        except Refused as error:
+        except Denied as error:
             if error.status == 429:
                 raise
             return None
@@ -562,7 +577,7 @@ class _ProxyManifests(Struct, frozen=True):
             url = URL(page, encoded=True).update_query(ns=self.repository.registry)
             try:
                 body, links = await self.fetcher.document(url.raw_path_qs)
-            except Refused as error:  # the registry lacks this API; its clients use a tag
+            except Denied as error:  # the registry lacks this API; its clients use a tag
                 if error.status == 429:
                     raise
                 return found

@@ -11,6 +11,7 @@ import re
 import sqlite3
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Self
 
 import msgspec
@@ -21,13 +22,14 @@ from eagle_node.api.events import wall_clock
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget, decode
 from eagle_node.api.server import ApiError
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable, UsageError
+from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
+from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.registry.authorization import Imports
 from eagle_node.registry.client import RegistryClient
@@ -42,7 +44,6 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
-from eagle_node.registry.health import retry_after_s
 from eagle_node.registry.images import parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
@@ -451,22 +452,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         )
 
     async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
-        """A data set may have more small files than the hub's quota allows in one period.
-
-        Each attempt checks the permissions again, and downloads only the files that are left.
-        """
-        deadline = monotonic() + STALL_TIMEOUT_S
-        while True:
-            try:
-                return await self._resolve_files(job, options)
-            except Denied as error:
-                if error.retry_after is None:
-                    raise
-                wait_s = max(_POLL_S, retry_after_s({"Retry-After": error.retry_after}))
-                if monotonic() + wait_s > deadline:
-                    raise
-                log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
-                await asyncio.sleep(wait_s)
+        """Each attempt checks the permissions again, and downloads only the files that are left."""
+        on_wait = partial(log.info, "preheat job %d waits %.0f s for the hub's quota", job.id)
+        return await retry_at_quota_reset(partial(self._resolve_files, job, options), on_wait)
 
     async def _resolve_files(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         credentials = forwarded_credentials(authorization_of(options.credentials))

@@ -21,6 +21,7 @@ from eagle_node.hub.names import (
     parse_model,
     repository_of_file,
 )
+from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     Credentials,
@@ -68,6 +69,12 @@ class _RunningTask(Struct):
     error: str = ""
     work: asyncio.Task[None] | None = None
 
+    def reset(self) -> None:
+        """Each attempt counts all blobs: some may have been evicted since the one before."""
+        self.verified = 0
+        self.verified_bytes = 0
+        self.current.clear()
+
 
 class PreheatWorker(Struct, frozen=True, kw_only=True):
     """Claims this node's preheat tasks from the trackers, downloads them, and reports progress."""
@@ -90,7 +97,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     """The trackers to poll, with their consecutive failures."""
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
     _download_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """One task downloads at a time."""
+    """One task downloads at a time. One that waits for a hub's quota does not hold it."""
     _tasks: TaskSet = field(default_factory=TaskSet)
 
     def check_trackers(self, trackers: Sequence[str]) -> None:
@@ -175,9 +182,18 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     async def _work(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials
     ) -> None:
-        try:
+        async def download() -> None:
             async with self._download_lock:
                 await self._download(task, running, credentials)
+
+        def log_wait(wait_s: float) -> None:
+            log.info("preheat of %s waits %.0f s for the hub's quota", task.repository, wait_s)
+
+        try:
+            if is_model(task.repository):
+                await retry_at_quota_reset(download, log_wait)
+            else:
+                await download()
         except EagleError as error:
             running.error = str(error)[:_MAX_ERROR]
             log.warning("preheat task for %s failed: %s", task.repository, error)
@@ -199,6 +215,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             running.verified += 1
             running.verified_bytes += sizes[blob.digest]
 
+        running.reset()
         names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
         cache = self.manager.cache
         sizes = {blob.digest: blob.size for blob in task.blobs}

@@ -29,6 +29,7 @@ from tests.support.waiting import until, until_value
 
 NAME = f"hf://{MODEL}"
 SMALL_FILES = {f"data/{number}.json": b"%04d" % number for number in range(24)}
+LFS_FILES = {f"data/{number}.parquet": b"%05d" % number for number in range(24)}
 
 
 async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Path) -> None:
@@ -226,15 +227,51 @@ async def test_a_preheat_that_waits_does_not_renew_a_withdrawn_permission(tmp_pa
                 await preheat
 
 
-async def test_get_says_when_to_try_again_and_then_fetches_only_the_rest(tmp_path: Path) -> None:
+async def test_get_ends_at_a_distant_reset_and_later_fetches_only_the_rest(tmp_path: Path) -> None:
     async with mirrors(tmp_path, 1) as here:
         hub = here.hub
         hub.commit(MODEL, SMALL_FILES)
         get = ("get", NAME, "--include", "data/*", "-o", str(tmp_path / "out"))
         hub.quota = 20
-        hub.quota_reset_s = 240
-        with pytest.raises(CommandFailed, match="try again in 240 s"):
+        hub.quota_reset_s = 2400
+        with pytest.raises(CommandFailed, match="try again in 2400 s"):
             await command(here.nodes[0], *get)
         hub.quota = 20
         await command(here.nodes[0], *get)
         assert files_in(tmp_path / "out") == SMALL_FILES
+
+
+@pytest.mark.parametrize("files", [SMALL_FILES, LFS_FILES], ids=["git", "lfs"])
+async def test_get_waits_for_the_hubs_quota(tmp_path: Path, files: dict[str, bytes]) -> None:
+    async with mirrors(tmp_path, 1, "--registry-retries=0") as here:
+        hub = here.hub
+        hub.commit(MODEL, files)
+        hub.quota = 12
+        hub.quota_reset_s = 2
+        get = [*EAGLE_NODE, "get", NAME, "--include", "data/*", "-o", str(tmp_path / "out")]
+        env = {"EAGLE_NODE_PROXY": here.nodes[0].proxy_url}
+        async with background(run(get, env=env), name="get") as getting:
+            await until(lambda: bool(hub.limited_at))
+            hub.quota = math.inf
+            assert "the hub's quota is used up; waiting" in (await getting).stderr
+        assert files_in(tmp_path / "out") == files
+
+
+async def test_targets_wait_for_the_hubs_quota_and_run_other_jobs_meanwhile(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2, "--tag-ttl=600", *cluster_key(tmp_path / "key")) as here:
+        hub = here.hub
+        seeder, host = here.nodes
+        hub.commit(MODEL, LFS_FILES)
+        await until_value(lambda: seeder.tracker("/v1/nodes"), lambda known: len(known) == 2)
+        weights = ("preheat", NAME, "--include", WEIGHTS)
+        await command(host, *weights)
+        hub.quota = 12
+        data = command(host, "preheat", NAME, "--include", "data/*", "--json")
+        async with background(data, name="preheat") as preheat:
+            for node in here.nodes:
+                await node.until_logged("for the hub's quota")
+            await command(host, *weights)
+            hub.quota = math.inf
+            job = json.loads(await preheat)
+        counted = [(each["blobs"], each["have_bytes"]) for each in job["targets"]]
+        assert counted == 2 * [(len(LFS_FILES), sum(map(len, LFS_FILES.values())))]
