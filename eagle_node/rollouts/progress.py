@@ -249,6 +249,13 @@ class Progress:
         """Whether there is something to report. Ranges from peers are not: they have no end."""
         return bool(self._images or self._uploads) or any(b.trace.origin for b in self._blobs)
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether rows that are sent only once would fill a list of the next report."""
+        ended = [each for each in self._from_origin() if each.ended_at is not None]
+        unreported = (each.unreported for each in self._images[:MAX_ROWS])
+        return any(len(rows) >= MAX_ROWS for rows in (ended, *unreported))
+
     def timelines(self) -> list[Timeline]:
         """Those of the images."""
         return [each.timeline for each in self._images]
@@ -323,7 +330,9 @@ class Progress:
         ]
 
     def _from_origin(self) -> list[_Blob]:
-        return [each for each in self._blobs if each.trace.origin][:MAX_ROWS]
+        """Those for the next report. Ended ones come first, because they are sent only once."""
+        blobs = (each for each in self._blobs if each.trace.origin)
+        return sorted(blobs, key=lambda each: each.ended_at is None)[:MAX_ROWS]
 
     def _images_of(self, digest: str) -> list[_Image]:
         return [each for each in self._images if each.subject.digest == digest]

@@ -192,18 +192,19 @@ class RolloutService:
             await self._has_news.wait()
             await asyncio.sleep(_FIRST_REPORT_S)
             while self._progress.has_news:
-                await self._send_report()
+                try:
+                    await self._send_report()
+                    while self._progress.has_backlog:
+                        await self._send_report()
+                except Unavailable as error:
+                    log.debug("no tracker takes the report on roll-outs: %s", error)
                 await asyncio.sleep(self._interval_s)
             self._has_news.clear()
 
     async def _send_report(self) -> None:
         now = monotonic()
         report = self._progress.report(self._own.info(), now, has_texts=self._has_key)
-        try:
-            reply = await self._ask(REPORT_PATH, ReportReply, encode(report))
-        except Unavailable as error:
-            log.debug("no tracker takes the report on roll-outs: %s", error)
-            return
+        reply = await self._ask(REPORT_PATH, ReportReply, encode(report))
         for each in reply.names:
             self._names[each.id] = each.name
         timelines = [*self._progress.timelines(), *self._pulls.timelines(now - 2 * WINDOW_S)]
