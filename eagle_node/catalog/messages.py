@@ -138,5 +138,6 @@ class Upload(Struct, frozen=True, kw_only=True):
     """What ``eagle-node import`` asks for. Blobs that do not follow it must be in the cache."""
 
     names: tuple[UploadedName, ...]
+    """An upload without names changes nothing. It tests the caller's right, and `replicas`."""
     replicas: _Replicas = 0
     """0: the default, of which a small cluster has as many as it can."""

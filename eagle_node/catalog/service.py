@@ -95,6 +95,8 @@ class ImportService(Struct, frozen=True, kw_only=True):
         try:
             upload = await _read_upload(body)
             count = self._checked_count(upload.replicas)
+            if not upload.names:
+                return schema.Imports(imports=())
             contents = {}
             for each in upload.names:
                 name = self._checked_name(each.name)

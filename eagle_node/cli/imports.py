@@ -52,13 +52,13 @@ def import_content(arguments: argparse.Namespace) -> None:
     source = arguments.source
     is_file = source == _STDIN or Path(source).exists()
     _check_arguments(arguments, is_file=is_file)
-    max_size = asyncio.run(_cache_size(arguments))
+    cache_size = asyncio.run(_cache_size(arguments))
     with ExitStack() as stack:
         if is_file:
-            imported = _import_archive(arguments, _open_archive(arguments, stack), max_size)
+            imported = _import_archive(arguments, _open_archive(arguments, stack), cache_size)
         else:
             authorization = authorization_for(source, arguments.header or [])
-            imported = asyncio.run(_import_name(arguments, authorization))
+            imported = asyncio.run(_import_name(arguments, authorization, cache_size))
     _print(imported, as_json=arguments.json)
 
 
@@ -85,10 +85,10 @@ def _check_arguments(arguments: argparse.Namespace, *, is_file: bool) -> None:
 
 
 async def _cache_size(arguments: argparse.Namespace) -> int:
-    """Also makes sure that the node takes an import, before a large archive is read."""
+    """0 is unlimited. Also makes sure that the node takes an import, before much is read."""
+    await _upload(arguments, {}, iter(()))
     async with api_client(arguments) as api:
-        await accepted(api.imports(" "))  # no name has a blank
-        return (await api.status()).cache.limit_bytes or MAX_SIZE
+        return (await api.status()).cache.limit_bytes
 
 
 # From an archive
@@ -120,12 +120,12 @@ def _spooled(file: BinaryIO, stack: ExitStack) -> BinaryIO:
 
 
 def _import_archive(
-    arguments: argparse.Namespace, archive: Archive, max_size: int
+    arguments: argparse.Namespace, archive: Archive, cache_size: int
 ) -> schema.Imports:
     names = arguments.names
     has_model = any(map(is_model, names))
     with ProgressBars(None, quiet=arguments.json) as bars, bars.bar("verifying", None) as advance:
-        files = scan(archive, max_size, advance, keeps_documents=not has_model)
+        files = scan(archive, cache_size or MAX_SIZE, advance, keeps_documents=not has_model)
     if isinstance(archive, Folder) and has_model:
         contents = model_contents(archive, files, names, is_whole=not arguments.include)
         if missing := format_paths(missing_files(archive, files)):
@@ -184,7 +184,9 @@ async def _upload(
 # By name
 
 
-async def _import_name(arguments: argparse.Namespace, authorization: str | None) -> schema.Imports:
+async def _import_name(
+    arguments: argparse.Namespace, authorization: str | None, cache_size: int
+) -> schema.Imports:
     """Pull into the node's cache, and import from there."""
     source = full_name(arguments.source, default_registry=DOCKER_HUB)
     earlier = await _import_behind(arguments, source)
@@ -196,9 +198,9 @@ async def _import_name(arguments: argparse.Namespace, authorization: str | None)
     try:
         async with aclosing(Fetcher(proxy_url(arguments), authorization)) as fetcher:
             if is_model(source):
-                content = await _pull_model(arguments, fetcher)
+                content = await _pull_model(arguments, fetcher, cache_size)
             else:
-                content = await _pull_image(arguments, fetcher, earlier)
+                content = await _pull_image(arguments, fetcher, earlier, cache_size)
     except EagleError as error:
         if earlier or is_model(source) or arguments.names or arguments.platform:
             raise
@@ -232,7 +234,10 @@ async def _import_cached(
 
 
 async def _pull_image(
-    arguments: argparse.Namespace, fetcher: Fetcher, earlier: schema.ImportStatus | None
+    arguments: argparse.Namespace,
+    fetcher: Fetcher,
+    earlier: schema.ImportStatus | None,
+    cache_size: int,
 ) -> Content:
     """Without ``--platform`` it has the platforms of its ``earlier`` import."""
     name = parse_image(arguments.source, default_registry=DOCKER_HUB)
@@ -243,20 +248,29 @@ async def _pull_image(
         )
     else:
         image, content = await resolve_with_referrers(fetcher, name, arguments.platform)
+    _check_size(arguments.source, content.size, cache_size)
     with ProgressBars(content.size, quiet=arguments.json) as bars:
         await image.download_blobs(None, bars)
     return content
 
 
-async def _pull_model(arguments: argparse.Namespace, fetcher: Fetcher) -> Content:
+async def _pull_model(arguments: argparse.Namespace, fetcher: Fetcher, cache_size: int) -> Content:
     """Some files of a commit do not get its id, unless a name asks for that."""
     model = await resolve_model(fetcher, parse_model(arguments.source), arguments.include or ())
+    distinct = {each.etag: each.size for each in model.files}
+    _check_size(arguments.source, sum(distinct.values()), cache_size)
     with ProgressBars(model.size, quiet=arguments.json) as bars:
         digests = await model.sha256_digests(bars)
     files = {each.path: (digests[each.path], each.size) for each in model.files}
     names = map(parse_model, arguments.names or [arguments.source])
     keeps_commit = not arguments.include or any(each.is_commit for each in names)
     return model_content(files, model.commit.revision if keeps_commit else "")
+
+
+def _check_size(name: str, size: int, cache_size: int) -> None:
+    if 0 < cache_size < size:
+        sizes = f"{format_size(size)}, but the node's cache has {format_size(cache_size)}"
+        raise EagleError(f"{name} has {sizes}; raise --cache-size, or import on another host")
 
 
 def _notify(notice: str) -> None:

@@ -33,10 +33,18 @@ from tests.support.fleet import until_converged
 from tests.support.hub import running_hub
 from tests.support.images import MANIFEST_TYPE, Image, copy_image, push, random_image
 from tests.support.model_clients import HuggingFace, files_in
-from tests.support.node import DEFAULT_PORT, ELECTED, UNMEASURED, Node, cluster_key, eagle_node
+from tests.support.node import (
+    DEFAULT_PORT,
+    EAGLE_NODE,
+    ELECTED,
+    UNMEASURED,
+    Node,
+    cluster_key,
+    eagle_node,
+)
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed, run
-from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, traffic
 from tests.support.referrers_registry import referrers_registry
 from tests.support.registry import Registry
 from tests.support.site import scripted_site, site
@@ -475,3 +483,20 @@ async def test_a_data_set_may_have_more_json_than_an_image(tmp_path: Path, node:
     await imported(node, first.parent, "hf://datasets/acme/rows")
     url = f"{node.proxy_url}/hf/datasets/acme/rows/resolve/main/89.jsonl"
     await http.download(url, digest=digest_of(first.read_bytes()))
+
+
+async def test_an_import_that_cannot_succeed_pulls_nothing(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    large = random_image(tmp_path / "image", [10 * MIB, 10 * MIB])
+    async with running_hub() as hub, site(tmp_path, image=large) as here:
+        hub.commit("team/model", {"a.bin": b"a" * 10 * MIB, "b.bin": b"b" * 10 * MIB})
+        node = await here.node("node", *member, *hub.flags, "--cache-size=16MiB")
+        for name in (IMAGE, "hf://team/model"):
+            with pytest.raises(CommandFailed, match="this caller may not import"):
+                await run([*EAGLE_NODE, "import", name, f"--api={node.api_url}"])
+            with pytest.raises(CommandFailed, match="2 replicas need as many nodes"):
+                await imported(node, name, "--replicas=2")
+            with pytest.raises(CommandFailed, match="but the node's cache has 16"):
+                await imported(node, name)
+        assert (await traffic(node))["served_bytes"] < MIB
