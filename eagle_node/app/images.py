@@ -440,8 +440,7 @@ class CachedImages(Struct, frozen=True):
         return bool(own) and all(map(self.cache.space.is_pinned, own))
 
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
-        for digest in own:
-            await self.cache.space.pin(digest, pinned=True)
+        await self.cache.space.pin(*own, pinned=True)
         if not all(digest in self.cache for digest in image.sizes):
             return "pinned the layers that are cached; preheat it for the rest"
         return "stays until it is unpinned"
@@ -454,8 +453,7 @@ class CachedImages(Struct, frozen=True):
         if not (free := [digest for digest in own if digest not in needed]):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
-        for digest in free:
-            await self.cache.space.pin(digest, pinned=False)
+        await self.cache.space.pin(*free, pinned=False)
         return "may be evicted"
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:
@@ -466,12 +464,8 @@ class CachedImages(Struct, frozen=True):
         needed = {digest for each in others for digest in each.sizes}
         free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]
         sizes = {digest: self.cache.size(digest) for digest in free}
-        dropped = []
-        for digest, size in sizes.items():
-            is_dropped = await self.cache.space.drop(digest)
-            if is_dropped:
-                dropped.append(size)
-        freed = f"{format_size(sum(dropped))} freed"
+        dropped = await self.cache.space.drop_all(free)
+        freed = f"{format_size(sum(sizes[digest] for digest in dropped))} freed"
         shared = len(own) - len(free)
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)

@@ -21,7 +21,6 @@ import hashlib
 import logging
 import os
 import shutil
-import sqlite3
 import sys
 import tempfile
 import zlib
@@ -41,7 +40,7 @@ from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded
 from eagle_node.common.files import memory_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import OptionalStore, TableStore, tables
+from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
@@ -438,14 +437,8 @@ class CacheIndex(TableStore):
         rows = await self._rows(tuple[Digest], "SELECT digest FROM pinned")
         return {digest for (digest,) in rows}
 
-    async def pin(self, digest: Digest, *, pinned: bool) -> None:
-        """Record a pin, or remove it. Raises `Unavailable`."""
-
-        def record(connection: sqlite3.Connection) -> None:
-            pins = tables(connection).table("pinned")
-            if pinned:
-                pins.upsert({"digest": digest}, pk="digest")
-            else:
-                pins.delete_where("digest = ?", [digest])
-
-        await self.write(record)
+    async def pin(self, *digests: Digest, pinned: bool) -> None:
+        """Record pins, or remove them, in one transaction. Raises `Unavailable`."""
+        add = "INSERT OR IGNORE INTO pinned VALUES (?)"
+        remove = "DELETE FROM pinned WHERE digest = ?"
+        await self._execute((add if pinned else remove, [(digest,) for digest in digests]))

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -167,16 +167,18 @@ class Space:
         """Whether `pin` has pinned a blob. `is_pinned` also counts replicas."""
         return digest in self._inventory.pins
 
-    async def pin(self, digest: Digest, *, pinned: bool) -> bool:
-        """Pin or unpin a verified blob, across restarts. Returns False if it is not cached.
+    async def pin(self, *digests: Digest, pinned: bool) -> bool:
+        """Pin or unpin verified blobs at once, across restarts. False: none of them is cached.
 
         Pinned blobs count against the limit, so they can leave no space for new ones. Raises
         `Unavailable` if the index cannot be written.
         """
-        if digest not in self._blobs and (pinned or digest not in self._inventory.pins):
+        pins = () if pinned else self._inventory.pins
+        if not (known := [each for each in digests if each in self._blobs or each in pins]):
             return False
-        self._inventory.set_pin(digest, is_pinned=pinned)
-        await self._index.pin(digest, pinned=pinned)
+        for digest in known:
+            self._inventory.set_pin(digest, is_pinned=pinned)
+        await self._index.pin(*known, pinned=pinned)
         self.trim()
         return True
 
@@ -359,12 +361,7 @@ class Space:
         chosen = self._inventory.evictable(
             needed, with_uploads=with_uploads, with_protected=with_protected
         )
-        are_few = len(chosen) <= _MAX_LOGGED
-        if not are_few:
-            size = sum(self._blobs[digest] for digest in chosen)
-            log.info("evicted %d blobs (%s)", len(chosen), format_size(size))
-        for digest in chosen:
-            self._evict(digest, is_logged=are_few)
+        self._evict_all(chosen)
         if with_uploads:
             self._end_uploads(needed)
 
@@ -379,6 +376,24 @@ class Space:
         with suppress(DiskFailure):
             await self._file_work.wait_until_idle(digest)
         return True
+
+    async def drop_all(self, digests: Iterable[Digest]) -> list[Digest]:
+        """As `drop` for each blob, but all leave the cache at once. Returns those that have."""
+        cached = (each for each in digests if each in self._blobs)
+        unused = [each for each in cached if not self._open.has_users(each)]
+        self._evict_all(unused)
+        with suppress(DiskFailure):
+            for digest in unused:
+                await self._file_work.wait_until_idle(digest)
+        return unused
+
+    def _evict_all(self, digests: Collection[Digest]) -> None:
+        are_few = len(digests) <= _MAX_LOGGED
+        if not are_few:
+            size = sum(self._blobs[digest] for digest in digests)
+            log.info("evicted %d blobs (%s)", len(digests), format_size(size))
+        for digest in digests:
+            self._evict(digest, is_logged=are_few)
 
     def _evict(self, digest: Digest, *, is_duplicate: bool = False, is_logged: bool = True) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"

@@ -126,8 +126,8 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 await self.catalog.add(contents, count)
             finally:  # a caller may also go away just after the catalog has changed
                 contents_now = (each.content for each in self.catalog.imported.values())
-                for digest in set(added).difference(*(each.blobs for each in contents_now)):
-                    await self.cache.space.drop(digest)
+                unused = set(added).difference(*(each.blobs for each in contents_now))
+                await self.cache.space.drop_all(unused)
             imports = [self.catalog.imported[name] for name in contents]
             for each in imports:
                 log.info("import %s: it is %s from now on", each.name, each.content.digest)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from pathlib import Path
@@ -263,3 +264,26 @@ async def test_an_action_on_a_model_says_that_it_omits_further_files(node: Cache
     for action in ("pin", "unpin", "evict"):
         assert "only its first 4,096 files" in (await node.act(str(model), action)).text
     assert set(node.cache.blobs()) == {digest_of(TOP)}
+
+
+async def test_a_pin_covers_all_layers_before_any_other_task_runs(node: CachedImages) -> None:
+    """Else a download could evict the later ones meanwhile."""
+    await store(node, CONFIG, BASE, OTHER)
+    node.images.record_manifest(APP, "1", MANIFEST, manifest(BASE, OTHER))
+    pinning = asyncio.create_task(node.act(f"{APP}:1", "pin"))
+    await asyncio.sleep(0)
+    assert all(map(node.cache.space.is_pinned, node.cache.blobs()))
+    await pinning
+
+
+async def test_the_eviction_of_a_data_set_has_one_log_line(
+    node: CachedImages, caplog: pytest.LogCaptureFixture
+) -> None:
+    files = [b"%03d" % number for number in range(101)]
+    await store(node, *files)
+    blobs = [BlobDescriptor(digest=digest_of(each), size=len(each)) for each in files]
+    node.images.record_model(parse_model("hf://team/data"), "a" * 40, blobs)
+    with caplog.at_level("INFO"):
+        await node.act("hf://team/data", "evict")
+    assert caplog.messages == ["evicted 101 blobs (303 B)"]
+    assert not any(node.cache.directory(each.digest).exists() for each in blobs)
