@@ -9,6 +9,7 @@ import math
 import os
 from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
+from itertools import filterfalse
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.external import ExternalBlob
@@ -302,17 +303,31 @@ class Inventory:
         self, needed: int, *, with_uploads: bool = False, with_protected: bool = False
     ) -> list[Digest]:
         """The next verified blobs to evict for ``needed`` bytes. They may not be enough."""
+        if needed <= 0:
+            return []
         chosen = []
-        for digest, size in self._verified.items():
-            if needed <= 0:
-                break
-            stays = self.is_pinned(digest) if with_protected else self.is_required(digest)
+        for digest in self._eviction_order(with_protected=with_protected):
             is_open = digest in self._open_files
             is_busy = self._open_files.has_users(digest) if with_uploads else is_open
-            if not stays and not is_busy:
+            if not is_busy:
                 chosen.append(digest)
-                needed -= size
+                needed -= self._verified[digest]
+            if needed <= 0:
+                break
         return chosen
+
+    def _eviction_order(self, *, with_protected: bool) -> Iterable[Digest]:
+        """The blobs that may go, least recently used first.
+
+        Thousands of files of a kept data set may come first, so no Python code runs for those.
+        """
+        staying: list[Set[Digest]] = [self._pins, self._replicas]
+        if not with_protected:
+            staying += [self._protected, self.preheating]
+        order: Iterable[Digest] = self._verified
+        for digests in filter(None, staying):
+            order = filterfalse(digests.__contains__, order)
+        return order
 
     def why_full(self) -> str:
         """Why no eviction makes room on the disk, as the end of a sentence about it; or ""."""
