@@ -104,6 +104,18 @@ class ModelFile(Struct, frozen=True):
     permission: BlobPermission
 
 
+class SelectedFile(Struct, frozen=True):
+    """A file to preheat or keep. Its download has a permission check of its own."""
+
+    commit: HubReference
+    file: HubFile
+    blob: BlobRef
+
+
+Selected = dict[tuple[HubReference, str], SelectedFile | None]
+"""Files by commit and path. An empty one is None."""
+
+
 class EntryNotFound(Denied):
     """A commit has no such file. Clients remember that for good."""
 
@@ -262,10 +274,6 @@ class Models:
         """The file as a blob. One that is not in LFS may have to be downloaded for its digest."""
         return (await self.resolve(found))[0]
 
-    async def blobs(self, files: Sequence[ModelFile]) -> list[BlobRef]:
-        """The `blob` of each file, in order. The first error ends all downloads."""
-        return await map_concurrently(self.blob, files, limit=_PARALLEL_FILES)
-
     async def resolve(self, found: ModelFile) -> tuple[BlobRef, FetchedFile | None]:
         """As `blob`, with the file if this node has downloaded it for its digest."""
         file = found.file
@@ -296,15 +304,27 @@ class Models:
         return [each for each in blobs if each.digest in digests]
 
     async def select(
-        self, reference: HubReference, patterns: Sequence[str], client: HubClient
-    ) -> list[ModelFile]:
-        """The files that match, as `Tree.matching` says, but for empty ones. There is one."""
+        self, reference: HubReference, patterns: Sequence[str], client: HubClient, done: Selected
+    ) -> list[SelectedFile]:
+        """The files that match, as `Tree.matching` says, but for empty ones. There is one.
+
+        Each is added to ``done``, and one that is there costs no request. So a call after a 429
+        gets further, though the permissions of the call before have expired.
+        """
         listed, tree = await self._list(reference, client)
-        find = partial(self.find, listed.commit, client=client)
-        found = await map_concurrently(find, tree.matching(patterns), limit=_PARALLEL_FILES)
-        if not (found := [each for each in found if each.file.size]):
+
+        async def select_file(path: str) -> SelectedFile | None:
+            key = (listed.commit, path)
+            if key not in done:
+                found = await self.find(listed.commit, path, client)
+                blob = await self.blob(found) if found.file.size else None
+                done[key] = None if blob is None else SelectedFile(found.commit, found.file, blob)
+            return done[key]
+
+        files = await map_concurrently(select_file, tree.matching(patterns), limit=_PARALLEL_FILES)
+        if not (selected := [each for each in files if each is not None]):
             raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
-        return found
+        return selected
 
     def _recent_snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
         """That of a commit, also after ``--tag-ttl``. The caller checks the client's permission."""

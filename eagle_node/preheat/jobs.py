@@ -27,7 +27,7 @@ from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
-from eagle_node.hub.models import HubClient, Models
+from eagle_node.hub.models import HubClient, Models, Selected
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.preheat.worker import PreheatWorker
@@ -452,27 +452,25 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         )
 
     async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
-        """Each attempt checks the permissions again, and downloads only the files that are left."""
-        on_wait = partial(log.info, "preheat job %d waits %.0f s for the hub's quota", job.id)
-        return await retry_at_quota_reset(partial(self._resolve_files, job, options), on_wait)
-
-    async def _resolve_files(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         credentials = forwarded_credentials(authorization_of(options.credentials))
         client = HubClient(credentials, NamedBy.ANOTHER_HOST)
-        files = await self.models.select(parse_model(job.image), job.include, client)
+        done: Selected = {}
+        select = partial(self.models.select, parse_model(job.image), job.include, client, done)
+        log_wait = partial(log.info, "preheat job %d waits %.0f s for the hub's quota", job.id)
+        files = await retry_at_quota_reset(select, log_wait)
         blobs = [
             TaskBlob(
-                digest=blob.digest,
+                digest=each.blob.digest,
                 size=each.file.size,
-                url_path=each.url.url_path,
+                url_path=each.blob.url_path,
                 git_oid=each.file.etag if each.file.git_blob else "",
             )
-            for each, blob in zip(files, await self.models.blobs(files), strict=True)
+            for each in files
         ]
         commit = files[0].commit.revision
         return PreheatTask(
             id=self._task_id(job, model_digest(commit)),
-            registry=files[0].url.registry,
+            registry=files[0].blob.registry,
             repository=job.image,
             blobs=tuple(blobs),
             targets=(),

@@ -18,14 +18,14 @@ from msgspec import Struct
 from eagle_node.api.schema import KeptImage
 from eagle_node.common import ticks
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import EagleError, NoSpace, Unavailable, UsageError
+from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import KeepEntry
 from eagle_node.download.manager import DownloadManager
-from eagle_node.hub.models import HubClient, Models
+from eagle_node.hub.models import HubClient, Models, Selected
 from eagle_node.hub.names import HubReference, full_name, is_model, parse_model
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -66,6 +66,8 @@ class _Item(Struct):
     """Without room for all blobs none is protected, or they would leave none for pulls."""
     is_downloading: bool = False
     """While it is true, the space for its missing blobs is reserved."""
+    files: Selected = {}
+    """Those of a model that attempts have resolved before the hub's quota ended them."""
     error: str = ""
     retry_s: float = _TICK_S
     due: float = 0.0
@@ -188,11 +190,14 @@ class Keeper:
             item.error = text
             if isinstance(error, NoSpace):
                 item.has_room = False
+            if not (isinstance(error, Denied) and error.status == 429):
+                item.files.clear()
             item.due = monotonic() + item.retry_s
             item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
             return
         else:
             item.error = ""
+            item.files.clear()
             item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
             item.retry_s = _TICK_S
         finally:
@@ -222,10 +227,10 @@ class Keeper:
         model = parse_model(item.name)
         credentials = await asyncio.to_thread(_read_token, item.entry.token_file)
         client = HubClient(credentials, NamedBy.THIS_HOST)
-        files = await self._models.select(model, item.entry.include, client)
+        files = await self._models.select(model, item.entry.include, client, item.files)
         blobs = {
-            blob: BlobDescriptor(digest=blob.digest, size=found.file.size)
-            for found, blob in zip(files, await self._models.blobs(files), strict=True)
+            each.blob: BlobDescriptor(digest=each.blob.digest, size=each.file.size)
+            for each in files
         }
         self._on_model(model, files[0].commit.revision, list(blobs.values()))
         return _Resolved(blobs, credentials)

@@ -182,9 +182,11 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     async def _work(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials
     ) -> None:
+        resolved: set[str] = set()
+
         async def download() -> None:
             async with self._download_lock:
-                await self._download(task, running, credentials)
+                await self._download(task, running, credentials, resolved)
 
         def log_wait(wait_s: float) -> None:
             log.info("preheat of %s waits %.0f s for the hub's quota", task.repository, wait_s)
@@ -204,7 +206,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         self._woken.set()
 
     async def _download(
-        self, task: PreheatTask, running: _RunningTask, credentials: Credentials
+        self, task: PreheatTask, running: _RunningTask, credentials: Credentials, resolved: set[str]
     ) -> None:
         """Return with all blobs in the cache. Raises `EagleError`."""
 
@@ -224,23 +226,31 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         for digest in sizes:
             cache.space.note_use(digest)
         with cache.space.preheating(sizes):
-            async with background(self._resolve(task, credentials), name="resolve") as resolving:
+            resolve = self._resolve(task, credentials, resolved)
+            async with background(resolve, name="resolve") as resolving:
                 await map_concurrently(fetch, names, limit=MAX_PARALLEL)
                 await resolving
         await self.manifests.authorizations.renew(names, credentials)
         if task.is_login_optional:  # in an outage, an anonymous permission counts for every client
-            await self._resolve(task, ANONYMOUS)
+            await self._resolve(task, ANONYMOUS, set())
             await self.manifests.authorizations.renew(names, ANONYMOUS)
         if not all(digest in cache for digest in sizes):
             raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
 
-    async def _resolve(self, task: PreheatTask, credentials: Credentials) -> None:
-        """Cache what leads from the name to the blobs. In an outage a new seeder has none of it."""
+    async def _resolve(
+        self, task: PreheatTask, credentials: Credentials, resolved: set[str]
+    ) -> None:
+        """Cache what leads from the name to the blobs. In an outage a new seeder has none of it.
+
+        ``resolved`` collects a model's paths, so a later attempt spends no quota on them.
+        """
         if not task.reference:
             return
-        resolve = self._resolve_model if is_model(task.repository) else self._resolve_image
         try:
-            await resolve(task, credentials)
+            if is_model(task.repository):
+                await self._resolve_model(task, credentials, resolved)
+            else:
+                await self._resolve_image(task, credentials)
         except EagleError as error:
             log.info("preheat task for %s: pulls may fail in an outage: %s", task.repository, error)
 
@@ -250,15 +260,18 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         if found.digest != task.manifest:  # the seeder's answer may predate a push
             await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
 
-    async def _resolve_model(self, task: PreheatTask, credentials: Credentials) -> None:
+    async def _resolve_model(
+        self, task: PreheatTask, credentials: Credentials, resolved: set[str]
+    ) -> None:
         token = forwarded_credentials(authorization_of(credentials))
         client = HubClient(token, NamedBy.ANOTHER_HOST)
         if (snapshot := await self.models.snapshot(parse_model(task.repository), client)) is None:
             return
         etags = {blob.git_oid or digest_hex(blob.digest) for blob in task.blobs}
         for file in filter(None, snapshot.tree.files.values()):
-            if file.etag in etags:
+            if file.etag in etags and file.path not in resolved:
                 await self.models.blob(await self.models.find(snapshot.commit, file.path, client))
+                resolved.add(file.path)
 
     def _layers_of(self, task: PreheatTask) -> list[BlobRef]:
         repository = _repository_of(task)

@@ -21,7 +21,8 @@ from tests.integration.models.builders import (
     command,
     mirrors,
 )
-from tests.support.hub import TOKEN, Access
+from tests.support import write
+from tests.support.hub import TOKEN, Access, Hub
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.process import CommandFailed, run
@@ -275,3 +276,28 @@ async def test_targets_wait_for_the_hubs_quota_and_run_other_jobs_meanwhile(tmp_
             job = json.loads(await preheat)
         counted = [(each["blobs"], each["have_bytes"]) for each in job["targets"]]
         assert counted == 2 * [(len(LFS_FILES), sum(map(len, LFS_FILES.values())))]
+
+
+async def renew_quota(hub: Hub, requests: int) -> None:
+    """The hub serves so many requests for files in each of its periods."""
+    while True:
+        hub.quota = requests
+        await asyncio.sleep(hub.quota_reset_s)
+
+
+@pytest.mark.parametrize("way", ["preheat", "keep"])
+async def test_a_gated_model_arrives_though_its_permissions_take_more_than_one_quota(
+    tmp_path: Path, way: str
+) -> None:
+    """Permissions expire before the quota is renewed, as both do after five minutes by default."""
+    async with mirrors(tmp_path, 1, "--authorization-ttl=0.5") as here:
+        here.hub.commit(MODEL, LFS_FILES, access="gated")
+        here.hub.quota_reset_s = 2
+        async with background(renew_quota(here.hub, 20), name="quota"):
+            if way == "preheat":
+                await command(here.nodes[0], "preheat", NAME, "--include", "data/*")
+                return
+            token = write(tmp_path / "token", TOKEN)
+            entry = f'[[keep]]\nname = "{NAME}"\ninclude = ["data/*"]\ntoken-file = "{token}"\n'
+            host = await here.add("host", f"--config={write(tmp_path / 'config.toml', entry)}")
+            await host.until_logged("it is in the cache")
