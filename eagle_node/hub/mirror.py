@@ -107,8 +107,8 @@ class HubMirror:
         status, oci_headers, _ = oci_error(error)
         kept = (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER)
         headers = {str(name): oci_headers[name] for name in kept if name in oci_headers}
-        if wait_s := retry_after_s(headers):  # huggingface_hub 1.16 ignores Retry-After
-            headers["RateLimit"] = f'"hub";r=0;t={wait_s:.0f}'
+        if "Retry-After" in headers:  # huggingface_hub 1.16 ignores Retry-After
+            headers["RateLimit"] = f'"hub";r=0;t={retry_after_s(headers):.0f}'
         headers["X-Error-Message"] = quote(str(error), safe=bytes(range(0x20, 0x7F)))
         if isinstance(error, Denied) and _has_code_of_hub(error):
             headers["X-Error-Code"] = error.code
