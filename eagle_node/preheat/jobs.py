@@ -55,7 +55,7 @@ ENDED = ("succeeded", "failed", "cancelled")
 MAX_QUEUED = 100
 """Jobs that have not ended; further ones are refused."""
 MAX_PARALLEL = 4
-"""Jobs that run at a time."""
+"""Jobs for images that run at a time, and as many for models, which may wait for a hub's quota."""
 STALL_TIMEOUT_S = 1800.0
 """A job fails after this time without progress. Harbor has the same timeout."""
 MISSING_TIMEOUT_S = 60.0
@@ -188,7 +188,8 @@ class JobProgress:
     ) -> None:
         """Apply a poll; ``live`` is None if no tracker has answered.
 
-        Earlier reports stay valid if a tracker restarts and loses them.
+        Earlier reports stay valid if a tracker restarts and loses them. A target that is busy with
+        another task counts as progressing, because that task has a timeout of its own.
         """
         for node, before in self.targets.items():
             target = self._reported(before, reports[node]) if node in reports else before
@@ -197,7 +198,8 @@ class JobProgress:
             elif live is not None and now - self._seen_at[node] > MISSING_TIMEOUT_S:
                 gone = replace(target, state="failed", error="the node is gone")
                 target = target if target.state in ENDED else gone
-            if target != before:
+            is_queued = node in reports and reports[node].is_queued and target.state not in ENDED
+            if target != before or is_queued:
                 self.targets[node] = target
                 self._progressed_at = now
 
@@ -254,7 +256,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     _running: dict[int, asyncio.Task[None]] = {}
     _options: dict[int, _JobOptions] = {}
     """Those of the running jobs."""
-    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
+    _image_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
+    _model_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
     _tasks: TaskSet = field(default_factory=TaskSet)
 
     async def __aenter__(self) -> Self:
@@ -362,8 +365,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         del self._options[number]
 
     async def _run(self, number: int, options: _JobOptions) -> None:
+        slots = self._model_slots if is_model(self._jobs[number].image) else self._image_slots
         try:
-            async with self._slots:
+            async with slots:
                 await self._update(number, state="running")
                 options = await self._with_login(self._jobs[number], options)
                 task = await self._prepare(self._jobs[number], options)

@@ -65,6 +65,7 @@ class _RunningTask(Struct):
     verified_bytes: int = 0
     current: set[Digest] = set()
     """Blobs that are being downloaded."""
+    is_queued: bool = False
     ended: bool = False
     error: str = ""
     work: asyncio.Task[None] | None = None
@@ -116,6 +117,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             have_bytes=running.verified_bytes + sum(map(self.cached_bytes, running.current)),
             ended=running.ended,
             error=running.error,
+            is_queued=running.is_queued,
         )
 
     async def run(self) -> None:
@@ -185,7 +187,9 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         resolved: set[str] = set()
 
         async def download() -> None:
+            running.is_queued = True
             async with self._download_lock:
+                running.is_queued = False
                 await self._download(task, running, credentials, resolved)
 
         def log_wait(wait_s: float) -> None:

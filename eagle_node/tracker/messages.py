@@ -342,6 +342,8 @@ class TaskReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """It will report nothing else: it has all blobs, or has failed."""
     error: Text = ""
     """Why it has failed."""
+    is_queued: bool = False
+    """Whether it waits for the downloads of another task."""
 
 
 class TaskClaim(Struct, frozen=True, kw_only=True):

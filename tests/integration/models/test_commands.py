@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.api.client import ApiClient
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
+from eagle_node.preheat.jobs import MAX_PARALLEL
 from tests.integration.models.builders import (
     FILES,
     MODEL,
@@ -21,11 +23,14 @@ from tests.integration.models.builders import (
     command,
     mirrors,
 )
-from tests.support import write
-from tests.support.hub import TOKEN, Access, Hub
+from tests.support import MIB, origin, write
+from tests.support.hub import TOKEN, Access, Hub, running_hub
+from tests.support.images import random_image
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.process import CommandFailed, run
+from tests.support.pulls import REPOSITORY
+from tests.support.site import site
 from tests.support.waiting import until, until_value
 
 NAME = f"hf://{MODEL}"
@@ -242,13 +247,15 @@ async def test_get_ends_at_a_distant_reset_and_later_fetches_only_the_rest(tmp_p
         assert files_in(tmp_path / "out") == SMALL_FILES
 
 
-@pytest.mark.parametrize("files", [SMALL_FILES, LFS_FILES], ids=["git", "lfs"])
-async def test_get_waits_for_the_hubs_quota(tmp_path: Path, files: dict[str, bytes]) -> None:
+@pytest.mark.parametrize(("files", "reset_s"), [(SMALL_FILES, 2), (LFS_FILES, 2), (LFS_FILES, 0)])
+async def test_get_waits_for_the_hubs_quota(
+    tmp_path: Path, files: dict[str, bytes], reset_s: int
+) -> None:
     async with mirrors(tmp_path, 1, "--registry-retries=0") as here:
         hub = here.hub
         hub.commit(MODEL, files)
         hub.quota = 12
-        hub.quota_reset_s = 2
+        hub.quota_reset_s = reset_s
         get = [*EAGLE_NODE, "get", NAME, "--include", "data/*", "-o", str(tmp_path / "out")]
         env = {"EAGLE_NODE_PROXY": here.nodes[0].proxy_url}
         async with background(run(get, env=env), name="get") as getting:
@@ -301,3 +308,17 @@ async def test_a_gated_model_arrives_though_its_permissions_take_more_than_one_q
             entry = f'[[keep]]\nname = "{NAME}"\ninclude = ["data/*"]\ntoken-file = "{token}"\n'
             host = await here.add("host", f"--config={write(tmp_path / 'config.toml', entry)}")
             await host.until_logged("it is in the cache")
+
+
+async def test_jobs_that_wait_for_the_hubs_quota_hold_up_no_image(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [MIB])
+    async with running_hub() as hub, site(tmp_path, image=image) as here:
+        node = await here.node("node", *hub.flags)
+        hub.quota = 0
+        hub.quota_reset_s = 300
+        async with ApiClient(node.api_url) as api:
+            for number in range(MAX_PARALLEL):
+                hub.commit(f"team/{number}", LFS_FILES)
+                await api.preheat(f"hf://team/{number}")
+        await node.until_logged("for the hub's quota", count=MAX_PARALLEL)
+        assert "succeeded" in await command(node, "preheat", f"{origin.NAME}/{REPOSITORY}:latest")

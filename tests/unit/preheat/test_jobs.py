@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from eagle_node.api.schema import PreheatTarget
@@ -66,3 +68,15 @@ def test_a_job_whose_targets_have_all_left_has_not_succeeded() -> None:
     progress.discard({each.node_id for each in NODES})
     with pytest.raises(Unavailable, match="all of its nodes have left"):
         progress.has_succeeded(0.0)
+
+
+def test_a_job_does_not_stall_while_its_target_downloads_for_another() -> None:
+    node = NodeId("a" * 32)
+    target = PreheatTarget(node=node, address="10.0.0.1", state="running", blobs=0, have_bytes=0)
+    progress = JobProgress([target], blobs=2, now=0.0)
+    report = partial(TaskReport, preheat_task="a-1", blobs=0, have_bytes=0)
+    progress.update({node: report(is_queued=True)}, {node}, 2 * STALL_TIMEOUT_S)
+    assert not progress.has_succeeded(2 * STALL_TIMEOUT_S)
+    progress.update({node: report()}, {node}, 4 * STALL_TIMEOUT_S)
+    with pytest.raises(Unavailable, match="no node has reported progress"):
+        progress.has_succeeded(4 * STALL_TIMEOUT_S)
