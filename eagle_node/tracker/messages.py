@@ -338,12 +338,16 @@ class TaskReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     blobs: Size
     """The blobs that it has verified."""
     have_bytes: Size
+    """It stops at `MAX_SIZE`, the most that trackers accept, though a model may have more."""
     ended: bool = False
     """It will report nothing else: it has all blobs, or has failed."""
     error: Text = ""
     """Why it has failed."""
     is_queued: bool = False
     """Whether it waits for the downloads of another task."""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "have_bytes", min(self.have_bytes, MAX_SIZE))
 
 
 class TaskClaim(Struct, frozen=True, kw_only=True):

@@ -8,9 +8,10 @@ import pytest
 
 from eagle_node.api.schema import PreheatTarget
 from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import NodeId
 from eagle_node.preheat.jobs import MISSING_TIMEOUT_S, STALL_TIMEOUT_S, JobProgress, parse_selection
-from eagle_node.tracker.messages import TaskReport
+from eagle_node.tracker.messages import TaskReport, decode, encode
 from tests.unit.tracker.builders import node, number_of
 
 NODES = [node(n, zone="ab"[n % 2], group="g" if n == 9 else "", seeder=n < 2) for n in range(10)]
@@ -80,3 +81,8 @@ def test_a_job_does_not_stall_while_its_target_downloads_for_another() -> None:
     progress.update({node: report()}, {node}, 4 * STALL_TIMEOUT_S)
     with pytest.raises(Unavailable, match="no node has reported progress"):
         progress.has_succeeded(4 * STALL_TIMEOUT_S)
+
+
+def test_a_tracker_takes_the_report_on_a_model_that_is_larger_than_any_blob() -> None:
+    report = TaskReport(preheat_task="a-1", blobs=163, have_bytes=2 * MAX_SIZE, ended=True)
+    assert decode(encode(report), TaskReport) == report
