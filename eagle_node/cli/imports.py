@@ -35,7 +35,7 @@ from eagle_node.cli.images import accepted
 from eagle_node.cli.import_formats import ImageArchive, missing_files, model_contents, model_folder
 from eagle_node.cli.node_api import api_client, proxy_url
 from eagle_node.cli.output import print_json
-from eagle_node.common.errors import BadDigest, EagleError, UsageError
+from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest
@@ -86,9 +86,10 @@ def _check_arguments(arguments: argparse.Namespace, *, is_file: bool) -> None:
 
 async def _cache_size(arguments: argparse.Namespace) -> int:
     """0 is unlimited. Also makes sure that the node takes an import, before much is read."""
-    await _upload(arguments, {}, iter(()))
     async with api_client(arguments) as api:
-        return (await api.status()).cache.limit_bytes
+        status = await accepted(api.status())  # first, because an upload has no timeout
+    await _upload(arguments, {}, iter(()))
+    return status.cache.limit_bytes
 
 
 # From an archive
@@ -201,6 +202,8 @@ async def _import_name(
                 content = await _pull_model(arguments, fetcher, cache_size)
             else:
                 content = await _pull_image(arguments, fetcher, earlier, cache_size)
+    except NoSpace:
+        raise
     except EagleError as error:
         if earlier or is_model(source) or arguments.names or arguments.platform:
             raise
@@ -270,7 +273,7 @@ async def _pull_model(arguments: argparse.Namespace, fetcher: Fetcher, cache_siz
 def _check_size(name: str, size: int, cache_size: int) -> None:
     if 0 < cache_size < size:
         sizes = f"{format_size(size)}, but the node's cache has {format_size(cache_size)}"
-        raise EagleError(f"{name} has {sizes}; raise --cache-size, or import on another host")
+        raise NoSpace(f"{name} has {sizes}; raise --cache-size, or import on another host")
 
 
 def _notify(notice: str) -> None:

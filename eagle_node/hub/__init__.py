@@ -5,7 +5,7 @@
 ``ranges``     verifies a file that a client reads in ranges
 ``models``     from revision and path to a blob that the client may read
 ``upstream``   asks the hub; the layers below know it as an `Upstream`
-``quota``      waits for the hub's quota, for ``preheat`` and ``get``
+``quota``      waits for the hub's quota, for ``preheat``, ``get`` and ``import``
 ``documents``  which requests are reads, and what their answers say
 ``names``      hubs, repositories, revisions, and their URLs
 """

@@ -189,7 +189,7 @@ class JobProgress:
         """Apply a poll; ``live`` is None if no tracker has answered.
 
         Earlier reports stay valid if a tracker restarts and loses them. A target that is busy with
-        another task counts as progressing, because that task has a timeout of its own.
+        another task counts as progressing, because its downloads have deadlines of their own.
         """
         for node, before in self.targets.items():
             target = self._reported(before, reports[node]) if node in reports else before

@@ -497,6 +497,6 @@ async def test_an_import_that_cannot_succeed_pulls_nothing(
                 await run([*EAGLE_NODE, "import", name, f"--api={node.api_url}"])
             with pytest.raises(CommandFailed, match="2 replicas need as many nodes"):
                 await imported(node, name, "--replicas=2")
-            with pytest.raises(CommandFailed, match="but the node's cache has 16"):
+            with pytest.raises(CommandFailed, match=r"cache has 16.* on another host$"):
                 await imported(node, name)
         assert (await traffic(node))["served_bytes"] < MIB
