@@ -20,7 +20,7 @@ from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.file_work import FileWork, in_thread_soon
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles, CacheIndex, Header, StoredBlob
-from eagle_node.cache.handle import BlobHandle, Location, OpenFiles
+from eagle_node.cache.handle import BlobHandle, Location, OpenFiles, PendingOpens
 from eagle_node.cache.hashes import PieceHashes
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.origins import BlobOrigins
@@ -79,6 +79,7 @@ class BlobCache:
         self._tasks = TaskSet()
         self._index = CacheIndex(root / "index.sqlite")
         self._open = OpenFiles()
+        self._pending = PendingOpens()
         self._file_work = FileWork(self._disk, self._tasks)
         self._inventory = Inventory(
             self._open, limit=config.cache_size, reserve=config.cache_reserve
@@ -268,17 +269,19 @@ class BlobCache:
             )
             return next(filter(self._is_usable, allowed), None)
 
-        try:
+        with suppress(DiskFailure), self._pending.opening(digest) as for_waiters:
             while (file := find()) is None and digest in self._file_work:
                 await self._file_work.wait_until_idle(digest)
-            if file is None and not self.has_any(digest):
+            if file is not None:
+                return self._new_handle(file)
+            if not self.has_any(digest):
                 return None
-            if file is None:
-                loading = self._load(digest, origins or (), is_allowed=is_allowed)
-                return await self._exclusively(digest, loading)
-        except DiskFailure:
-            return None
-        return self._new_handle(file)
+            loading = self._load(digest, origins or (), is_allowed=is_allowed)
+            handle = await self._exclusively(digest, loading)
+            if handle is not None and (spare := self.hold(handle.file)) is not None:
+                for_waiters.enter_context(spare)
+            return handle
+        return None
 
     async def open_for_upload(self, digest: Digest, size: int) -> list[BlobHandle]:
         """Handles of all files that may have pieces of a blob. Raises `Overloaded`."""

@@ -8,7 +8,9 @@ uploads that have one go on.
 from __future__ import annotations
 
 import enum
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile
@@ -48,6 +50,30 @@ class BlobHandle:
     def close(self) -> None:
         """End the use. It may be called again."""
         self._release(self)
+
+
+class PendingOpens:
+    """Keeps a newly loaded file open for the calls that have waited for it.
+
+    They wake some turns of the event loop later. If the first user had closed the file by then,
+    they would load it one after the other, and each load would wake all that are left.
+    """
+
+    def __init__(self) -> None:
+        self._calls = Counter[Digest]()
+        self._handles = defaultdict[Digest, ExitStack](ExitStack)
+
+    @contextmanager
+    def opening(self, digest: Digest) -> Iterator[ExitStack]:
+        """One call opens the blob. The stack is closed when no such call is left."""
+        self._calls[digest] += 1
+        try:
+            yield self._handles[digest]
+        finally:
+            self._calls[digest] -= 1
+            if not self._calls[digest]:
+                del self._calls[digest]
+                self._handles.pop(digest).close()
 
 
 class OpenFiles:

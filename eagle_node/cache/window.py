@@ -113,13 +113,14 @@ class Window:
         """A new cursor at the start of ``wanted``."""
         cursor = Cursor(self, kind, wanted, is_whole)
         with self._lock:
+            is_change = self._changes_demand(cursor)
             self._cursors.append(cursor)
             self._is_all_wanted |= is_whole and not self._pieces.is_verified
             if kind is Reading.FETCH:  # pieces may be dropped or punched during their upload
                 for run in self._pieces.missing(wanted):
                     self._uploaded.discard(run)
             self._follow_uploads()
-        if kind is not Reading.UPLOAD or self.is_sliding:
+        if is_change:
             self._on_change()
         return cursor
 
@@ -130,8 +131,17 @@ class Window:
             cursor.is_open = False
             self._follow_uploads()
             self._pieces.wake()
-        if cursor.kind is not Reading.UPLOAD or self.is_sliding:
+        if self._changes_demand(cursor):
             self._on_change()
+
+    def _changes_demand(self, cursor: Cursor) -> bool:
+        """Whether other bytes may be wanted with ``cursor`` than without it.
+
+        In a wave, each host's call has a cursor. A change wakes all of these calls.
+        """
+        if self.is_sliding or cursor.kind is Reading.CLIENT:
+            return True
+        return cursor.kind is Reading.FETCH and not (cursor.is_whole and self.wants_all)
 
     def advance(self, cursor: Cursor, count: int) -> None:
         """Move ``cursor`` over bytes that its reader has got."""

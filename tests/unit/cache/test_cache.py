@@ -508,3 +508,17 @@ async def pass_turns(count: int) -> None:
     """Let the event loop run so many times. Threads get a moment in each."""
     for _ in range(count):
         await asyncio.sleep(0.0001)
+
+
+async def test_a_file_stays_open_for_all_who_have_waited_for_it(cache: BlobCache) -> None:
+    """A seeder answers a call without a pause, so each user has left before the next one wakes."""
+    await ingest(cache, DATA)
+
+    async def use() -> BlobFile:
+        handle = await cache.open(DIGEST)
+        assert handle is not None
+        with handle:
+            return handle.file
+
+    (file,) = set(await asyncio.gather(*(use() for _ in range(8))))
+    assert cache.hold(file) is None, "the last one closes it"

@@ -355,3 +355,17 @@ def test_a_late_reader_catches_up_with_the_whole_blob_unless_it_is_slow() -> Non
         window.mark_slow_cursors()
         assert window.wanted_of_whole() == [ByteRange(32 * MIB, 64 * MIB)]
         assert window.wanted_ranges() == [ByteRange(4 * MIB, 32 * MIB)]
+
+
+async def test_further_calls_for_a_whole_blob_wake_nobody(cache: BlobCache) -> None:
+    """In a wave, each of a thousand calls would wake all others."""
+    async with creating(cache, DATA) as file:
+        file.window.want_all(False)
+        before = file.changed.version
+        with file.window.cursor(Reading.FETCH, file.range, is_whole=True):
+            after_first = file.changed.version
+            with file.window.cursor(Reading.FETCH, file.range, is_whole=True):
+                pass
+            assert before < after_first == file.changed.version
+            with file.window.cursor(Reading.FETCH, ByteRange(MIB, 2 * MIB)):
+                assert file.changed.version > after_first
