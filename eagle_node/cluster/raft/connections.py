@@ -17,6 +17,7 @@ from typing import Self, cast
 from eagle_node.cluster.raft.events import PeerLost, Received
 from eagle_node.cluster.raft.messages import (
     HEADER,
+    Envelope,
     Hello,
     Message,
     frame,
@@ -42,6 +43,12 @@ log = logging.getLogger(__name__)
 _HELLO_S = 5.0
 """Timeout of the hello. It allows for a busy host."""
 _DIAL_S = 2.0
+_HANDSHAKE_S = 10 * _DIAL_S
+"""A node waits so long for a handshake, unless its messages are urgent. All members dial a new
+leader at once. If they gave up sooner, it would compute handshakes that nobody waits for."""
+MAX_DIALS_PER_S = 50
+"""With a cluster key. A new leader dials all members, and each handshake takes its event loop some
+milliseconds. Without a limit it would miss its heartbeats, and so would its successor."""
 _REDIAL_S = 0.3
 """Delay after a failed dial. It doubles each time for a node that has never answered."""
 _MAX_REDIAL_S = 30.0
@@ -211,6 +218,9 @@ class RaftConnections:
         self._dialling: dict[NodeId, list[bytes]] = {}
         """The frames that wait for each dial."""
         self._dials = Dials()
+        self._queued: dict[NodeId, Address] = {}
+        """The dials that have not begun, the oldest first."""
+        self._has_queued = asyncio.Event()
         self._warned: set[str] = set()
         self._open: set[_Connection] = set()
         self._is_closed = False
@@ -219,6 +229,7 @@ class RaftConnections:
         self._listener.add_handler(Preface.RAFT, self._accept, counts_as_idle=True)
         if self._identity is not None:
             self._identity.on_change.append(self._keys_changed)
+            self._tasks.spawn(self._dial_in_turns(), name="raft dials", essential=True)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -235,7 +246,8 @@ class RaftConnections:
         """Send over a connection with ``node``, or one that is made to ``address``.
 
         A connection from another host than that of ``address`` is used only while there is none
-        to the address itself. A message that is too long is dropped.
+        to the address itself. A message that is too long is dropped. Those between voters are
+        urgent: their dials wait for no others.
         """
         data = b""
         for message in messages:
@@ -247,19 +259,28 @@ class RaftConnections:
         if not data:
             return
         connections = self._connections.get(node, [])
-        known = [each for each in connections if each.is_at(address) and not each.is_outdated]
+        known = self._connections_at(node, address)
         if connections:
             (known or connections)[-1].send(data)
         if known or address is None:
             return
+        is_urgent = any(isinstance(each, Envelope) for each in messages)
+        in_progress = 0 if is_urgent else len(self._dialling)
         if (waiting := self._dialling.get(node)) is not None:
             if not connections:
                 waiting[:] = [*waiting, data][-_MAX_WAITING:]
         elif self._dials.may_dial(
-            node, monotonic(), in_progress=len(self._dialling), is_connected=bool(connections)
+            node, monotonic(), in_progress=in_progress, is_connected=bool(connections)
         ):
             self._dialling[node] = [] if connections else [data]
-            self._tasks.spawn(self._dial(node, address), name=f"raft dial {address}")
+            self._queued[node] = address
+            self._has_queued.set()
+        if node in self._queued and (is_urgent or self._client_tls is None):
+            self._start_dial(node, handshake_s=_DIAL_S)
+
+    def _connections_at(self, node: NodeId, address: Address | None) -> list[_Connection]:
+        connections = self._connections.get(node, [])
+        return [each for each in connections if each.is_at(address) and not each.is_outdated]
 
     def on_open(self, connection: _Connection) -> None:
         """Send the hello on a new connection."""
@@ -319,16 +340,34 @@ class RaftConnections:
         else:
             await self._server_tls.accept(connection, protocol)
 
-    async def _dial(self, node: NodeId, address: Address) -> None:
+    async def _dial_in_turns(self) -> None:
+        while await self._has_queued.wait():
+            while self._queued:
+                node, address = next(iter(self._queued.items()))
+                if known := self._connections_at(node, address):  # it has dialled meanwhile
+                    del self._queued[node]
+                    known[-1].send(b"".join(self._dialling.pop(node, ())))
+                else:
+                    self._start_dial(node, handshake_s=_HANDSHAKE_S)
+                    await asyncio.sleep(1 / MAX_DIALS_PER_S)
+            self._has_queued.clear()
+
+    def _start_dial(self, node: NodeId, *, handshake_s: float) -> None:
+        address = self._queued.pop(node)
+        self._tasks.spawn(self._dial(node, address, handshake_s), name=f"raft dial {address}")
+
+    async def _dial(self, node: NodeId, address: Address, handshake_s: float) -> None:
         is_former_id = address == Address(self._host, self._listener.address.port)
         if is_former_id or not is_peer(address.host, self._host):
             self._dial_failed(node)
             return
         try:
             async with clock.timeout(_DIAL_S):
+                connection = await connect(address, Preface.RAFT)
+            async with clock.timeout(handshake_s):
                 await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, node),
-                    sock=await connect(address, Preface.RAFT),
+                    sock=connection,
                     ssl=self._client_tls,
                     server_hostname=address.host if self._client_tls else None,
                 )

@@ -1,0 +1,62 @@
+"""Dials with a cluster key, as after the election of a leader in a large cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+
+import pytest
+
+from eagle_node.cluster.raft import messages as wire
+from eagle_node.cluster.raft.connections import MAX_DIALS, MAX_DIALS_PER_S, RaftConnections
+from eagle_node.common.listener import PeerListener, Preface
+from eagle_node.common.tasks import background
+from eagle_node.security.certificates import NodeIdentity
+from eagle_node.security.cluster_key import KeyRing
+from tests.integration.raft.test_wrong_members import OTHER, REQUEST, endpoint
+from tests.support.listener import ANY, peer_listener
+from tests.support.waiting import until
+from tests.unit.cluster.raft.builders import member, node_id
+
+KEY = KeyRing(primary=bytes(32))
+APPEND = wire.Append(1, 1, 0, (), commit=0, round=1)
+TO_VOTER = wire.Envelope(wire.ClusterId("a" * 32, 0), member(1), member(2), APPEND)
+
+
+@pytest.mark.parametrize("others", [MAX_DIALS - 1, MAX_DIALS], ids=["queued", "beyond the queue"])
+async def test_members_are_dialled_in_turns_and_a_voter_at_once(others: int) -> None:
+    dials = 0
+
+    async def count(connection: socket.socket) -> None:
+        nonlocal dials
+        dials += 1
+        connection.close()
+
+    async with (
+        peer_listener() as members,
+        endpoint(2, NodeIdentity(KEY)) as (_, address, events),
+        endpoint(1, NodeIdentity(KEY)) as (leader, _, _),
+    ):
+        members.add_handler(Preface.RAFT, count)
+        began = time.monotonic()
+        for number in range(others):
+            leader.send(node_id(10 + number), members.address, REQUEST)
+        leader.send(OTHER, address, REQUEST)
+        leader.send(OTHER, address, TO_VOTER)
+        await until(lambda: events and dials >= 10)
+        assert dials <= 1 + MAX_DIALS_PER_S * (time.monotonic() - began)
+        assert dials < others / 2
+
+
+async def test_a_member_waits_for_a_leader_that_is_busy_with_other_handshakes() -> None:
+    events: list[object] = []
+    with PeerListener(ANY) as listener:
+        async with (
+            RaftConnections(OTHER, "test", listener, ANY.host, NodeIdentity(KEY), events.append),
+            endpoint(1, NodeIdentity(KEY)) as (follower, _, _),
+        ):
+            follower.send(OTHER, listener.address, REQUEST)
+            await asyncio.sleep(3)
+            async with background(listener.serve(), name="peer listener"):
+                await until(lambda: events)
