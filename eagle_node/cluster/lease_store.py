@@ -26,9 +26,13 @@ from eagle_node.common.values import NodeId
 from eagle_node.config.values import Role
 
 log = logging.getLogger(__name__)
-ROLE_COUNTS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
-"""How many nodes hold each role, unless the settings ``trackers`` and ``seeders`` say otherwise."""
+ROLE_COUNTS: Mapping[Role, int] = {Role.SEEDER: 2, Role.TRACKER: 3}
+"""How many nodes hold each role, unless the settings ``trackers`` and ``seeders`` say otherwise.
+Leases are planned in this order."""
 MAX_LEASES_PER_ROLE = 32
+LARGE_CLUSTER = 100
+"""With so many candidates, no seeder is a tracker: a wave keeps a core busy for each role.
+In a smaller cluster, a node with both saves each host a connection."""
 VIP = "vip"
 VOTER = "voter"
 _PHASE_S = ticks.phase_of(time.clock_gettime(time.CLOCK_BOOTTIME))
@@ -222,8 +226,26 @@ def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str
             wanted = min(max(int(setting) if is_valid else count, len(fixed)), MAX_LEASES_PER_ROLE)
             holders = {f"{role}-{n}": held.get(f"{role}-{n}") for n in range(wanted)}
         _remove_unfit(role, able, holders.values(), fixed)
+        if len(able) >= LARGE_CLUSTER:
+            busy = _busy_with_other_role(role, held, planned) - fixed
+            able = {node: each for node, each in able.items() if node not in busy}
         planned |= _assign(role, holders, able, fixed)
     return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
+
+
+def _busy_with_other_role(
+    role: str, held: Mapping[str, NodeId | None], planned: Mapping[str, NodeId | None]
+) -> set[NodeId | None]:
+    """Who must not have ``role`` in a `LARGE_CLUSTER`. A node that has both stays a seeder."""
+
+    def holders(wanted: Role, leases: Mapping[str, NodeId | None]) -> set[NodeId | None]:
+        return {node for name, node in leases.items() if role_of(name) == wanted}
+
+    if role == Role.SEEDER:
+        return holders(Role.TRACKER, held) - holders(Role.SEEDER, held)
+    if role == Role.TRACKER:
+        return holders(Role.SEEDER, planned)
+    return set()
 
 
 def _remove_unfit(

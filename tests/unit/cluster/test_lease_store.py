@@ -6,8 +6,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from eagle_node.cluster.lease_store import Candidate, plan_leases, role_of
+from eagle_node.cluster.lease_store import LARGE_CLUSTER, Candidate, plan_leases, role_of
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
+from eagle_node.common.values import NodeId
 from tests.unit.cluster.raft.builders import node, node_id
 
 SEEDER = frozenset({"seeder"})
@@ -142,3 +143,31 @@ def test_a_role_moves_only_from_a_lasting_impairment_to_a_fitter_node(
 def test_a_tracker_needs_no_registry() -> None:
     changes = plan_leases(ClusterState(), [impaired(1, "registry!"), impaired(2, "-")])
     assert [role_of(name) for name in changes if changes[name] == node_id(1)] == ["tracker", "vip"]
+
+
+def test_trackers_leave_the_seeders_when_a_cluster_becomes_large_and_do_not_return() -> None:
+    def plan(size: int) -> dict[str, NodeId | None]:
+        leases = tuple(LeaseRecord(name, holder, 1) for name, holder in held.items())
+        changes = plan_leases(ClusterState(leases), [node(n) for n in range(size)])
+        held.update(changes)
+        return changes
+
+    held: dict[str, NodeId | None] = {}
+    plan(LARGE_CLUSTER - 1)
+    assert held["seeder-0"] == held["tracker-0"]
+    assert plan(LARGE_CLUSTER) == {"tracker-0": node_id(3), "tracker-1": node_id(4)}
+    assert plan(LARGE_CLUSTER) == plan(LARGE_CLUSTER - 1) == {}
+
+
+def test_a_new_seeder_of_a_large_cluster_displaces_no_tracker() -> None:
+    members = [node(n) for n in range(LARGE_CLUSTER + 1)]
+    first = plan_leases(ClusterState(), members)
+    leases = tuple(LeaseRecord(name, holder, 1) for name, holder in first.items())
+    del members[1]
+    assert plan_leases(ClusterState(leases), members) == {"seeder-1": node_id(5)}
+
+
+def test_flags_can_give_both_roles_to_one_node_of_a_large_cluster() -> None:
+    both = node(LARGE_CLUSTER, fixed_roles=frozenset({"seeder", "tracker"}))
+    changes = plan_leases(ClusterState(), [*map(node, range(LARGE_CLUSTER)), both])
+    assert changes["seeder-0"] == changes["tracker-0"] == both.node_id
