@@ -43,7 +43,7 @@ _METER_S = 0.75 * _BATCH_S
 """The receive rate is measured over at least this time. Every pause with jitter is longer."""
 _PROGRESS_S = 4.0
 """Seconds between announcements that only add segments, or layers of an image that is still being
-pulled. In a wave, all nodes send them."""
+pulled. In a wave, all nodes send them, so trackers may ask for fewer."""
 _RESYNC_INTERVALS = 200
 """Announce intervals between full announcements, which repair what a checksum does not show."""
 _SOON_S = 0.3
@@ -213,7 +213,7 @@ class Announcer:
                 self._sent = held
                 self._note_sent(announcement, now)
                 if progress and announcement.blobs:
-                    self._progress_due = now + _PROGRESS_S
+                    self._progress_due = now + self._tracker.progress_interval_s(_PROGRESS_S)
         elif not announcement.blobs:
             self._sent = held
 

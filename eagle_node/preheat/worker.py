@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 MAX_PARALLEL = 3
 """Blobs that are fetched at a time, as container runtimes do."""
 _REPORT_S = 1.0
+"""Progress is reported at this interval, unless a tracker is busy. An end is reported at once."""
 _MAX_REMEMBERED = 256
 _MAX_FAILURES = 10
 """Polling of a tracker stops after this many consecutive failures, until it signals a task."""
@@ -124,7 +125,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         """Poll until cancelled, which also cancels the running tasks."""
         async with self._tasks:
             while True:
-                await wait_for_event(self._woken, _REPORT_S if self._polled else None)
+                pause_s = self.tracker.progress_interval_s(_REPORT_S) if self._polled else None
+                await wait_for_event(self._woken, pause_s)
                 self._woken.clear()
                 if self._polled:
                     await self._poll()

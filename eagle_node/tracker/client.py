@@ -243,6 +243,11 @@ class TrackerClient:
         """The shortest announce interval of the trackers; 0: unknown."""
         return min((r.interval_s for r in self._replies().values() if r.interval_s), default=0.0)
 
+    def progress_interval_s(self, shortest_s: float) -> float:
+        """The pause between two reports of progress: ``shortest_s``, unless a tracker is busy."""
+        wanted_s = max((each.progress_interval_s for each in self._replies().values()), default=0.0)
+        return max(shortest_s, min(wanted_s, self.interval_s()))
+
     def duplicates(self) -> set[Address]:
         """Where other nodes with this node's id are, by the latest replies."""
         named = (reply.duplicate for reply in self._replies().values())

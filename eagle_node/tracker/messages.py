@@ -248,7 +248,7 @@ class TrackerAddress(Struct, frozen=True):
         force_setattr(self, "host", canonical_ip(self.host.partition("%")[0]))
 
 
-@from_anybody("resend_all", "probe_targets", "interval_s")
+@from_anybody("resend_all", "probe_targets", "interval_s", "progress_interval_s")
 class AnnounceReply(Struct, frozen=True, kw_only=True):
     """The answer to an announcement."""
 
@@ -264,6 +264,8 @@ class AnnounceReply(Struct, frozen=True, kw_only=True):
     """All trackers that share this one's database. The node calls them instead."""
     duplicate: TrackerAddress | None = None
     """Where another node with the same id listens."""
+    progress_interval_s: Annotated[float, Meta(ge=0, le=MAX_INTERVAL_S)] = 0.0
+    """The least time between two calls that only report progress. It grows with a wave."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):
@@ -359,9 +361,10 @@ class TaskClaim(Struct, frozen=True, kw_only=True):
 
 def canonical_ip(text: str) -> str:
     """The usual spelling of an IP address, v4-mapped v6 as v4; `ValueError` if it is none."""
-    try:  # ten times as fast as below, which counts when a tracker starts
-        socket.inet_pton(socket.AF_INET, text)  # takes the canonical spelling only
-        return text
+    try:  # ten times as fast as below, which counts for a tracker
+        unmapped = text.removeprefix("::ffff:")
+        socket.inet_pton(socket.AF_INET, unmapped)  # takes the canonical spelling only
+        return unmapped
     except OSError:
         pass
     if not _IPV6.fullmatch(text):

@@ -17,6 +17,7 @@ import socket
 import zlib
 from collections import deque
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 
 from msgspec import Struct
@@ -97,6 +98,7 @@ def location_distance(holder: int, caller: int) -> int:
     return holder ^ caller
 
 
+@lru_cache(maxsize=4096)
 def _number(host: str) -> tuple[int, int]:
     """The bits of an IP address, and its value."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -44,6 +44,11 @@ class PreheatTasks:
         self._by_id: dict[str, _WaitingTask] = {}
         self._by_target: dict[NodeId, dict[str, _WaitingTask]] = {}
 
+    @property
+    def target_count(self) -> int:
+        """The nodes that have a task, done or not."""
+        return len(self._by_target)
+
     def add(self, task: PreheatTask, now: float) -> Mapping[NodeId, TaskReport] | None:
         """Add or renew a task; returns its targets' reports, or None if there are too many."""
         self._expire(now)

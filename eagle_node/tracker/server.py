@@ -79,6 +79,8 @@ _IDLE_S = 15.0
 """Nodes close idle connections after this (aiohttp). Until then one with TLS takes 300 KB."""
 _REGISTER_S = 3.0
 """How often a tracker renews its entry in a shared database."""
+_REPORTS_PER_S = 100
+"""Reports of progress that a tracker asks for, from all nodes. They take a tenth of a core."""
 _MAX_LISTED = 50_000
 _MAX_SUMMARIES = 10_000
 """More nodes, or summaries, do not fit into one answer."""
@@ -304,11 +306,16 @@ class TrackerServer:
             interval_s=interval_s,
             trackers=self._trackers,
             duplicate=duplicate,
+            progress_interval_s=min(interval_s, self._reporting_nodes() / _REPORTS_PER_S),
         )
         response = _json(reply)
         if interval_s > _IDLE_S and not (announcement.blobs or resend_all):
             response.force_close()
         return response
+
+    def _reporting_nodes(self) -> int:
+        """An estimate. A node polls for about three layers, which about three trackers share."""
+        return max(len(self._long_polls), self._preheat_tasks.target_count)
 
     def _find_duplicate(self, node: NodeInfo) -> TrackerAddress | None:
         """The other address of an id that returns to an address which it has just left."""

@@ -19,6 +19,7 @@ from aiohttp import web
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import total
+from eagle_node.common.tasks import TaskSet
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
     LONG_POLL_S,
@@ -333,3 +334,37 @@ async def test_a_long_poll_returns_the_same_plan_before_the_client_times_out(cha
     async with TrackerClient([chain.server.url], timeout_s=LONG_POLL_S - 1) as client:
         assert (await client.plan(request(3, known_revision=revision))).revision == revision
     assert time.monotonic() - began >= LONG_POLL_S
+
+
+async def test_nodes_report_less_often_while_many_are_preheated(server: RunningTracker) -> None:
+    async def interval_s() -> float:
+        await server.announce(Announcement(node=node(1)))
+        return server.client.progress_interval_s(1.0)
+
+    numbers = range(1, 301)
+    await asyncio.gather(*(server.service.announce(Announcement(node=node(n))) for n in numbers))
+    assert await interval_s() == 1.0
+    task_id = f"{node_id(1)}-1"
+    targets = tuple(map(node_id, numbers))
+    task = PreheatTask(id=task_id, registry="r", repository="a", blobs=(), targets=targets)
+    await server.client.add_task(task)
+    assert await interval_s() == 3.0
+    await server.client.cancel_task(task_id)
+    assert await interval_s() == 1.0
+
+
+async def test_nodes_report_less_often_while_many_follow_a_plan(server: RunningTracker) -> None:
+    async def follow(number: int) -> None:
+        revision = ""
+        while True:
+            plan = await server.service.plan(request(number, known_revision=revision))
+            revision = plan.revision
+
+    async def is_lengthened() -> bool:
+        await server.announce(Announcement(node=node(1)))
+        return server.client.progress_interval_s(1.0) == 2.0
+
+    async with TaskSet() as tasks:
+        for number in range(2, 202):
+            tasks.spawn(follow(number), name="plan")
+        await until(is_lengthened)
