@@ -22,6 +22,8 @@ from eagle_node.common.tracing import request_id
 
 MAX_EVENTS = 2048
 """Events in the ring, and in a subscriber's queue: some minutes of a busy node."""
+MAX_KEPT_TARGETS = 100
+"""The ring has only the texts of the events of a preheat job for more nodes."""
 Subscription = asyncio.Queue[Event | None]
 """A subscriber's events; None is the end."""
 
@@ -56,7 +58,8 @@ class EventLog:
         if keep:
             self._last += 1
             event = replace(event, id=f"{self._boot}-{self._last}")
-            self._ring.append(event)
+            is_large = event.job is not None and len(event.job.targets) > MAX_KEPT_TARGETS
+            self._ring.append(replace(event, job=None) if is_large else event)
         for queue in self._subscriptions:
             if queue.qsize() < MAX_EVENTS:
                 queue.put_nowait(event)

@@ -12,6 +12,7 @@ import sqlite3
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, Self
 
 import msgspec
@@ -68,6 +69,10 @@ _NEEDS_KEY = f"it takes jobs of other nodes only with a cluster key; {GET_A_KEY}
 _IS_PRIVATE = f"it takes jobs for private content only with a cluster key; {GET_A_KEY}"
 MAX_HISTORY = 200
 """Jobs that are kept."""
+MAX_HISTORY_TARGETS = 50_000
+"""Targets of the ended jobs that are kept. Each takes about 300 bytes."""
+MIN_HISTORY = 2 * MAX_PARALLEL
+"""So many ended jobs are kept in any case, because their callers may still ask for the outcome."""
 
 
 class Selection(Struct, frozen=True, kw_only=True):
@@ -129,8 +134,20 @@ def _check_options(request: PreheatRequest) -> None:
         raise UsageError("the login has characters that no header has")
 
 
+def excess_jobs(jobs: Collection[PreheatJob]) -> list[int]:
+    """The ids of the jobs that have ended first, and exceed the limits of the history."""
+    ended = [job for job in jobs if job.state in ENDED]
+    ended.sort(key=lambda job: (job.updated_at, job.id), reverse=True)
+    targets = accumulate(len(job.targets) for job in ended)
+    fitting = sum(count <= MAX_HISTORY_TARGETS for count in targets)
+    room = MAX_HISTORY - (len(jobs) - len(ended))
+    kept = max(MIN_HISTORY, min(fitting, room))
+    latest = max((job.id for job in jobs), default=0)  # the next id follows from it
+    return [job.id for job in ended[kept:] if job.id != latest]
+
+
 class JobStore(TableStore):
-    """The latest `MAX_HISTORY` jobs in SQLite, each as a JSON document."""
+    """The latest jobs in SQLite, each as a JSON document."""
 
     MIGRATIONS = (
         ("CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, document TEXT NOT NULL)",),
@@ -141,13 +158,14 @@ class JobStore(TableStore):
         query = "SELECT CAST(document AS BLOB) FROM job ORDER BY id"
         return await self._parsed_rows(tuple[bytes], query, lambda text: decode(text, PreheatJob))
 
-    async def save(self, job: PreheatJob) -> None:
-        """Store a job, and delete the oldest ones beyond the limit."""
+    async def save(self, job: PreheatJob, kept: Sequence[int]) -> None:
+        """Store a job, and delete those whose ids are not ``kept``."""
 
         def work(connection: sqlite3.Connection) -> None:
             row = {"id": job.id, "document": msgspec.json.encode(job).decode()}
             jobs = tables(connection).table("job")
-            jobs.insert(row, replace=True).delete_where("id <= ?", [job.id - MAX_HISTORY])
+            jobs.insert(row, replace=True)
+            jobs.delete_where(f"id NOT IN ({', '.join('?' * len(kept))})", kept)
 
         await self.write(work)
 
@@ -586,11 +604,11 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _save(self, job: PreheatJob) -> None:
         self._jobs[job.id] = job
-        for number in self._jobs.keys() - self._running.keys():
-            if number <= job.id - MAX_HISTORY:
+        for number in excess_jobs(self._jobs.values()):
+            if number not in self._running:
                 del self._jobs[number]
         try:
-            await self.store.save(job)
+            await self.store.save(job, kept=list(self._jobs))
         except Unavailable as error:
             log.warning("preheat job %d: its state is not saved: %s", job.id, error)
         self.on_change(job)

@@ -7,11 +7,12 @@ from contextlib import aclosing
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.api.client import ApiClient, ApiRefused
-from eagle_node.api.events import MAX_EVENTS, EventLog, Subscription, log_events
+from eagle_node.api.events import MAX_EVENTS, MAX_KEPT_TARGETS, EventLog, Subscription, log_events
 from eagle_node.api.schema import Event
-from tests.support.fake_node import FakeNode, event, log_event
+from tests.support.fake_node import JOBS, FakeNode, event, log_event
 
 
 def publish(events: EventLog, *texts: object) -> EventLog:
@@ -136,3 +137,14 @@ async def test_a_restart_of_the_node_gives_events_missed(node: FakeNode, client:
         node.events = EventLog()
         await node.start()
         assert (await anext(found)).kind == "events-missed"
+
+
+def test_a_job_for_many_nodes_reaches_subscribers_but_only_its_text_is_kept() -> None:
+    small = JOBS[0]
+    large = replace(small, targets=small.targets[:1] * (MAX_KEPT_TARGETS + 1))
+    events = EventLog()
+    with events.subscribed() as queue:
+        for job in (small, large):
+            events.publish(Event(kind="preheat-changed", subject="1", text="", job=job))
+        assert [each.job for each in queued(queue)] == [small, large]
+    assert [each.job for each in replayed(events)] == [small, None]

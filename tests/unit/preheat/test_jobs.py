@@ -5,13 +5,24 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.api.schema import PreheatTarget
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import NodeId
-from eagle_node.preheat.jobs import MISSING_TIMEOUT_S, STALL_TIMEOUT_S, JobProgress, parse_selection
+from eagle_node.preheat.jobs import (
+    MAX_HISTORY_TARGETS,
+    MIN_HISTORY,
+    MISSING_TIMEOUT_S,
+    STALL_TIMEOUT_S,
+    JobProgress,
+    JobStore,
+    excess_jobs,
+    parse_selection,
+)
 from eagle_node.tracker.messages import TaskReport, decode, encode
+from tests.support.fake_node import JOBS
 from tests.unit.tracker.builders import node, number_of
 
 NODES = [node(n, zone="ab"[n % 2], group="g" if n == 9 else "", seeder=n < 2) for n in range(10)]
@@ -86,3 +97,19 @@ def test_a_job_does_not_stall_while_its_target_downloads_for_another() -> None:
 def test_a_tracker_takes_the_report_on_a_model_that_is_larger_than_any_blob() -> None:
     report = TaskReport(preheat_task="a-1", blobs=163, have_bytes=2 * MAX_SIZE, ended=True)
     assert decode(encode(report), TaskReport) == report
+
+
+@pytest.mark.parametrize(
+    ("targets", "kept"), [(10, 30), (2500, 20), (MAX_HISTORY_TARGETS, MIN_HISTORY)]
+)
+def test_the_history_has_fewer_jobs_if_they_have_many_targets(targets: int, kept: int) -> None:
+    running = replace(JOBS[0], id=0, state="running", targets=JOBS[0].targets[:1] * targets)
+    ended = [replace(running, id=number, state="failed") for number in range(1, 31)]
+    assert sorted(excess_jobs([running, *ended])) == list(range(1, 31 - kept))
+
+
+async def test_the_store_drops_the_jobs_that_are_not_kept() -> None:
+    async with JobStore(None) as store:
+        for number, kept in ((1, [1]), (2, [1, 2]), (3, [1, 3])):
+            await store.save(replace(JOBS[0], id=number), kept)
+        assert [job.id for job in await store.load()] == [1, 3]
