@@ -42,6 +42,7 @@ from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, end_lost_connections, is_loopback
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.threads import started_executor
+from eagle_node.common.tls_server import shrink_tls_buffers
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings
@@ -105,6 +106,7 @@ async def run_node(
     with lock_data_dir(config.data_dir):
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+        shrink_tls_buffers()
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
         loaded, refusal = _usable(config, load)
         config = alone(loaded) if is_removed(loaded) else loaded

@@ -107,6 +107,8 @@ class Claim:
         self.end: Callable[[], object] = _do_nothing
         """Makes its work let go of the bytes. The pool calls it after it has taken them back."""
         self.pace = pace
+        self.is_excused = False
+        """While it is true, the work waits for this node's own CPU, and does not fall behind."""
         self.renew()
 
     def __enter__(self) -> Self:
@@ -151,6 +153,8 @@ class Claim:
 
     def measure(self) -> None:
         """One tick has passed."""
+        if self.is_excused:
+            return
         moved = self.pace.moved()
         step = 0 if self._moved is None else max(0, moved - self._moved)
         self._moved = moved
@@ -485,6 +489,8 @@ class Budget:
         """Blobs and forwarded bodies on their way to clients."""
         self.uploads = Pool("uploads", 64 * THREAD_BYTES)
         """Transfers to other nodes."""
+        self.small_blobs = Pool("small blobs for nodes", 48 << 20, max_waiters=math.inf)
+        """Those in replies to calls. All hosts of a wave wait for one, and hold up no transfer."""
         self.transfers = Pool("transfers from nodes", 64 * THREAD_BYTES)
         self.downloads = Pool("downloads from registries", 32 * THREAD_BYTES)
         self.blobs = Pool("blobs on their way", 64 << 20)

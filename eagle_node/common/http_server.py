@@ -49,6 +49,9 @@ LISTENER_FILES = 8
 """A listener may use 1/N of the open file limit."""
 LISTENER_CONNECTIONS = 16_384
 """Maximum per listener. Every node keeps one connection to a tracker."""
+_MAX_STREAMS = 4 * LISTENER_CONNECTIONS
+"""Streams of all yamux sessions. They take no file, and only members have them: one for each layer
+that a host is pulling."""
 _HOST_SHARE = 4
 """A host that has more than 1/N of a listener's connections loses its own first."""
 _IDLE_AFTER_S = 0.2
@@ -264,7 +267,7 @@ class HttpProtocol(web.RequestHandler):
 
     def __init__(self, server: HttpServer, connections: Connections, **options: Any) -> None:
         super().__init__(server, **options)
-        self._connections = connections
+        self.limits = connections
         self.host = ""
         self.idle_bytes = CONNECTION_BYTES
         self.request_bytes = _REQUEST_BYTES
@@ -300,7 +303,7 @@ class HttpProtocol(web.RequestHandler):
     def stream_body(self, request: web.BaseRequest) -> None:
         """The handler of ``request`` takes its body out of memory, which may take any time."""
         self._streaming = request
-        self._connections.mark_active(self)
+        self.limits.mark_active(self)
         self._charge()
 
     def end_response(self, request: web.BaseRequest, response: web.StreamResponse | None) -> None:
@@ -321,7 +324,7 @@ class HttpProtocol(web.RequestHandler):
             received -= max(0, self._streaming.content.total_bytes - _MAX_UNREAD_BODY)
         requests = len(self._messages) + self._is_answering
         size = requests * self.request_bytes + 2 * received + self._unsent  # raw, and as text
-        self._connections.resize(self, self.idle_bytes + size)
+        self.limits.resize(self, self.idle_bytes + size)
 
 
 def _length_of(request: web.BaseRequest) -> int:
@@ -389,15 +392,19 @@ class HttpServer(web.Server):
         self._streamed = streamed
         self._is_for_nodes = is_for_nodes
         self._sessions = Sessions(connections)
+        self._streams = Connections(_MAX_STREAMS, wait_s=connections.wait_s)
         self._abort_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> HttpProtocol:
         """The protocol of a new connection."""
-        return HttpProtocol(self, self._open, loop=self._loop, **self._kwargs)
+        return self._new_protocol(self._open)
 
     def new_session(self) -> yamux.Session:
         """The protocol of a new connection whose streams are HTTP connections."""
-        return self._sessions.new(self)
+        return self._sessions.new(partial(self._new_protocol, self._streams))
+
+    def _new_protocol(self, connections: Connections) -> HttpProtocol:
+        return HttpProtocol(self, connections, loop=self._loop, **self._kwargs)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """Count a new connection for its client's address; aiohttp calls this."""
@@ -413,14 +420,15 @@ class HttpServer(web.Server):
         limit_unread_time(connection, self._open.unread_s)
         handler.host = host_of(connection)
         pace = TcpPace(connection)
-        self._open.opened(handler, handler.host, transport.abort, pace, handler.idle_bytes)
+        handler.limits.opened(handler, handler.host, transport.abort, pace, handler.idle_bytes)
 
     def connection_lost(
         self, handler: web.RequestHandler, exc: BaseException | None = None
     ) -> None:
         """Stop counting a connection, and cancel its abort timer; aiohttp calls this."""
         super().connection_lost(handler, exc)
-        self._open.closed(handler)
+        assert isinstance(handler, HttpProtocol)
+        handler.limits.closed(handler)
         # asyncio raises AttributeError if a transport is aborted after it has flushed and closed.
         if timer := self._abort_timers.pop(handler, None):
             timer.cancel()
@@ -436,8 +444,9 @@ class HttpServer(web.Server):
         """
         self._sessions.go_away()
         for connection in self.connections:
+            assert isinstance(connection, HttpProtocol)
             connection.close()
-            self._open.close_if_idle(connection)
+            connection.limits.close_if_idle(connection)
 
     async def shutdown(self, timeout: float | None = None) -> None:
         """Give running requests ``timeout`` seconds, and close all connections."""
@@ -453,7 +462,7 @@ class HttpServer(web.Server):
 
         def mark_active() -> None:
             if not is_answered:
-                self._open.mark_active(connection)
+                connection.limits.mark_active(connection)
 
         if self._streamed:
             mark_active()
@@ -466,7 +475,8 @@ class HttpServer(web.Server):
         finally:
             is_answered = True
             if (transport := connection.transport) is not None:
-                self._open.mark_idle(connection, partial(self._close, connection, transport))
+                close = partial(self._close, connection, transport)
+                connection.limits.mark_idle(connection, close)
             connection.end_response(request, response)
 
     def _close(self, connection: web.RequestHandler, transport: asyncio.Transport) -> None:

@@ -16,10 +16,19 @@ from typing import Self
 
 from eagle_node.common.accepted import wait_readable
 from eagle_node.common.errors import StartError
-from eagle_node.common.http_server import Connections, SocketHandler, accept, listener_limits
+from eagle_node.common.http_server import (
+    LISTENER_CONNECTIONS,
+    Connections,
+    SocketHandler,
+    accept,
+    listener_limits,
+)
 from eagle_node.common.net import Address, bound_address, listen_tcp
 
 _FLAG = "--peer-port"
+_BACKLOG = LISTENER_CONNECTIONS
+"""Connections that wait to be accepted, if ``net.core.somaxconn`` allows as many. All hosts of a
+wave dial a seeder at once, and take it for dead if its kernel drops their SYN."""
 _PORT_ATTEMPTS = 20
 """Free TCP ports that are tried for port 0, until one is also free for UDP."""
 
@@ -49,6 +58,7 @@ class PeerListener:
 
     def __init__(self, address: Address, connections: Connections | None = None) -> None:
         tcp, udp = _bind(address)
+        tcp.listen(_BACKLOG)
         self._tcp = tcp
         self.udp = udp
         """Non-blocking. Gossip reads and writes it."""

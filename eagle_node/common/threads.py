@@ -7,7 +7,7 @@ There are two ways into a thread, and both are bounded:
 - `start_thread` is for work that waits for a disk, a socket or DNS. It never queues behind work
   that hangs, and is refused beyond `MAX_THREADS`.
 
-A database keeps threads of its own, to which its connections belong.
+A database keeps threads of its own, to which its connections belong. A `TlsServer` has its own too.
 """
 
 from __future__ import annotations

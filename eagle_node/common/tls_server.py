@@ -9,19 +9,32 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Self, TypeVar, cast
 
 from eagle_node.common.accepted import unproven
+from eagle_node.common.budget import Claim
 from eagle_node.common.net import detached
-from eagle_node.common.threads import start_thread
+from eagle_node.common.threads import started_executor
 
 T = TypeVar("T")
 _Factory = Callable[[], asyncio.BaseProtocol]
-_MAX_THREADS = 2
+_THREADS = 2
 """Handshakes that are computed at a time. No thread waits for the network."""
 _READ_SIZE = 16 << 10
+_EXCUSED_READS = 4
+"""After so many reads, the wait for a thread counts against a client. A node sends two flights of
+up to two packets. A client that sends single bytes would nearly always be waiting for a thread."""
+
+
+def shrink_tls_buffers() -> None:
+    """Give each later TLS connection of asyncio a read buffer of two records.
+
+    It would keep 256 KiB. A seeder, a tracker and the leader have a connection with every host.
+    """
+    SSLProtocol.max_size = 2 * _READ_SIZE
 
 
 class TlsServer:
@@ -29,7 +42,8 @@ class TlsServer:
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context
-        self._threads = asyncio.Semaphore(_MAX_THREADS)
+        self._threads = started_executor(_THREADS, "handshake")
+        """They work through their queue while the event loop is busy."""
 
     async def accept(
         self,
@@ -42,8 +56,8 @@ class TlsServer:
         If both ends agree on a name in ``by_alpn``, that protocol gets it. Raises `OSError` if the
         handshake fails. The caller limits its duration.
         """
-        async with unproven(connection):
-            established = await self._shake_hands(connection)
+        async with unproven(connection) as claim:
+            established = await self._shake_hands(connection, claim)
         protocol = (by_alpn or {}).get(established.selected_alpn_protocol(), protocol)
         context = cast("ssl.SSLContext", established)
         loop = asyncio.get_running_loop()
@@ -52,24 +66,27 @@ class TlsServer:
         )
         return transport
 
-    async def _shake_hands(self, connection: socket.socket) -> _Established:
+    async def _shake_hands(self, connection: socket.socket, claim: Claim) -> _Established:
         loop = asyncio.get_running_loop()
         incoming = ssl.MemoryBIO()
         outgoing = ssl.MemoryBIO()
         tls = self._context.wrap_bio(incoming, outgoing, server_side=True)
+        reads = 0
         is_done = False
         while not is_done:
             data = await loop.sock_recv(connection, _READ_SIZE)
             if not data:
                 raise ConnectionResetError("it closed the connection")
             incoming.write(data)
+            reads += 1
+            claim.is_excused = reads <= _EXCUSED_READS
             try:
-                async with self._threads:
-                    is_done = await start_thread(_continue_handshake, tls)
+                is_done = await loop.run_in_executor(self._threads, _continue_handshake, tls)
             except ssl.SSLError:
                 with suppress(OSError):
                     connection.send(outgoing.read())  # the alert
                 raise
+            claim.is_excused = False
             if outgoing.pending:
                 await loop.sock_sendall(connection, outgoing.read())
         return _Established(tls, incoming, outgoing)

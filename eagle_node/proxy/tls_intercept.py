@@ -351,12 +351,6 @@ class ConnectHandler:
             log.warning("%s%s", cause, details)
 
 
-class _SmallSSLProtocol(SSLProtocol):
-    """It reads less at a time than the 256 KiB that asyncio keeps for each connection."""
-
-    max_size = 32 << 10
-
-
 async def _accept_tls(
     transport: asyncio.Transport, context: ssl.SSLContext, hello: bytes, http: asyncio.Protocol
 ) -> None:
@@ -367,7 +361,7 @@ async def _accept_tls(
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
-    tls = _SmallSSLProtocol(
+    tls = SSLProtocol(
         loop,
         http,
         context,

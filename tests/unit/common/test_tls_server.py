@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import time
 from contextlib import suppress
 
 import pytest
 
+from eagle_node.common.accepted import HANDSHAKE_BYTES
+from eagle_node.common.budget import Pool, current_budget
 from eagle_node.common.tls_server import TlsServer
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
@@ -22,15 +25,15 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
     writer.close()
 
 
-async def exchange(client: ssl.SSLContext) -> bytes:
+async def exchange(client: ssl.SSLContext, server: TlsServer | None = None) -> bytes:
     """What the server sends back. Raises the server's error."""
     near, far = socket.socketpair()
     far.setblocking(False)
-    server = TlsServer(NodeIdentity(KEY).ssl_context(server=True))
+    server = server or TlsServer(NodeIdentity(KEY).ssl_context(server=True))
     accepting = asyncio.create_task(
         server.accept(far, lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(), echo))
     )
-    reader, writer = await asyncio.open_connection(sock=near, ssl=client, server_hostname="")
+    reader, writer = await asyncio.open_connection(sock=near, ssl=client, server_hostname="a")
     with far:
         try:
             writer.write(CONTENT)
@@ -71,3 +74,15 @@ async def test_an_accept_that_is_cancelled_at_its_end_leaves_the_descriptor_to_a
         assert await reader.read() == b""
     writer.transport.abort()
     await asyncio.sleep(0.05)
+
+
+async def test_a_handshake_that_waits_for_the_servers_cpu_is_not_ended_for_another() -> None:
+    current_budget().handshakes = Pool("handshakes", HANDSHAKE_BYTES)
+    delays_s = iter([3.0])
+    context = NodeIdentity(KEY).current_context(server=True)
+    context.sni_callback = lambda *_: time.sleep(next(delays_s, 0.0))
+    server = TlsServer(context)
+    client = NodeIdentity(KEY).ssl_context(server=False)
+    await asyncio.gather(exchange(client, server), exchange(client, server))
+    assert next(delays_s, None) is None
+    assert not current_budget().handshakes.shortage
