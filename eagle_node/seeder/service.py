@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, aclosing, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -22,7 +23,7 @@ from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.budget import current_budget
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import background, monotonic
+from eagle_node.common.tasks import SingleFlight, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import BlobRequest
@@ -186,6 +187,7 @@ class RootService:
         self._traffic = traffic
         self._prefetcher = prefetcher
         self._readers = RangeReaders(own_node)
+        self._reads = SingleFlight[BlobFile, bytes]("read of a small blob")
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -279,12 +281,16 @@ class RootService:
                     yield Heartbeat(received=opened.file.progress)
                 arriving.result()
         size = opened.file.size
-        async with current_budget().uploads.use(caller.host, _BODY_COPIES * size):
-            while len(body := await _read_whole(opened.file)) < size:
+        await self._traffic.upload.take(size)
+        async with _memory_for_body(caller, size):
+            while len(body := await self._read_once(opened.file)) < size:
                 await opened.wait_whole()  # a piece was damaged
-            await self._traffic.upload.take(size)
             self._traffic.count_sent(call.blob.digest, address_of(call.node).address, size)
             yield msgspec.structs.replace(self._header(call, opened, opened.file.range), body=body)
+
+    async def _read_once(self, file: BlobFile) -> bytes:
+        """The calls of a wave share one read, and so one thread."""
+        return await self._reads.run(file, partial(_read_whole, file))
 
     async def _holders(self, call: FetchCall, is_imported: bool) -> tuple[PeerAddress, ...]:
         """The nodes that have the whole blob, unless the origin is sending it here anyway.
@@ -317,6 +323,15 @@ class RootService:
             peers=() if call.stop is None else self._readers.add(call, opened.file, wanted),
             is_streamed=call.accepts_stream,
         )
+
+
+@asynccontextmanager
+async def _memory_for_body(caller: Caller, size: int) -> AsyncIterator[None]:
+    """A caller that reads slowly loses its claim to those that wait. A member keeps its call."""
+    pool = current_budget().small_blobs
+    with await pool.take(caller.host, _BODY_COPIES * size, caller.pace) as claim:
+        async with nullcontext() if caller.trust.knows_callers else claim.cancelling():
+            yield
 
 
 def _first_holders(holders: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
