@@ -15,7 +15,7 @@ STAMP := $(VENV)/stamp
 SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or install sudo)) --preserve-env=PATH
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
-BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard rollouts preheat control wave fast models datasets zones
+BENCHES := hit rights idle single memory soak pair limit lazy gossip gossip_join failover dashboard rollouts preheat control crowd wave fast models datasets zones
 FUZZ_S ?= 10
 WORKERS ?= $(shell echo $$((2 * $$(nproc))))
 SIDE_BY_SIDE := --numprocesses=$(WORKERS) --dist=load
