@@ -31,7 +31,7 @@ ROLE_COUNTS: Mapping[Role, int] = {Role.SEEDER: 2, Role.TRACKER: 3}
 Leases are planned in this order."""
 MAX_LEASES_PER_ROLE = 32
 LARGE_CLUSTER = 100
-"""With so many candidates, no seeder is a tracker: a wave keeps a core busy for each role.
+"""With so many members, no seeder is a tracker: a wave keeps a core busy for each role.
 In a smaller cluster, a node with both saves each host a connection."""
 VIP = "vip"
 VOTER = "voter"
@@ -207,11 +207,14 @@ def role_of(lease: str) -> str:
     return lease.partition("-")[0]
 
 
-def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str, NodeId | None]:
+def plan_leases(
+    state: ClusterState, members: Collection[Candidate], *, cluster_size: int = 0
+) -> dict[str, NodeId | None]:
     """The new holder of each lease that has to change.
 
     A holder that is not among ``members`` loses its lease. No node has two leases of one role.
-    Nodes with a fixed role come first, and each gets a lease.
+    Nodes with a fixed role come first, and each gets a lease. ``cluster_size`` also counts the
+    members that cannot get a lease now, such as those that a new leader has not heard yet.
     """
     held = {record.name: record.holder for record in state.leases}
     planned: dict[str, NodeId | None] = dict.fromkeys(held)
@@ -226,9 +229,10 @@ def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str
             wanted = min(max(int(setting) if is_valid else count, len(fixed)), MAX_LEASES_PER_ROLE)
             holders = {f"{role}-{n}": held.get(f"{role}-{n}") for n in range(wanted)}
         _remove_unfit(role, able, holders.values(), fixed)
-        if len(able) >= LARGE_CLUSTER:
+        if max(cluster_size, len(members)) >= LARGE_CLUSTER:
             busy = _busy_with_other_role(role, held, planned) - fixed
-            able = {node: each for node, each in able.items() if node not in busy}
+            free = {node: each for node, each in able.items() if node not in busy}
+            able = free if len(free) >= len(holders) else able
         planned |= _assign(role, holders, able, fixed)
     return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
 
@@ -236,7 +240,7 @@ def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str
 def _busy_with_other_role(
     role: str, held: Mapping[str, NodeId | None], planned: Mapping[str, NodeId | None]
 ) -> set[NodeId | None]:
-    """Who must not have ``role`` in a `LARGE_CLUSTER`. A node that has both stays a seeder."""
+    """Who should not have ``role`` in a `LARGE_CLUSTER`. A node that has both stays a seeder."""
 
     def holders(wanted: Role, leases: Mapping[str, NodeId | None]) -> set[NodeId | None]:
         return {node for name, node in leases.items() if role_of(name) == wanted}

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Self, cast
 
+from msgspec import Struct
+
 from eagle_node.cluster.raft.events import PeerLost, Received
 from eagle_node.cluster.raft.messages import (
     HEADER,
@@ -44,7 +46,7 @@ _HELLO_S = 5.0
 """Timeout of the hello. It allows for a busy host."""
 _DIAL_S = 2.0
 _HANDSHAKE_S = 10 * _DIAL_S
-"""A node waits so long for a handshake, unless its messages are urgent. All members dial a new
+"""A node waits so long for a handshake, unless its dial is urgent. All members dial a new
 leader at once. If they gave up sooner, it would compute handshakes that nobody waits for."""
 MAX_DIALS_PER_S = 50
 """With a cluster key. A new leader dials all members, and each handshake takes its event loop some
@@ -162,6 +164,15 @@ class _Connection(asyncio.BufferedProtocol):
             self._claim.resize(len(self._unparsed) + self.transport.get_write_buffer_size())
 
 
+class _Dial(Struct):
+    """A connection that is being made, and the frames that wait for it."""
+
+    address: Address
+    frames: list[bytes] = []
+    is_urgent: bool = False
+    """A message between voters waits, or the node has moved. So it must begin and end soon."""
+
+
 class Dials:
     """Decides which nodes may be dialled now. No I/O.
 
@@ -215,10 +226,9 @@ class RaftConnections:
         self._on_event = on_event
         self._tasks = TaskSet()
         self._connections: dict[NodeId, list[_Connection]] = {}
-        self._dialling: dict[NodeId, list[bytes]] = {}
-        """The frames that wait for each dial."""
+        self._dialling: dict[NodeId, _Dial] = {}
         self._dials = Dials()
-        self._queued: dict[NodeId, Address] = {}
+        self._queued: dict[NodeId, _Dial] = {}
         """The dials that have not begun, the oldest first."""
         self._has_queued = asyncio.Event()
         self._warned: set[str] = set()
@@ -246,8 +256,7 @@ class RaftConnections:
         """Send over a connection with ``node``, or one that is made to ``address``.
 
         A connection from another host than that of ``address`` is used only while there is none
-        to the address itself. A message that is too long is dropped. Those between voters are
-        urgent: their dials wait for no others.
+        to the address itself. A message that is too long is dropped.
         """
         data = b""
         for message in messages:
@@ -265,18 +274,29 @@ class RaftConnections:
         if known or address is None:
             return
         is_urgent = any(isinstance(each, Envelope) for each in messages)
-        in_progress = 0 if is_urgent else len(self._dialling)
-        if (waiting := self._dialling.get(node)) is not None:
-            if not connections:
-                waiting[:] = [*waiting, data][-_MAX_WAITING:]
-        elif self._dials.may_dial(
-            node, monotonic(), in_progress=in_progress, is_connected=bool(connections)
-        ):
-            self._dialling[node] = [] if connections else [data]
-            self._queued[node] = address
+        dial = self._dial_for(node, address, is_urgent=is_urgent)
+        if dial is not None and not connections:
+            dial.frames = [*dial.frames, data][-_MAX_WAITING:]
+
+    def _dial_for(self, node: NodeId, address: Address, *, is_urgent: bool) -> _Dial | None:
+        """The dial that runs or is queued; None if ``node`` may not be dialled now."""
+        has_key = self._identity is not None
+        if node not in self._dialling:
+            if not self._dials.may_dial(
+                node,
+                monotonic(),
+                in_progress=0 if is_urgent and has_key else len(self._dialling),
+                is_connected=node in self._connections,
+            ):
+                return None
+            self._dialling[node] = _Dial(address)
+            self._queued[node] = self._dialling[node]
             self._has_queued.set()
-        if node in self._queued and (is_urgent or self._client_tls is None):
-            self._start_dial(node, handshake_s=_DIAL_S)
+        dial = self._dialling[node]
+        dial.is_urgent |= is_urgent or address != dial.address
+        if node in self._queued and (dial.is_urgent or not has_key):
+            self._start_dial(node)
+        return dial
 
     def _connections_at(self, node: NodeId, address: Address | None) -> list[_Connection]:
         connections = self._connections.get(node, [])
@@ -308,8 +328,7 @@ class RaftConnections:
         self._connections.setdefault(hello.node, []).append(connection)
         if connection.expected == hello.node:
             self._dials.answered(hello.node)
-            for data in self._dialling.pop(hello.node, ()):
-                connection.send(data)
+            self._dial_succeeded(hello.node, connection)
         elif connection.expected is not None:
             self._dial_failed(connection.expected)
 
@@ -343,20 +362,21 @@ class RaftConnections:
     async def _dial_in_turns(self) -> None:
         while await self._has_queued.wait():
             while self._queued:
-                node, address = next(iter(self._queued.items()))
-                if known := self._connections_at(node, address):  # it has dialled meanwhile
+                node, dial = next(iter(self._queued.items()))
+                if known := self._connections_at(node, dial.address):  # it has dialled meanwhile
                     del self._queued[node]
-                    known[-1].send(b"".join(self._dialling.pop(node, ())))
+                    self._dial_succeeded(node, known[-1])
                 else:
-                    self._start_dial(node, handshake_s=_HANDSHAKE_S)
+                    self._start_dial(node)
                     await asyncio.sleep(1 / MAX_DIALS_PER_S)
             self._has_queued.clear()
 
-    def _start_dial(self, node: NodeId, *, handshake_s: float) -> None:
-        address = self._queued.pop(node)
-        self._tasks.spawn(self._dial(node, address, handshake_s), name=f"raft dial {address}")
+    def _start_dial(self, node: NodeId) -> None:
+        dial = self._queued.pop(node)
+        self._tasks.spawn(self._dial(node, dial), name=f"raft dial {dial.address}")
 
-    async def _dial(self, node: NodeId, address: Address, handshake_s: float) -> None:
+    async def _dial(self, node: NodeId, dial: _Dial) -> None:
+        address = dial.address
         is_former_id = address == Address(self._host, self._listener.address.port)
         if is_former_id or not is_peer(address.host, self._host):
             self._dial_failed(node)
@@ -364,7 +384,9 @@ class RaftConnections:
         try:
             async with clock.timeout(_DIAL_S):
                 connection = await connect(address, Preface.RAFT)
-            async with clock.timeout(handshake_s):
+            async with clock.timeout(
+                _DIAL_S, unless=lambda: not dial.is_urgent, max_s=_HANDSHAKE_S
+            ):
                 await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(self, node),
                     sock=connection,
@@ -374,6 +396,10 @@ class RaftConnections:
         except (OSError, OverflowError, UnicodeError):
             # The last two mean an invalid port or host name.
             self._dial_failed(node)
+
+    def _dial_succeeded(self, node: NodeId, connection: _Connection) -> None:
+        if (dial := self._dialling.pop(node, None)) is not None:
+            connection.send(b"".join(dial.frames))
 
     def _dial_failed(self, node: NodeId) -> None:
         self._dialling.pop(node, None)

@@ -208,7 +208,9 @@ class RaftNode:
                 self._leading = Leader(
                     self.me, raft, outbox, self._timing, self._rng, has_settings=self._has_settings
                 )
-                self._leading.publish(outbox.others())
+                # Dials take turns, and a holder that hears of this leader late loses its lease.
+                holders = {each.holder for each in raft.state.leases}
+                self._leading.publish(sorted(outbox.others(), key=lambda node: node not in holders))
         elif self._leading.leadership is raft.leadership:
             self._leading.advance(ready.applied, now)
         else:

@@ -152,7 +152,9 @@ class Planner:
         if (state, eligible) == self._settled:
             return []
         changes = plan_leases(
-            state if self._has_settings else replace(state, settings={}), eligible
+            state if self._has_settings else replace(state, settings={}),
+            eligible,
+            cluster_size=len(members),
         )
         self._settled = None if changes else (state, eligible)
         nodes = {each.node_id for each in eligible}

@@ -14,7 +14,7 @@ from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.tasks import background
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
-from tests.integration.raft.test_wrong_members import OTHER, REQUEST, endpoint
+from tests.integration.raft.test_wrong_members import OTHER, REQUEST, endpoint, until_delivered
 from tests.support.listener import ANY, peer_listener
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import member, node_id
@@ -60,3 +60,27 @@ async def test_a_member_waits_for_a_leader_that_is_busy_with_other_handshakes() 
             await asyncio.sleep(3)
             async with background(listener.serve(), name="peer listener"):
                 await until(lambda: events)
+
+
+async def test_a_dial_that_hangs_in_its_handshake_does_not_hold_up_a_move() -> None:
+    with PeerListener(ANY) as frozen:
+        async with (
+            endpoint(2, NodeIdentity(KEY)) as (_, address, events),
+            endpoint(1, NodeIdentity(KEY)) as (own, _, _),
+        ):
+            own.send(OTHER, frozen.address, REQUEST)
+            await asyncio.sleep(0.1)
+            async with asyncio.timeout(10):
+                await until_delivered(own, address, events)
+
+
+async def test_a_member_that_has_dialled_meanwhile_gets_its_messages_there() -> None:
+    with PeerListener(ANY) as frozen:
+        async with (
+            endpoint(2, NodeIdentity(KEY)) as (follower, _, events),
+            endpoint(1, NodeIdentity(KEY)) as (leader, address, _),
+        ):
+            for node in (*map(node_id, range(10, 10 + 2 * MAX_DIALS_PER_S)), OTHER):
+                leader.send(node, frozen.address, REQUEST)
+            follower.send(node_id(1), address, REQUEST)
+            await until(lambda: events)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 import pytest
 
@@ -164,7 +165,9 @@ def test_a_new_seeder_of_a_large_cluster_displaces_no_tracker() -> None:
     first = plan_leases(ClusterState(), members)
     leases = tuple(LeaseRecord(name, holder, 1) for name, holder in first.items())
     del members[1]
-    assert plan_leases(ClusterState(leases), members) == {"seeder-1": node_id(5)}
+    plan = partial(plan_leases, ClusterState(leases), cluster_size=len(members))
+    assert plan(members) == plan(members[:9]) == {"seeder-1": node_id(5)}
+    assert plan(members[:4]) == {"seeder-1": node_id(2)}, "unless no other node is left"
 
 
 def test_flags_can_give_both_roles_to_one_node_of_a_large_cluster() -> None:

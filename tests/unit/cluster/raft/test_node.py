@@ -223,3 +223,16 @@ def test_a_delta_changes_only_the_view_that_it_is_based_on(
     follower.receive(wire.ViewDelta(base, new))
     assert follower.node.client.view is not None
     assert follower.node.client.view.state.settings == expected
+
+
+def test_a_new_leader_tells_the_holders_of_leases_first() -> None:
+    state = wire.ClusterState((wire.LeaseRecord("seeder-0", node_id(9), 1),))
+    snapshot = wire.Snapshot(index=1, configuration=voters(1), state=state)
+    stored = wire.PersistentState(member(1), LARGER, snapshot=snapshot)
+    own = RaftNode(stored, node(1).address, TIMING, Random(1), created_ms=1, now=0.0)
+    effects = own.handle(MembersChanged(tuple(map(node, range(1, 10)))), 0.0)
+    for step in range(1, 10):
+        effects += own.handle(Ticked(), step * TIMING.tick_s)
+    sent = (each for each in effects if isinstance(each, SendMessage))
+    told = [each.target for each in sent if isinstance(each.message, wire.ClusterView)]
+    assert told[0] == node_id(9)
