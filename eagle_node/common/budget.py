@@ -107,8 +107,8 @@ class Claim:
         self.end: Callable[[], object] = _do_nothing
         """Makes its work let go of the bytes. The pool calls it after it has taken them back."""
         self.pace = pace
-        self.is_excused = False
-        """While it is true, the work waits for this node's own CPU, and does not fall behind."""
+        self.excused_s = 0.0
+        """Seconds for which others may still wait before its pace counts."""
         self.renew()
 
     def __enter__(self) -> Self:
@@ -153,7 +153,8 @@ class Claim:
 
     def measure(self) -> None:
         """One tick has passed."""
-        if self.is_excused:
+        if self.excused_s > 0:
+            self.excused_s -= _TICK_S
             return
         moved = self.pace.moved()
         step = 0 if self._moved is None else max(0, moved - self._moved)
@@ -489,8 +490,8 @@ class Budget:
         """Blobs and forwarded bodies on their way to clients."""
         self.uploads = Pool("uploads", 64 * THREAD_BYTES)
         """Transfers to other nodes."""
-        self.small_blobs = Pool("small blobs for nodes", 48 << 20, max_waiters=math.inf)
-        """Those in replies to calls. All hosts of a wave wait for one, and hold up no transfer."""
+        self.small_blobs = Pool("small blobs for members", 48 << 20, max_waiters=math.inf)
+        """Those in replies to calls. All hosts of a wave may wait for one."""
         self.transfers = Pool("transfers from nodes", 64 * THREAD_BYTES)
         self.downloads = Pool("downloads from registries", 32 * THREAD_BYTES)
         self.blobs = Pool("blobs on their way", 64 << 20)

@@ -7,6 +7,7 @@ site's tracker makes 75 in a second. On the event loop, other requests would wai
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import ssl
 from asyncio.sslproto import SSLProtocol
@@ -79,14 +80,14 @@ class TlsServer:
                 raise ConnectionResetError("it closed the connection")
             incoming.write(data)
             reads += 1
-            claim.is_excused = reads <= _EXCUSED_READS
+            claim.excused_s = math.inf if reads <= _EXCUSED_READS else 0.0
             try:
                 is_done = await loop.run_in_executor(self._threads, _continue_handshake, tls)
             except ssl.SSLError:
                 with suppress(OSError):
                     connection.send(outgoing.read())  # the alert
                 raise
-            claim.is_excused = False
+            claim.excused_s = 0.0
             if outgoing.pending:
                 await loop.sock_sendall(connection, outgoing.read())
         return _Established(tls, incoming, outgoing)

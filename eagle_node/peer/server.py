@@ -12,8 +12,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common import clock, json
-from eagle_node.common.accepted import TcpPace
-from eagle_node.common.budget import UNKNOWN_PACE, Pace
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.net import is_host_local, is_of_this_host, peer_address
 from eagle_node.common.tasks import background, monotonic
@@ -73,8 +71,6 @@ class Caller(Struct, frozen=True):
     trust: Trust = Trust.CONFIGURED
     registries: Sequence[RegistryConfig] = ()
     """Those of this node."""
-    pace: Pace = UNKNOWN_PACE
-    """That of its connection."""
 
     def registry(self, name: str) -> str:
         """A registry that this node may ask for the caller. Raises as the class says."""
@@ -165,8 +161,7 @@ class CallServer(Struct, frozen=True):
         if (address := peer_address(request.get_extra_info("peername"))) is None:
             raise Unavailable("the caller has gone")
         credentials = forwarded_credentials(call.authorization.decode("utf-8", "surrogateescape"))
-        pace = TcpPace(request.get_extra_info("socket"))
-        return Caller(address.host, credentials, self.trust, self.registries, pace)
+        return Caller(address.host, credentials, self.trust, self.registries)
 
 
 async def _read_call(request: web.Request, kind: type[C]) -> C:

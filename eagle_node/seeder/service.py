@@ -33,7 +33,7 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.download.peers import find_holders
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.sources import MAX_HOLDERS
-from eagle_node.peer.health import SILENCE_S
+from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     MAX_BODY,
@@ -188,6 +188,8 @@ class RootService:
         self._prefetcher = prefetcher
         self._readers = RangeReaders(own_node)
         self._reads = SingleFlight[BlobFile, bytes]("read of a small blob")
+        self._upload_turn = asyncio.Lock()
+        """One small blob at a time waits for ``--upload-limit``, where transfers queue too."""
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -281,7 +283,8 @@ class RootService:
                     yield Heartbeat(received=opened.file.progress)
                 arriving.result()
         size = opened.file.size
-        await self._traffic.upload.take(size)
+        async with self._upload_turn:
+            await self._traffic.upload.take(size)
         async with _memory_for_body(caller, size):
             while len(body := await self._read_once(opened.file)) < size:
                 await opened.wait_whole()  # a piece was damaged
@@ -327,11 +330,13 @@ class RootService:
 
 @asynccontextmanager
 async def _memory_for_body(caller: Caller, size: int) -> AsyncIterator[None]:
-    """A caller that reads slowly loses its claim to those that wait. A member keeps its call."""
-    pool = current_budget().small_blobs
-    with await pool.take(caller.host, _BODY_COPIES * size, caller.pace) as claim:
-        async with nullcontext() if caller.trust.knows_callers else claim.cancelling():
-            yield
+    """Only members may queue in any number, and read slowly for as long as they would wait."""
+    budget = current_budget()
+    is_member = caller.trust.knows_callers
+    pool = budget.small_blobs if is_member else budget.uploads
+    async with pool.use(caller.host, _BODY_COPIES * size) as claim:
+        claim.excused_s = MAX_SILENCE_S if is_member else 0.0
+        yield
 
 
 def _first_holders(holders: Iterable[PeerAddress]) -> tuple[PeerAddress, ...]:
