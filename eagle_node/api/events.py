@@ -23,7 +23,7 @@ from eagle_node.common.tracing import request_id
 MAX_EVENTS = 2048
 """Events in the ring, and in a subscriber's queue: some minutes of a busy node."""
 MAX_KEPT_TARGETS = 100
-"""The ring has only the texts of the events of a preheat job for more nodes."""
+"""The ring has a preheat job for more nodes without its targets."""
 Subscription = asyncio.Queue[Event | None]
 """A subscriber's events; None is the end."""
 
@@ -58,8 +58,7 @@ class EventLog:
         if keep:
             self._last += 1
             event = replace(event, id=f"{self._boot}-{self._last}")
-            is_large = event.job is not None and len(event.job.targets) > MAX_KEPT_TARGETS
-            self._ring.append(replace(event, job=None) if is_large else event)
+            self._ring.append(_to_keep(event))
         for queue in self._subscriptions:
             if queue.qsize() < MAX_EVENTS:
                 queue.put_nowait(event)
@@ -102,6 +101,12 @@ class EventLog:
         last = f"{self._boot}-{self._last}"
         text = "some events were missed"
         return Event(id=last, time=self._clock(), kind="events-missed", subject="", text=text)
+
+
+def _to_keep(event: Event) -> Event:
+    if event.job is None or len(event.job.targets) <= MAX_KEPT_TARGETS:
+        return event
+    return replace(event, job=replace(event.job, targets=()))
 
 
 @contextmanager

@@ -139,7 +139,7 @@ async def test_a_restart_of_the_node_gives_events_missed(node: FakeNode, client:
         assert (await anext(found)).kind == "events-missed"
 
 
-def test_a_job_for_many_nodes_reaches_subscribers_but_only_its_text_is_kept() -> None:
+def test_a_job_for_many_nodes_reaches_subscribers_but_is_kept_without_them() -> None:
     small = JOBS[0]
     large = replace(small, targets=small.targets[:1] * (MAX_KEPT_TARGETS + 1))
     events = EventLog()
@@ -147,4 +147,4 @@ def test_a_job_for_many_nodes_reaches_subscribers_but_only_its_text_is_kept() ->
         for job in (small, large):
             events.publish(Event(kind="preheat-changed", subject="1", text="", job=job))
         assert [each.job for each in queued(queue)] == [small, large]
-    assert [each.job for each in replayed(events)] == [small, None]
+    assert [each.job for each in replayed(events)] == [small, replace(large, targets=())]
