@@ -51,7 +51,7 @@ class PreheatTasks:
 
     def add(self, task: PreheatTask, now: float) -> Mapping[NodeId, TaskReport] | None:
         """Add or renew a task; returns its targets' reports, or None if there are too many."""
-        self._expire(now)
+        self.expire(now)
         others = [each.task for each in self._by_id.values() if each.task.id != task.id]
         if len(others) >= MAX_TASKS or sum(len(t.blobs) for t in (*others, task)) > MAX_BLOBS:
             return None
@@ -79,7 +79,7 @@ class PreheatTasks:
 
         Those that it has reported on come without their blobs, which it knows.
         """
-        self._expire(now)
+        self.expire(now)
         latest = {report.preheat_task: report for report in reports}
         tasks = []
         for task_id, waiting in self._by_target.get(node, {}).items():
@@ -94,6 +94,7 @@ class PreheatTasks:
         tasks = self._by_target.get(node, {}).values()
         return any(node not in each.reports or not each.reports[node].ended for each in tasks)
 
-    def _expire(self, now: float) -> None:
+    def expire(self, now: float) -> None:
+        """Remove the tasks that were not renewed."""
         for task_id in [each for each, waiting in self._by_id.items() if waiting.expires < now]:
             self.cancel(task_id)

@@ -76,7 +76,7 @@ _MAX_HOLDERS = 16
 _COUNT_S = 1.5
 """How long the database may count holders: nodes wait 2 s."""
 _IDLE_S = 15.0
-"""Nodes close idle connections after this (aiohttp). Until then one with TLS takes 300 KB."""
+"""Nodes close idle connections after this (aiohttp). Until then one with TLS takes 100 KB."""
 _REGISTER_S = 3.0
 """How often a tracker renews its entry in a shared database."""
 _REPORTS_PER_S = 100
@@ -233,7 +233,8 @@ class TrackerServer:
         return has_missed or resend_all
 
     async def expire(self) -> None:
-        """Forget nodes and other clients that missed two intervals."""
+        """Forget nodes and other clients that missed two intervals, and abandoned tasks."""
+        self._preheat_tasks.expire(self._clock())
         self._external_clients.expire(self._clock() - MISSED_INTERVALS * self._interval_s)
         while expired := self._state.expire(self._clock()):
             self._forget(expired)

@@ -16,6 +16,7 @@ from tests.support.process import run, running
 from tests.support.waiting import until
 
 SMALL = {
+    "crowd": ["--hosts=20", "--rate=1000", "--spread=1"],
     "hit": ["--size", "4", "--rounds", "1"],
     "single": ["--size", "2", "--rounds", "1", "--rate", "200"],
     "idle": ["--seconds", "0.5", "--settle", "0"],

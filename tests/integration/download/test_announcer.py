@@ -15,7 +15,15 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import NodeId, digest_of
 from eagle_node.download.announcer import ReceiveMeter
 from eagle_node.tracker.client import TrackerClient
-from tests.integration.download.builders import RIGHT, LocalNode, MemorySource, Nodes, blob_of, once
+from tests.integration.download.builders import (
+    RIGHT,
+    LocalNode,
+    MemorySource,
+    Nodes,
+    ScriptedTracker,
+    blob_of,
+    once,
+)
 from tests.integration.tracker.support import tracker
 from tests.support import MIB
 from tests.support.layers import random_bytes
@@ -196,3 +204,23 @@ def test_a_node_measures_its_rate_while_several_downloads_run() -> None:
     ]:
         meter.observe(now, received, downloads)
         assert (meter.rate, meter.differs_from(1000)) == (rate, is_news)
+
+
+async def test_progress_waits_as_long_as_a_busy_tracker_asks(nodes: Nodes) -> None:
+    class BusyTracker(ScriptedTracker):
+        def progress_interval_s(self, shortest_s: float) -> float:
+            return 10.0
+
+    times = [0.0]
+    busy = BusyTracker()
+    node = await nodes.start(clock=lambda: times[-1], tracker=busy)
+    node.origins.add(DATA)
+    await node.read(BLOB, SEGMENTS[0].range)
+    async with background(node.announcer.run(), name="announcing"):
+        await once(busy.changed, lambda: busy.announcements)
+        await node.read(BLOB, SEGMENTS[1].range)
+        times.append(9.0)
+        await announce_now(node)
+        assert not any(each.blobs for each in busy.announcements[1:])
+        times.append(11.0)
+        await once(busy.changed, lambda: any(each.blobs for each in busy.announcements[1:]))

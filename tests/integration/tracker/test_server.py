@@ -34,6 +34,7 @@ from eagle_node.tracker.messages import (
     decode,
     encode,
 )
+from eagle_node.tracker.preheat_tasks import KEEP_S
 from eagle_node.tracker.server import Caller
 from eagle_node.tracker.state import MAX_NODES_OF_HOST
 from tests.integration.tracker.support import RunningTracker, tracker
@@ -349,7 +350,7 @@ async def test_nodes_report_less_often_while_many_are_preheated(server: RunningT
     task = PreheatTask(id=task_id, registry="r", repository="a", blobs=(), targets=targets)
     await server.client.add_task(task)
     assert await interval_s() == 3.0
-    await server.client.cancel_task(task_id)
+    await server.expire(KEEP_S + 1)
     assert await interval_s() == 1.0
 
 
