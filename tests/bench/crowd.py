@@ -5,6 +5,9 @@
 They are real nodes with a cluster key and elected roles. The hosts are those of
 `tests.support.crowd`: they make the calls, but do not gossip, and transfer no large layers. The
 baseline is the same with ten hosts.
+
+All hosts share one core, which is enough to keep one seeder and one tracker busy. With more of
+those, the hosts stall in their own handshakes, and the nodes end some.
 """
 
 from __future__ import annotations
@@ -120,7 +123,7 @@ async def _cluster(
 async def _wave(
     hosts: Sequence[CrowdHost], seeders: Sequence[Node], image: Image, options: argparse.Namespace
 ) -> dict[str, float]:
-    """All hosts share one core. If their CPU time is near the wave's time, they set its pace."""
+    """If the hosts' CPU time is near the wave's time, they set its pace."""
 
     async def pull(number: int, host: CrowdHost) -> None:
         await asyncio.sleep(options.spread * number / len(hosts))
@@ -169,8 +172,8 @@ if __name__ == "__main__":
     bench(
         measure,
         hosts=(1000, ""),
-        seeders=(2, ""),
-        trackers=(3, ""),
+        seeders=(1, ""),
+        trackers=(1, ""),
         link=(1000.0, "Mbit/s of each real node's link"),
         spread=(5.0, "seconds within which they start"),
         at_once=(3, "blobs of each host"),
