@@ -255,6 +255,8 @@ def _each_once(registries: Sequence[Any], where: str) -> tuple[RegistryConfig, .
 
 def _from_texts(name: str, texts: Sequence[str], source: str) -> Layer:
     option = OPTIONS[name]
+    if option.kind.is_cumulative:
+        texts = [",".join(texts)]
     written = list(texts) if option.many else texts[-1]
     return Layer(source, {name: _parse_texts(option, texts, source)}, {name: written})
 

@@ -247,6 +247,8 @@ class ValueType(Struct, frozen=True):
     """All values, when these are few."""
     unset: object = None
     """The value if the option is not set and has no default."""
+    is_cumulative: bool = False
+    """Whether it is a list with commas, to which a repeated flag adds."""
 
 
 def one_of(*choices: str) -> ValueType:
@@ -668,11 +670,11 @@ SECONDS_OR_ZERO = ValueType("DURATION", _parse_seconds_or_zero, SECONDS.toml, SE
 SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
 REGEX = ValueType("REGEX", _parse_regex)
 ROLES = ValueType("auto|LIST", _parse_roles)
-EXCLUDED_ROLES = ValueType("LIST", _parse_excluded_roles, unset=frozenset())
+EXCLUDED_ROLES = ValueType("LIST", _parse_excluded_roles, unset=frozenset(), is_cumulative=True)
 IP = ValueType("IP", _parse_any_ip, unset="")
 REACHABLE_IP = ValueType("IP", _parse_reachable_ip, unset="")
 HOST_PATTERN = ValueType("HOST[:PORT]", parse_pattern)
-HOSTS = ValueType("HOSTS", _parse_hosts, unset="")
+HOSTS = ValueType("HOSTS", _parse_hosts, unset="", is_cumulative=True)
 JOIN = ValueType("ADDR|dns:NAME|mdns", _parse_join)
 DNS_SERVER = ValueType("IP[:PORT]", _parse_dns_server)
 VIP = ValueType("ADDR/LEN[@IFACE]", _parse_vip)

@@ -65,6 +65,12 @@ def test_flag_wins_over_environment_over_file_over_default(file: Path) -> None:
     assert config.cache_reserve == 1 << 30
 
 
+def test_a_repeated_flag_adds_to_a_list_of_exceptions() -> None:
+    config = loaded("role=auto exclude-role=seeder exclude-role=vip,voter no-proxy=a no-proxy=b")
+    assert config.exclude_role == {"seeder", "vip", "voter"}
+    assert config.no_proxy == "a,b"
+
+
 def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
     """As curl reads them, the one in lower case wins."""
     standard = {"HTTPS_PROXY": "proxy:3128", "https_proxy": "http://lower:3128/", "NO_PROXY": "a,b"}
