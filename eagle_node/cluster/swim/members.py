@@ -72,6 +72,8 @@ class MemberList:
         self.live: list[RawId] = []
         """The members that are alive or suspect, in the order of probes."""
         self.suspicions: dict[RawId, Suspicion] = {}
+        self.revision = 0
+        """It grows with each new or changed entry."""
         self._cursor = 0
         self._ring: list[RawId] = []
         """The ids of ``live``, sorted."""
@@ -205,6 +207,7 @@ class MemberList:
     def _put(self, member: Member, now: float) -> None:
         known = self.by_id.get(member.id)
         self.by_id[member.id] = member
+        self.revision += 1
         if known is not None:
             _toggle(self._checksums, known)
         _toggle(self._checksums, member)

@@ -197,7 +197,9 @@ class Membership:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._is_closed = False
-        self._members: Mapping[NodeId, Member] | None = None
+        self._members: Mapping[NodeId, Member] = {}
+        self._members_at: tuple[int, Member] | None = None
+        """The revision of the other members in that snapshot, and this node's entry."""
         self._gauges = (0, 0, 0)
         self._bytes = cache(metrics.gossip_bytes.labels)
         self._logged_reasons: set[RejectReason] = set()
@@ -248,7 +250,9 @@ class Membership:
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
-        if self._members is None:
+        current = self._swim.others.revision, self._swim.own
+        if self._members_at != current:
+            self._members_at = current
             known = self._swim.members().values()
             self._members = {each.node_id: each for each in known if each.state.live}
         return self._members
@@ -300,7 +304,6 @@ class Membership:
     def _perform(self, effects: Iterable[Effect] = (), level: int = logging.INFO) -> None:
         """Follow a change of the node. ``level`` applies to the log lines about joins."""
         swim = self._swim
-        self._members = None
         for effect in effects:
             match effect:
                 case SendDatagram(to, packet):
