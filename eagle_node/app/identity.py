@@ -230,8 +230,13 @@ def _route_sources(targets: Iterable[Address]) -> Iterator[str]:
 
 def missing_family(own: Iterable[str], others: Iterable[str]) -> str:
     """``IPv4`` or ``IPv6``, if ``others`` has such addresses and ``own`` has none; else empty."""
-    theirs = {"IPv6" if ":" in each else "IPv4" for each in others if not is_loopback(each)}
-    return min(theirs - {"IPv6" if ":" in each else "IPv4" for each in own}, default="")
+    families = set(map(_family_of, own))
+    lacking = (each for each in others if _family_of(each) not in families)
+    return min((_family_of(each) for each in lacking if not is_loopback(each)), default="")
+
+
+def _family_of(address: str) -> str:
+    return "IPv6" if ":" in address else "IPv4"
 
 
 async def follow_address(

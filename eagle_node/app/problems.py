@@ -171,8 +171,9 @@ class Problems(Struct, frozen=True, kw_only=True):
         """Check that this node and the others can reach each other's advertised addresses."""
         host = self.host()
         members = [each.address.host for each in cluster.members().values()]
-        interfaces = interface_addresses() if missing_family([host], members) else ()
-        if family := missing_family([host, *interfaces], members):
+        if family := missing_family([host], members):
+            family = missing_family([host, *interface_addresses()], members)
+        if family:
             yield warning(
                 "address",
                 f"this host has no {family} address, but other nodes advertise {family} addresses",
