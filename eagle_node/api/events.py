@@ -23,7 +23,7 @@ from eagle_node.common.tracing import request_id
 MAX_EVENTS = 2048
 """Events in the ring, and in a subscriber's queue: some minutes of a busy node."""
 MAX_KEPT_TARGETS = 100
-"""The ring has a preheat job for more nodes without its targets."""
+"""If a preheat job has more targets, the ring keeps its events without them."""
 Subscription = asyncio.Queue[Event | None]
 """A subscriber's events; None is the end."""
 
