@@ -135,7 +135,7 @@ def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 @lru_cache(1024)
 def is_loopback(host: str) -> bool:
     """Whether only this machine can reach a listener bound to ``host``."""
-    try:  # a fast path for IPv4: `/readyz` checks every member of the cluster
+    try:  # a fast path for IPv4: a node that joins checks every member of the cluster
         return socket.inet_pton(socket.AF_INET, host)[0] == 127
     except (OSError, ValueError):
         return ip.is_loopback if (ip := parse_ip(host)) else host == "localhost"
@@ -263,6 +263,17 @@ def new_session(connector: BaseConnector | None = None, **options: Any) -> Clien
 
     options.setdefault("timeout", ClientTimeout(total=None))
     return ClientSession(connector=connector, cookie_jar=DummyCookieJar(), **options)
+
+
+def is_disconnection(error: BaseException) -> bool:
+    """Whether a request has lost a connection that had been made. It is worth a second attempt.
+
+    A living node ends connections: idle ones, slow handshakes, and all after a change of keys.
+    """
+    from aiohttp import ClientConnectorError, ClientOSError, ServerDisconnectedError
+
+    is_lost = isinstance(error, ServerDisconnectedError | ClientOSError)
+    return is_lost and not isinstance(error, ClientConnectorError)
 
 
 async def read_body(response: ClientResponse, max_bytes: int) -> bytes:

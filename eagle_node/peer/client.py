@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Malformed, Unavailable, Unreachable
-from eagle_node.common.net import Address, error_text, new_session, peer_address
+from eagle_node.common.net import Address, error_text, is_disconnection, new_session, peer_address
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import (
     REQUEST_ID_HEADER,
@@ -300,9 +300,9 @@ class SeederClient:
 
         try:
             response = await post()
-        except aiohttp.ClientConnectorError:
-            raise
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
+        except aiohttp.ClientError as error:
+            if not is_disconnection(error):
+                raise
             response = await post()
         assert isinstance(response, _Response)
         return response

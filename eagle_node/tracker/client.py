@@ -20,7 +20,14 @@ from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.expiring import ExpiringDict
-from eagle_node.common.net import Address, address_of, error_text, new_session, read_body
+from eagle_node.common.net import (
+    Address,
+    address_of,
+    error_text,
+    is_disconnection,
+    new_session,
+    read_body,
+)
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
@@ -95,6 +102,10 @@ class _ProblemDetail(Struct):
     """An error's document (RFC 9457)."""
 
     detail: str
+
+
+class _Disconnected(Unavailable):
+    """A call has lost its connection. That alone does not count against the tracker."""
 
 
 class TrackerClient:
@@ -399,7 +410,10 @@ class TrackerClient:
         *,
         backs_off: bool = True,
     ) -> T:
-        """POST ``body``, or GET if it is empty. The tracker may take ``wait_s`` longer."""
+        """POST ``body``, or GET if it is empty. The tracker may take ``wait_s`` longer.
+
+        A call that loses its connection is repeated once, unless its caller has been cancelled.
+        """
 
         async def exchange() -> T | Unavailable:
             try:
@@ -408,6 +422,12 @@ class TrackerClient:
                 return error
 
         outcome: T | Unavailable = await asyncio.shield(self._calls.spawn(exchange(), name=path))
+        if isinstance(outcome, _Disconnected):
+            outcome = await asyncio.shield(self._calls.spawn(exchange(), name=path))
+        if isinstance(outcome, _Disconnected):
+            if backs_off:
+                self._back_off(url, str(outcome))
+            raise Unavailable(f"tracker {url}: {outcome}") from outcome
         if isinstance(outcome, Unavailable):
             raise outcome
         return outcome
@@ -441,6 +461,8 @@ class TrackerClient:
                 status.retry_at = 0.0
                 return self._trust.accept(decode(answer, kind))
         except (ClientError, TimeoutError) as error:
+            if is_disconnection(error):
+                raise _Disconnected(error_text(error)) from error
             if backs_off:
                 self._back_off(url, error_text(error))
             raise Unavailable(f"tracker {url}: {error_text(error)}") from error

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -83,6 +84,33 @@ async def test_an_endless_response_costs_at_most_the_maximum_message_size() -> N
             with pytest.raises(Unavailable, match=f"more than {MAX_BODY} bytes"):
                 await client.nodes()
     assert sent < 4 * MAX_BODY
+
+
+@pytest.mark.parametrize(("ended", "is_left"), [(1, False), (2, True)])
+async def test_a_tracker_is_not_left_for_one_ended_connection(
+    first: RunningTracker, second: RunningTracker, ended: int, is_left: bool
+) -> None:
+    """If a few hosts moved to the next tracker, their blob would have two plans."""
+    numbers = count()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            if next(numbers) < ended:
+                await reader.readuntil(b"\r\n\r\n")
+                return
+            replies, calls = await asyncio.open_connection(first.address.host, first.address.port)
+            await asyncio.gather(copy(reader, calls), copy(replies, writer))
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            while data := await reader.read(MAX_BODY):
+                writer.write(data)
+
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with TrackerClient([url, second.url], timeout_s=60) as client:
+            await client.plan(request(1, digest=digest_of(url, second.url)))
+    assert (first.plans, second.plans) == ((0, 1) if is_left else (1, 0))
 
 
 async def test_the_next_tracker_answers_for_a_dead_one_which_is_asked_last(
