@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
@@ -119,6 +120,7 @@ class Announcer:
         self._wants_full = True
         self._keepalive_due = 0.0
         self._progress_due = 0.0
+        self._reported_soon_at = -math.inf
         self._lock = asyncio.Lock()
         self._announced: tuple[MeasuredRate, ...] = ()
         self.on_replies: list[Callable[[], None]] = []
@@ -162,11 +164,17 @@ class Announcer:
         await asyncio.wait([report], timeout=_SOON_S)
 
     async def _report_blob(self, digest: Digest) -> None:
-        """All nodes of a wave ask for a blob at once. One announcement serves them all."""
+        """All nodes of a wave ask for a blob at once. They share one announcement, or its failure.
+
+        `run` repeats one that has failed.
+        """
         async with self._lock:
-            if not self._is_announced(digest):
-                self._select(digest)
+            if self._is_announced(digest):
+                return
+            self._select(digest)
+            if self._reachable or self._clock() - self._reported_soon_at >= _BATCH_S:
                 await self._report(str, soon=True)
+                self._reported_soon_at = self._clock()
 
     def _select(self, digest: Digest) -> None:
         """Make a cached blob the latest, if `_worth_announcing` has left it out."""

@@ -15,6 +15,7 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import NodeId, digest_of
 from eagle_node.download.announcer import ReceiveMeter
 from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import Announcement
 from tests.integration.download.builders import (
     RIGHT,
     LocalNode,
@@ -63,6 +64,21 @@ async def test_stopping_does_not_wait_for_trackers_that_are_gone(nodes: Nodes) -
         announcer = (await nodes.start(tracker=client)).announcer
         async with asyncio.timeout(30), background(announcer.run(), name="announcing"):
             await announcer.report_soon(BLOB.digest)
+
+
+async def test_the_calls_of_a_wave_share_an_announcement_that_fails(nodes: Nodes) -> None:
+    """Each attempt lists the whole cache."""
+    attempts = []
+
+    class Counting(TrackerClient):
+        async def announce(self, announcement: Announcement) -> bool:
+            attempts.append(announcement)
+            return await super().announce(announcement)
+
+    async with Counting([]) as client:
+        announcer = (await nodes.start(tracker=client, clock=lambda: 0.0)).announcer
+        await asyncio.gather(*(announcer.report_soon(BLOB.digest) for _ in range(50)))
+        assert len(attempts) == 1
 
 
 async def test_progress_is_announced_periodically_and_completion_at_once(nodes: Nodes) -> None:
