@@ -174,6 +174,8 @@ class Signal:
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._waiters: set[asyncio.Future[None]] = set()
+        self._conditions: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        """Those of the waiters that have one."""
         self._is_waking = False
         self.version = 0
         self._followers: tuple[Signal, ...] = ()
@@ -194,7 +196,8 @@ class Signal:
             follower.notify()
         if not self._waiters or self._is_waking:
             return
-        if threading.get_ident() == self._loop_thread and self._loop.is_running():
+        is_in_loop = threading.get_ident() == self._loop_thread and self._loop.is_running()
+        if is_in_loop and not self._conditions:
             self._wake()
         else:
             self._is_waking = True
@@ -204,22 +207,33 @@ class Signal:
         """Yields at once, then after each change, and after ``tick_s`` seconds without one."""
         return _Changes(self, tick_s)
 
-    async def wait(self, seen: int, timeout_s: float | None) -> None:
-        """Wait until `version` is not ``seen`` any more, or for the timeout."""
+    async def wait(
+        self, seen: int, timeout_s: float | None, condition: Callable[[], bool] | None = None
+    ) -> None:
+        """Wait until `version` is not ``seen`` any more, or for the timeout.
+
+        It sleeps through changes after which its ``condition`` is false. That costs a tenth of a
+        task's wake-up, at most once in a turn of the event loop. The condition must not raise.
+        """
         waiter = self._loop.create_future()
+        if condition is not None:
+            self._conditions[waiter] = condition
         self._waiters.add(waiter)
         timer = None if timeout_s is None else self._loop.call_later(timeout_s, _resolve, waiter)
         try:
             await (waiter if self.version == seen else asyncio.sleep(0))
         finally:
             self._waiters.discard(waiter)
+            self._conditions.pop(waiter, None)
             if timer is not None:
                 timer.cancel()
 
     def _wake(self) -> None:
         self._is_waking = False
         for waiter in self._waiters:
-            _resolve(waiter)
+            condition = self._conditions.get(waiter)
+            if condition is None or condition():
+                _resolve(waiter)
 
 
 def _resolve(waiter: asyncio.Future[None]) -> None:

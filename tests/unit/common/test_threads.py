@@ -106,6 +106,20 @@ async def test_without_a_change_only_a_tick_wakes_a_task() -> None:
     await waiting
 
 
+async def test_a_task_sleeps_until_its_condition_holds_which_is_checked_once_in_a_turn() -> None:
+    signal = Signal()
+    answers = [True, False]
+    waiting = asyncio.create_task(signal.wait(signal.version, None, answers.pop))
+    await asyncio.sleep(0)
+    for _ in range(100):
+        signal.notify()
+    await signal.wait(signal.version, 0.01)
+    assert answers == [True]
+    assert not waiting.done()
+    await start_thread(signal.notify)
+    await waiting
+
+
 @pytest.mark.parametrize("timeout_s", [0.0, -1.0])
 async def test_a_wait_whose_time_is_over_ends_without_a_change(timeout_s: float) -> None:
     signal = Signal()
