@@ -12,6 +12,7 @@ it would hold up the others: it then gets ranges for what it lacks behind the di
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Self
@@ -52,9 +53,19 @@ class Reading(enum.Enum):
 class Cursor:
     """A reader's position in its range; a context manager. `Window.cursor` makes it."""
 
-    def __init__(self, window: Window, kind: Reading, wanted: ByteRange, is_whole: bool) -> None:
+    def __init__(
+        self,
+        window: Window,
+        kind: Reading,
+        wanted: ByteRange,
+        *,
+        is_whole: bool,
+        wants_roots: bool = False,
+    ) -> None:
         self._window = window
         self.kind = kind
+        self.is_fetched = kind is not Reading.UPLOAD
+        """Whether its missing bytes are fetched."""
         self.offset = wanted.start
         self.stop = wanted.stop
         self.is_whole = is_whole
@@ -64,8 +75,10 @@ class Cursor:
         """The end of the bytes that ``sendfile`` may be reading for it."""
         self.is_slow = False
         """Whether it has left its read-ahead unread, far behind another reader."""
-        self.wants_roots = False
+        self.wants_roots = wants_roots
         """Whether a task waits for the root of each of its segments."""
+        self.branches: list[Cursor] = []
+        """One for each of its callers that has skipped ahead. They are closed with it."""
 
     def __enter__(self) -> Self:
         return self
@@ -77,6 +90,16 @@ class Cursor:
     def unread(self) -> ByteRange:
         """The bytes from its position on."""
         return ByteRange(self.offset, self.stop)
+
+    def is_like(self, other: Cursor) -> bool:
+        """Whether both want the same bytes from now on, and in the same way."""
+        return (
+            self.offset == other.offset
+            and self.stop == other.stop
+            and self.kind is other.kind
+            and self.is_whole == other.is_whole
+            and self.wants_roots == other.wants_roots
+        )
 
 
 class Window:
@@ -94,7 +117,8 @@ class Window:
         self._layout = pieces.layout
         self._size = pieces.layout.size
         self._on_change = on_change
-        self._cursors: list[Cursor] = []
+        self._cursors = Counter[Cursor]()
+        """The open ones, oldest first, and how many callers have each."""
         self._downloads = 0
         self._is_all_wanted = False
         self._allotted = allotted
@@ -109,39 +133,49 @@ class Window:
 
     # Cursors
 
-    def cursor(self, kind: Reading, wanted: ByteRange, *, is_whole: bool = False) -> Cursor:
-        """A new cursor at the start of ``wanted``."""
-        cursor = Cursor(self, kind, wanted, is_whole)
+    def cursor(
+        self, kind: Reading, wanted: ByteRange, *, is_whole: bool = False, wants_roots: bool = False
+    ) -> Cursor:
+        """A cursor at the start of ``wanted``. Each caller closes it once.
+
+        Callers that fetch the same bytes share one, so the hosts of a wave count as one reader.
+        """
+        cursor = Cursor(self, kind, wanted, is_whole=is_whole, wants_roots=wants_roots)
         with self._lock:
-            is_change = self._changes_demand(cursor)
-            self._cursors.append(cursor)
-            self._is_all_wanted |= is_whole and not self._pieces.is_verified
-            if kind is Reading.FETCH:  # pieces may be dropped or punched during their upload
-                for run in self._pieces.missing(wanted):
-                    self._uploaded.discard(run)
+            if kind is Reading.FETCH:
+                cursor = self._shared(cursor)
+            wants_all = is_whole and not self._pieces.is_verified
+            is_change = cursor not in self._cursors or (wants_all and not self._is_all_wanted)
+            self._cursors[cursor] += 1
+            self._is_all_wanted |= wants_all
             self._follow_uploads()
-        if is_change:
+        if is_change and (cursor.is_fetched or self.is_sliding):
             self._on_change()
         return cursor
 
     def close_cursor(self, cursor: Cursor) -> None:
-        """End a cursor. A read that waits for it returns."""
+        """End one use of a cursor. After the last one, a read that waits for it returns."""
         with self._lock:
-            self._cursors.remove(cursor)
+            assert cursor.is_open
+            self._cursors[cursor] -= 1
+            if self._cursors[cursor] > 0:
+                return
+            del self._cursors[cursor]
             cursor.is_open = False
+            for branch in cursor.branches:
+                self.close_cursor(branch)
             self._follow_uploads()
             self._pieces.wake()
-        if self._changes_demand(cursor):
+        if cursor.is_fetched or self.is_sliding:
             self._on_change()
 
-    def _changes_demand(self, cursor: Cursor) -> bool:
-        """Whether other bytes may be wanted with ``cursor`` than without it.
-
-        In a wave, each host's call has a cursor. A change wakes all of these calls.
-        """
-        if self.is_sliding or cursor.kind is Reading.CLIENT:
-            return True
-        return cursor.kind is Reading.FETCH and not (cursor.is_whole and self.wants_all)
+    def _shared(self, new: Cursor) -> Cursor:
+        """The open cursor that would move just as the ``new`` one of a fetch, or else that one."""
+        for run in self._pieces.missing(new.unread):  # they may be lost during their upload
+            self._uploaded.discard(run)
+        if self.is_sliding:
+            self._pass_uploaded(new)
+        return next((each for each in self._cursors if each.is_like(new)), new)
 
     def advance(self, cursor: Cursor, count: int) -> None:
         """Move ``cursor`` over bytes that its reader has got."""
@@ -226,7 +260,7 @@ class Window:
         """Whether a task waits for single segments. Otherwise only the blob's end is notified."""
         with self._lock:
             return self.is_sliding or any(
-                each.kind is not Reading.UPLOAD and (each.wants_roots or not each.is_whole)
+                each.is_fetched and (each.wants_roots or not each.is_whole)
                 for each in self._cursors
             )
 
@@ -267,7 +301,7 @@ class Window:
     def next_wanted(self, run: ByteRange) -> ByteRange | None:
         """The first pieces of ``run`` that are wanted and missing, claimed or not."""
         with self._lock:
-            wanted = self._wanted_bytes().within(run)
+            wanted = self._wanted_bytes(run).within(run)
             return next((gap for each in wanted for gap in self._pieces.missing(each)), None)
 
     def next_of_range(self, run: ByteRange) -> ByteRange | None:
@@ -291,21 +325,23 @@ class Window:
     def needed(self, run: ByteRange) -> list[ByteRange]:
         """The pieces of ``run`` that a source should claim now."""
         with self._lock:
-            wanted = self._read_ahead() if self.is_sliding else self._wanted_bytes()
+            wanted = self._read_ahead() if self.is_sliding else self._wanted_bytes(run)
             return [part for each in wanted.within(run) for part in self._pieces.unclaimed(each)]
 
     def is_needed(self, offset: int) -> bool:
         """Whether the piece at ``offset`` is wanted, missing and not claimed."""
         byte = ByteRange(offset, offset + 1)
         with self._lock:
-            return self._wanted_bytes().covers(byte) and bool(self._pieces.unclaimed(byte))
+            return self._wanted_bytes(byte).covers(byte) and bool(self._pieces.unclaimed(byte))
 
     def is_coming(self, run: ByteRange) -> bool:
         """Whether all of ``run`` is here, or is being fetched for a cursor that is near."""
         with self._lock:
-            fetched = [*self._wanted_soon(), *self._pieces.claimed()] if self._downloads else []
             missing = self._pieces.missing(self._layout.aligned(run))
-            return all(map(IntervalSet(fetched).covers, missing))
+            if not (missing and self._downloads):
+                return not missing
+            fetched = IntervalSet([*self._wanted_soon(run), *self._pieces.claimed()])
+            return all(map(fetched.covers, missing))
 
     def is_in_ranges(self, run: ByteRange) -> bool:
         """Whether all that is missing of ``run`` is fetched as ranges, and so along no plan.
@@ -362,11 +398,12 @@ class Window:
 
     def _fetching(self) -> list[Cursor]:
         """The cursors whose bytes are fetched, and one for the digest if it is behind clients."""
-        cursors = [each for each in self._cursors if each.kind is not Reading.UPLOAD]
+        cursors = [each for each in self._cursors if each.is_fetched]
         if self.is_sliding and not self._pieces.is_verified:
             gap = self._pieces.end_of(self._pieces.digested)
             if any(c.kind is Reading.CLIENT and c.is_whole and c.offset > gap for c in cursors):
-                cursors.append(Cursor(self, Reading.CLIENT, ByteRange(gap, self._size), True))
+                undigested = ByteRange(gap, self._size)
+                cursors.append(Cursor(self, Reading.CLIENT, undigested, is_whole=True))
         return cursors
 
     def _ranges_stop(self, cursor: Cursor) -> int:
@@ -388,14 +425,19 @@ class Window:
                 ranges.append(ByteRange(cursor.offset, stop))
         return ranges
 
-    def _wanted_bytes(self) -> IntervalSet:
-        unread = (each.unread for each in self._fetching() if each.unread.length)
+    def _wanted_bytes(self, run: ByteRange) -> IntervalSet:
+        """The wanted pieces of ``run``, and some around it. Most cursors are far from it."""
+        run = self._layout.aligned(run)
+        near = (
+            each for each in self._fetching() if each.offset < run.stop and run.start < each.stop
+        )
+        unread = (each.unread for each in near if each.unread.length)
         whole = (ByteRange(start, self._size) for start in self._whole_from())
         return IntervalSet([*map(self._layout.aligned, unread), *whole])
 
-    def _wanted_soon(self) -> IntervalSet:
+    def _wanted_soon(self, run: ByteRange) -> IntervalSet:
         """A sliding window moves at the pace of its readers, which may have stopped."""
-        wanted = self._wanted_bytes()
+        wanted = self._wanted_bytes(run)
         if not self.is_sliding:
             return wanted
         reach = self._max_bytes + self.segments_size
@@ -595,23 +637,36 @@ class Window:
             return
         fetches = [each for each in self._cursors if each.kind is Reading.FETCH]
         for cursor in fetches:
-            cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
+            self._pass_uploaded(cursor)
         uploads = [c.offset for c in self._cursors if c.kind is Reading.UPLOAD and c.unread.length]
         for offset in uploads:
             if self._pieces.end_of(offset) == offset and self.is_paused_at(offset):
                 self._skip_to(offset, fetches, uploads)
 
+    def _pass_uploaded(self, cursor: Cursor) -> None:
+        cursor.offset = min(cursor.stop, self._uploaded.end_of(cursor.offset))
+
     def _skip_to(self, offset: int, fetches: list[Cursor], uploads: list[int]) -> None:
         """An upload waits at ``offset``, beyond all read-ahead: its peer has the bytes before it.
 
         The nearest cursor moves there, unless those bytes are being uploaded or lack their roots.
+        If it has other callers, it stays for them, and gets a branch there.
         """
         behind = (each for each in fetches if each.offset < offset < each.stop)
         if (cursor := max(behind, key=lambda each: each.offset, default=None)) is None:
             return
         is_uploading = any(cursor.offset <= each < offset for each in uploads)
-        if not is_uploading and self._pieces.has_hashes(ByteRange(cursor.offset, offset)):
+        if is_uploading or not self._pieces.has_hashes(ByteRange(cursor.offset, offset)):
+            return
+        if self._cursors[cursor] - len(cursor.branches) <= 1:
             cursor.offset = offset
+            return
+        rest = ByteRange(offset, cursor.stop)
+        branch = Cursor(
+            self, Reading.FETCH, rest, is_whole=cursor.is_whole, wants_roots=cursor.wants_roots
+        )
+        cursor.branches.append(branch)
+        self._cursors[branch] = 1
 
 
 def _step_of(ahead: int) -> int:

@@ -369,3 +369,34 @@ async def test_further_calls_for_a_whole_blob_wake_nobody(cache: BlobCache) -> N
             assert before < after_first == file.changed.version
             with file.window.cursor(Reading.FETCH, ByteRange(MIB, 2 * MIB)):
                 assert file.changed.version > after_first
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_calls_for_the_same_bytes_are_one_reader_until_the_last_has_ended(is_whole: bool) -> None:
+    """That holds for a late call too, as long as the window has its first bytes."""
+    _, window = window_with(64 * MIB, 2 * MIB, allotted=8 * MIB)
+    window.limit(8 * MIB)
+    wanted = ByteRange(0, 64 * MIB)
+    with window.cursor(Reading.FETCH, wanted, is_whole=is_whole) as first:
+        with window.cursor(Reading.UPLOAD, wanted) as upload:
+            window.advance(upload, MIB)
+        late = window.cursor(Reading.FETCH, wanted, is_whole=is_whole)
+        with window.cursor(Reading.FETCH, wanted, is_whole=is_whole, wants_roots=True) as other:
+            assert first is late is not other
+    with late:
+        assert window.wanted() == [ByteRange(2 * MIB, 64 * MIB)]
+    assert window.is_idle
+
+
+def test_a_caller_that_skips_ahead_takes_no_bytes_from_those_with_the_same_call() -> None:
+    pieces, window = window_with(64 * MIB, 48 * MIB, allotted=8 * MIB)
+    window.limit(8 * MIB)
+    whole = ByteRange(0, 64 * MIB)
+    pieces.drop([whole])
+    with (
+        window.cursor(Reading.FETCH, whole),
+        window.cursor(Reading.FETCH, whole),
+        window.cursor(Reading.UPLOAD, ByteRange(32 * MIB, 64 * MIB)),
+    ):
+        assert [each.start for each in window.needed(whole)] == [0, 32 * MIB]
+    assert window.is_idle
