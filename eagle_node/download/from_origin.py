@@ -72,6 +72,7 @@ class OriginFetch:
         """Those that only speed it up."""
         self._short: set[ResumingStream] = set()
         """Those of one parallel range. Others are left early, and lose their socket's buffer."""
+        self._next_tick = 0.0
 
     async def run(self, age_s: float = 0.0) -> None:
         """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission.
@@ -101,12 +102,16 @@ class OriginFetch:
 
     def _connect_readers(self, tasks: Subtasks, file: BlobFile, age_s: float) -> None:
         limit = _MAX_FOR_READERS if self._whole is None else 1
-        for run in file.window.wanted():
+        free = limit - len(self._connections) + len(self._added)
+        may_cancel = self._whole is None and file.window.is_sliding
+        wanted = file.window.wanted() if free > 0 or may_cancel else []
+        for run in wanted:
             if not self._needs_connection(file, run.start):
                 continue
-            if len(self._connections) - len(self._added) < limit:
-                self._connect(tasks, self._stream_from(file, run.start), age_s)
-            elif self._whole is not None or not file.window.is_sliding:
+            if free > 0:
+                free -= 1
+                self._connect(tasks, self._stream_from(file, run.start, wanted), age_s)
+            elif not may_cancel:
                 return
             elif file.window.has_reader_in(file.layout.at(run.start).range):
                 self._cancel_one_paused(file)
@@ -126,20 +131,20 @@ class OriginFetch:
         )
         return not is_reached and bool(file.window.needed(ByteRange(offset, offset + 1)))
 
-    def _stream_from(self, file: BlobFile, offset: int) -> ResumingStream:
+    def _stream_from(self, file: BlobFile, offset: int, wanted: list[ByteRange]) -> ResumingStream:
         """One stream for adjoining ranges of all readers, up to where another is or will start.
 
         If parallel ranges are to come, it is short too: they would cut a long one off.
         """
-        rest = ByteRange(offset, file.size)
+        stops = [each.offset for each in self._connections.values() if each.offset > offset]
+        stops += [each.start for each in wanted if each.start >= offset + _SOON]
+        rest = ByteRange(offset, min([file.size, *stops]))
         run = (
             file.window.next_wanted(rest)
             if file.window.is_sliding
             else next(iter(file.window.needed(rest)), None)
         )
-        stops = [each.offset for each in self._connections.values() if each.offset > offset]
-        stops += [each.start for each in file.window.wanted() if each.start >= offset + _SOON]
-        stop = min([run.stop if run else file.size, *stops])
+        stop = (run or rest).stop
         is_alone = self._parallelism.limit == 1 and not self._parallelism.is_trial_pending
         if file.size < MIN_SIZE or is_alone or self._whole is not None:
             return self._stream(RequestedRange(offset, stop))
@@ -152,7 +157,11 @@ class OriginFetch:
         return stream
 
     def _add_connections(self, tasks: Subtasks, file: BlobFile) -> None:
+        """Between ticks it only replaces ended ones: thousands of readers may cause changes."""
         parallelism = self._parallelism
+        if monotonic() < self._next_tick and not parallelism.has_room:
+            return
+        self._next_tick = monotonic() + _PARALLEL_TICK_S
         needed = file.window.needed(file.range)
         left = sum(run.length for run in needed)
         parallelism.update(
@@ -162,7 +171,7 @@ class OriginFetch:
             from_peers=self._scheduler.from_peers(),
             full_rate=self._scheduler.full_rate,
         )
-        while parallelism.limit > max(1, parallelism.connections):
+        while parallelism.has_room:
             if (run := self._next_range(file, needed, parallelism.range_size(left))) is None:
                 return
             stream = self._short_stream(run)

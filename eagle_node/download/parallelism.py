@@ -86,6 +86,11 @@ class Parallelism:
         self._no_trial_until = -math.inf
         self._pause_s = _PAUSES_S[0]
 
+    @property
+    def has_room(self) -> bool:
+        """Whether a download may add a connection to its first one."""
+        return self.limit > max(1, self.connections)
+
     def range_size(self, left: int) -> int:
         """Bytes that a connection should request, of ``left`` ones that none has requested."""
         smallest, largest = _RANGE_SIZES
