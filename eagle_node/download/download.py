@@ -15,6 +15,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common import clock
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.net import Address
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Origin
@@ -98,11 +99,13 @@ class Download:
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
 
-    @property
-    def is_whole_from_origin(self) -> bool:
-        """Whether it fetches all of the blob, and depends on no other node for that."""
-        is_whole = self.file is None or self.file.window.wants_all
-        return is_whole and (self.trace.uses_origin or not self.first.may_use_peers)
+    def gets_from_origin(self, run: ByteRange | None) -> bool:
+        """Whether it has or fetches ``run``, or else all of the blob, without any other node."""
+        if self.first.may_use_peers and not self.trace.uses_origin:
+            return False
+        if self.file is None or self.file.window.wants_all:
+            return True
+        return run is not None and self.file.window.is_coming(run)
 
     @contextmanager
     def called(self, caller: Address) -> Iterator[None]:

@@ -26,7 +26,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
-from eagle_node.download.download import BlobRequest
+from eagle_node.download.download import BlobRequest, Download
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
@@ -296,17 +296,18 @@ class RootService:
         return await self._reads.run(file, partial(_read_whole, file))
 
     async def _holders(self, call: FetchCall, is_imported: bool) -> tuple[PeerAddress, ...]:
-        """The nodes that have the whole blob, unless the origin is sending it here anyway.
+        """The nodes that have the whole blob, unless the origin sends the call's bytes anyway.
 
         A download from other nodes is no reason to wait: its parent may be the caller.
         """
         digest = call.blob.digest
         running = (each for each in self._manager.downloads.running() if each.digest == digest)
-        if any(each.is_whole_from_origin for each in running):
+        has_origin = not (self._is_origin_failing(call.origin) or is_imported)
+        run = ByteRange(call.start, call.stop) if call.stop is not None and has_origin else None
+        if any(each.gets_from_origin(run) for each in running):
             return ()
         own = self._own_node
         whole = await self._whole_holders(call)
-        has_origin = not (self._is_origin_failing(call.origin) or is_imported)
         if has_origin:  # it is nearer than a third zone
             near = (None, call.node.zone, own.info().zone)
             whole = [each for each in whole if own.zone_of(each.node_id) in near]
@@ -386,11 +387,10 @@ class _RootStream:
         """The spans that are left are fetched during the block."""
         wanted = self._rest if self._rest.length else ByteRange(0, 0)
         is_whole = self._opened.request.is_whole and wanted.start == 0
-        with (
-            file.window.cursor(Reading.FETCH, wanted, is_whole=is_whole) as cursor,
-            ExitStack() as stack,
-        ):
-            cursor.wants_roots = not self._call.accepts_stream
+        cursor = file.window.cursor(
+            Reading.FETCH, wanted, is_whole=is_whole, wants_roots=not self._call.accepts_stream
+        )
+        with cursor, ExitStack() as stack:
             if file.window.lacks(cursor):
                 stack.enter_context(self._scheduler.has_downloaders())
                 stack.enter_context(self._opened.download().called(self._call.node.address))
@@ -409,9 +409,7 @@ class _RootStream:
             file.check_disk()
             if not file.window.can_hold_segments:  # the cache has filled up meanwhile
                 return
-            awaits_verdict = self._call.accepts_stream and file.window.wants_all
-            is_incomplete = awaits_verdict or file.window.lacks(cursor)
-            download = self._opened.download() if is_incomplete else None
+            download = self._opened.download() if self._is_incomplete(file, cursor) else None
             if self._may_share(file):
                 ready = self._take_ready(file)
                 for reply in _in_replies([] if self._call.accepts_stream else _roots(file, ready)):
@@ -428,19 +426,36 @@ class _RootStream:
                     available=self._rest.start,
                     is_paused=file.window.is_paused_at(cursor.offset),
                 )
-            await file.changed.wait(seen, heartbeat_at - monotonic())
+            has_news = partial(self._has_news, file, cursor, download)
+            await file.changed.wait(seen, heartbeat_at - monotonic(), has_news)
+
+    def _has_news(self, file: BlobFile, cursor: Cursor, download: Download | None) -> bool:
+        """Whether the call may have a root to send, or may end. Most changes are for others."""
+        if download is None or download.finished.done() or file.error is not None:
+            return True
+        if not (self._is_incomplete(file, cursor) and file.window.can_hold_segments):
+            return True
+        return cursor.wants_roots and self._ready_stop(file) > self._rest.start
+
+    def _is_incomplete(self, file: BlobFile, cursor: Cursor) -> bool:
+        """Whether the call waits for bytes, or for a verdict."""
+        return file.window.lacks(cursor) or (self._call.accepts_stream and file.window.wants_all)
 
     def _may_share(self, file: BlobFile) -> bool:
         return file.pieces.is_trusted or self._call.accepts_untrusted
 
     def _take_ready(self, file: BlobFile) -> ByteRange:
-        """The next spans, as far as all their hashes are known."""
+        ready = ByteRange(self._rest.start, self._ready_stop(file))
+        self._rest = ByteRange(ready.stop, self._rest.stop)
+        return ready
+
+    def _ready_stop(self, file: BlobFile) -> int:
+        """The end of the next spans, as far as all their hashes are known."""
         rest = self._rest
         stop = min(file.pieces.hashes_end_of(rest.start), rest.stop)
-        if stop < rest.stop:
-            stop = max(rest.start, file.layout.at(stop).start)
-        self._rest = ByteRange(stop, rest.stop)
-        return ByteRange(rest.start, stop)
+        if rest.start < stop < rest.stop:
+            return max(rest.start, file.layout.at(stop).start)
+        return stop
 
     def _last_reply(self, file: BlobFile) -> Verdict | Heartbeat:
         """A seeder that has fetched only the rest of a blob has no verdict."""

@@ -202,6 +202,23 @@ async def test_a_seeder_that_has_or_fetches_the_blob_refers_to_nobody(
     await header_of(fetch(node, accepts_referral=True))
 
 
+async def test_a_seeder_refers_to_nobody_for_a_range_that_it_has_or_fetches(
+    nodes: Nodes, node: LocalNode
+) -> None:
+    """In a lazy wave, each host's call for each range would cost a look-up."""
+    source = node.origins.add(DATA, hold_at=0)
+    node.tracker.add_holders(await nodes.start())
+    async with aclosing(fetch(node, stop=PIECE)) as first:
+        await anext(first)
+        await header_of(fetch(node, stop=PIECE, accepts_referral=True))
+        source.may_send.set()
+        await rest(first)
+    await header_of(fetch(node, stop=PIECE, accepts_referral=True))
+    for stop in (2 * PIECE, None):
+        (reply,) = await rest(fetch(node, stop=stop, accepts_referral=True))
+        assert isinstance(reply, Referral)
+
+
 @pytest.mark.parametrize("is_cached", [False, True])
 async def test_a_header_has_the_age_of_the_permission(node: LocalNode, is_cached: bool) -> None:
     await node.add(DATA)
