@@ -10,7 +10,7 @@ import asyncio
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,12 +23,13 @@ from msgspec.structs import replace
 from eagle_node.common.errors import EagleError
 from eagle_node.common.layout import segment_count
 from eagle_node.common.net import Address, new_session
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet, background, map_concurrently
 from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.download.peers import PAUSE_S
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import PeerHealth
-from eagle_node.peer.protocol import BlobName, FetchCall, Header
+from eagle_node.peer.protocol import BlobName, FetchCall, Header, Reply
 from eagle_node.registry.authorization import ManifestQuery
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository, parse_reference
@@ -43,6 +44,7 @@ from tests.support.netns import Network
 from tests.support.node import Node
 from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY
+from tests.support.waiting import until
 
 _REPOSITORY = Repository(NAME, REPOSITORY)
 _ANNOUNCE_S = 4.0
@@ -67,6 +69,14 @@ class Tally:
             yield
         except EagleError as error:
             self.failures[str(error)] += 1
+
+    async def until_answered(self, calls: int) -> None:
+        """Wait until so many calls have got their headers, or have failed."""
+        await until(
+            lambda: len(self.header_waits_s) + self.failures.total() >= calls,
+            what=f"the headers of {calls} calls",
+            timeout=300,
+        )
 
 
 class CrowdHost:
@@ -125,22 +135,35 @@ class CrowdHost:
             await asyncio.sleep(self.tracker.progress_interval_s(_ANNOUNCE_S))
             await self.announce()
 
-    async def fetch(self, seeder: Node, blob: Descriptor) -> None:
-        """Make the calls for one blob."""
+    async def fetch(self, seeder: Node, blob: Descriptor, *, has_plan: bool = True) -> None:
+        """Make the calls for one blob. Without a plan, no real node gets this host as a parent."""
         digest = Digest(blob.digest)
-        name = BlobName.of(BlobRef(_REPOSITORY, digest))
-        call = FetchCall(
-            blob=name, node=self.info, accepts_referral=True, accepts_stream=True, accepts_body=True
-        )
-        began = time.monotonic()
+        call = replace(self._call_for(blob), accepts_stream=True, accepts_body=True)
         with self._tally.counting_failure():
-            stream = self._client.stream(_peer_port(seeder), call, ANONYMOUS)
-            async with TaskSet() as tasks, aclosing(stream) as replies:
+            async with TaskSet() as tasks, aclosing(self._replies(seeder, call)) as replies:
                 async for reply in replies:
-                    if isinstance(reply, Header):
-                        self._tally.header_waits_s.append(time.monotonic() - began)
+                    if has_plan and isinstance(reply, Header):
                         await self._request_plan(digest, reply, tasks)
             self._held[digest] = HeldBlob(digest=digest, size=blob.size)
+
+    async def fetch_range(self, seeder: Node, blob: Descriptor, run: ByteRange) -> None:
+        """Make the call for one range, which a lazy snapshotter causes."""
+        call = replace(self._call_for(blob), start=run.start, stop=run.stop)
+        with self._tally.counting_failure():
+            async for _ in self._replies(seeder, call):
+                pass
+
+    def _call_for(self, blob: Descriptor) -> FetchCall:
+        name = BlobName.of(BlobRef(_REPOSITORY, Digest(blob.digest)))
+        return FetchCall(blob=name, node=self.info, accepts_referral=True)
+
+    async def _replies(self, seeder: Node, call: FetchCall) -> AsyncGenerator[Reply, None]:
+        began = time.monotonic()
+        async with aclosing(self._client.stream(_peer_port(seeder), call, ANONYMOUS)) as replies:
+            async for reply in replies:
+                if isinstance(reply, Header):
+                    self._tally.header_waits_s.append(time.monotonic() - began)
+                yield reply
 
     async def _request_plan(self, digest: Digest, header: Header, tasks: TaskSet) -> None:
         if segment_count(header.size) <= 1:

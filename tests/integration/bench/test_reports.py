@@ -57,6 +57,13 @@ async def test_a_benchmark_prints_its_report_last(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("pull", ["lazy", "shards", "window"])
+async def test_the_crowd_completes_each_kind_of_pull(pull: str) -> None:
+    report = await _report("crowd", *SMALL["crowd"], f"--pull={pull}")
+    assert report["result"]["failed_calls"] == 0
+
+
+@pytest.mark.slow
 async def test_the_fast_benchmark_judges_figures_by_baselines_of_the_same_run() -> None:
     report = await _report("fast", "--rows=limited", "--runs=1", "--scale=0.004")
     medians, limits = report["result"]["medians"], report["result"]["limits"]

@@ -15,6 +15,7 @@ from tests.support.crowd import Tally, crowd
 from tests.support.images import Image, random_image
 from tests.support.netns import Network
 from tests.support.node import EAGLE_NODE, UNMEASURED, Node, cluster_key
+from tests.support.pulls import pull_blob, traffic
 from tests.support.site import site
 
 
@@ -53,6 +54,26 @@ async def test_all_calls_that_have_waited_for_a_small_blob_get_it(tmp_path: Path
         await asyncio.gather(*(each.fetch(node, *image.layers) for each in calls_per_host * hosts))
     assert not tally.failures
     assert len(tally.header_waits_s) == calls_per_host * len(hosts) > MAX_WAITERS
+
+
+async def test_a_blob_that_exceeds_the_seeders_cache_passes_once_while_all_calls_wait(
+    tmp_path: Path,
+) -> None:
+    image = random_image(tmp_path / "image", [48 * MIB])
+    (layer,) = image.layers
+    flags = (*cluster_key(tmp_path / "key"), UNMEASURED)
+    tally = Tally()
+    async with site(tmp_path, *flags, image=image, hosts=["server", "first", "crowd"]) as here:
+        seeder = await here.node("server", "--cache-size=24MiB")
+        first = await here.node("first", "--role=proxy,peer", *seeder.pins)
+        async with crowd(400, here.net, [seeder], tally) as hosts, asyncio.TaskGroup() as calls:
+            for each in hosts:
+                calls.create_task(each.fetch(seeder, layer, has_plan=False))
+            await tally.until_answered(len(hosts))
+            await pull_blob(first, layer.digest)
+        assert not tally.failures
+        assert (await traffic(first))["registry_bytes"] == 0
+        assert (await traffic(seeder))["registry_bytes"] == layer.size
 
 
 async def test_a_connected_host_costs_less_than_a_fifth_of_a_mib(tmp_path: Path) -> None:
