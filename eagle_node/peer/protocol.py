@@ -85,7 +85,8 @@ from eagle_node.tracker.messages import (
 )
 
 HEARTBEAT_S = 1.0
-"""A call gets a reply at least so often. Callers of all releases rely on that."""
+"""A call gets a reply at least so often, unless the node has hundreds of calls (`HeartbeatPace`).
+Callers of all releases wait four times as long."""
 MAX_CALL = 256 << 10
 """Bytes of a call."""
 MAX_REPLY = 2 * MAX_MANIFEST

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.common import clock, json
@@ -57,6 +57,41 @@ Replies = AsyncGenerator[Reply, None]
 _FIRST_HEARTBEAT_S = 0.05
 """The caller's further calls wait for the first reply (`CallLimit`). With this delay, a caller
 starts 160 slow calls a second, and a quick call needs no heartbeat."""
+_TICK_S = 0.8 * HEARTBEAT_S
+"""Heartbeats with progress come before the server sends empty ones."""
+_CALLS_PER_TICK = 500
+"""So many heartbeats in each tick take a sixth of a core."""
+_MAX_TICKS = 3
+"""Ticks between two heartbeats of a call. With more, callers would take this node for dead."""
+
+
+class HeartbeatPace:
+    """Spaces the heartbeats of a node that has many ``open_calls``. No I/O.
+
+    Those of 3,000 calls would take all its time, so that none of them would end.
+    """
+
+    def __init__(self) -> None:
+        self.open_calls = 0
+
+    @property
+    def interval_s(self) -> float:
+        """The longest time without a reply to a call."""
+        return self._ticks * HEARTBEAT_S
+
+    @property
+    def progress_s(self) -> float:
+        """The time between two heartbeats that tell a call's progress."""
+        return self._ticks * _TICK_S
+
+    def next_at(self, host: str, now: float) -> float:
+        """When the calls of ``host`` next tell their progress, all in one packet."""
+        tick = int(now // _TICK_S) + 1
+        return (tick + (hash(host) - tick) % self._ticks) * _TICK_S
+
+    @property
+    def _ticks(self) -> int:
+        return min(_MAX_TICKS, 1 + self.open_calls // _CALLS_PER_TICK)
 
 
 class Caller(Struct, frozen=True):
@@ -71,6 +106,11 @@ class Caller(Struct, frozen=True):
     trust: Trust = Trust.CONFIGURED
     registries: Sequence[RegistryConfig] = ()
     """Those of this node."""
+    pace: HeartbeatPace = field(default_factory=HeartbeatPace)
+
+    def next_heartbeat(self) -> float:
+        """When (`monotonic`) a call that waits should next tell its progress."""
+        return self.pace.next_at(self.host, monotonic())
 
     def registry(self, name: str) -> str:
         """A registry that this node may ask for the caller. Raises as the class says."""
@@ -108,13 +148,14 @@ class CallServer(Struct, frozen=True):
     tracer: Tracer | None = None
     registry_client: RegistryClient | None = None
     """Heartbeats tell when it waits for an origin. It learns what callers report of origins."""
+    _pace: HeartbeatPace = field(default_factory=HeartbeatPace)
 
     def add(self, kind: type[C], answer: Callable[[C, Caller], Replies]) -> None:
         """Answer calls of this kind. ``answer`` is closed when the caller has gone."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
-            response = _Response(request)
+            response = _Response(request, self._pace)
             with suppress(ConnectionError):
                 answering = self._answer(request, response, kind, answer)
                 async with background(answering, name="call") as task:
@@ -133,6 +174,7 @@ class CallServer(Struct, frozen=True):
     ) -> None:
         name = f"seeder {kind.PATH.rpartition('/')[2]}"
         headers = {key: request.headers[key] for key in TRACE_HEADERS if key in request.headers}
+        self._pace.open_calls += 1
         try:
             with serving(self.tracer, name, headers, {"http.route": kind.PATH}):
                 call = await _read_call(request, kind)
@@ -143,6 +185,8 @@ class CallServer(Struct, frozen=True):
                         await response.write(reply)
         except EagleError as error:
             await response.write(Error.of(error))
+        finally:
+            self._pace.open_calls -= 1
 
     def _follow_origin(self, call: Call, response: _Response) -> None:
         if (client := self.registry_client) is None:
@@ -161,7 +205,7 @@ class CallServer(Struct, frozen=True):
         if (address := peer_address(request.get_extra_info("peername"))) is None:
             raise Unavailable("the caller has gone")
         credentials = forwarded_credentials(call.authorization.decode("utf-8", "surrogateescape"))
-        return Caller(address.host, credentials, self.trust, self.registries)
+        return Caller(address.host, credentials, self.trust, self.registries, self._pace)
 
 
 async def _read_call(request: web.Request, kind: type[C]) -> C:
@@ -178,8 +222,9 @@ async def _read_call(request: web.Request, kind: type[C]) -> C:
 class _Response:
     """The lines of one response. Its methods raise `ConnectionError` if the caller has gone."""
 
-    def __init__(self, request: web.Request) -> None:
+    def __init__(self, request: web.Request, pace: HeartbeatPace) -> None:
         self._request = request
+        self._pace = pace
         headers = {"Content-Type": "application/x-ndjson", **SPOKEN_HEADERS}
         self.stream = web.StreamResponse(headers=headers)
         self._heartbeat_at = monotonic() + _FIRST_HEARTBEAT_S
@@ -189,7 +234,7 @@ class _Response:
     async def write(self, reply: Reply) -> None:
         if isinstance(reply, Heartbeat) and self.is_origin_slow():
             reply = replace(reply, is_queued=True)
-        self._heartbeat_at = monotonic() + HEARTBEAT_S
+        self._heartbeat_at = monotonic() + self._pace.interval_s
         if isinstance(reply, Heartbeat) and clock.is_overloaded():
             reply = replace(reply, is_overloaded=True)
         await self.stream.prepare(self._request)

@@ -69,8 +69,6 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
-_TICK_S = 0.8 * HEARTBEAT_S
-"""Heartbeats with progress come before the server sends empty ones."""
 _BODY_COPIES = 3
 """Memory for a blob in a header, in blobs: its bytes, and their base64 in a connection's buffer."""
 _TRANSFER_S = SILENCE_S + HEARTBEAT_S
@@ -226,7 +224,7 @@ class RootService:
             if has_body:
                 answer = self._with_body(call, caller, opened)
             else:
-                answer = self._with_roots(call, opened, wanted)
+                answer = self._with_roots(call, caller, opened, wanted)
             async with aclosing(answer) as replies:
                 async for reply in replies:
                     yield reply
@@ -260,7 +258,9 @@ class RootService:
         if small:
             await asyncio.wait(small, timeout=SILENCE_S)
 
-    async def _with_roots(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Replies:
+    async def _with_roots(
+        self, call: FetchCall, caller: Caller, opened: OpenBlob, wanted: ByteRange
+    ) -> Replies:
         """Plans must know this node. For the first call they do if the trackers know its role.
 
         Trackers that know of zones also believe a caller that names its seeder.
@@ -269,7 +269,7 @@ class RootService:
         needs_plan = call.stop is None and len(opened.file.layout.segments) > 1
         if needs_plan and (call.start > 0 or not is_known):
             await self._announcer.report_soon(call.blob.digest)
-        stream = _RootStream(call, opened, wanted, self._scheduler)
+        stream = _RootStream(call, caller, opened, wanted, self._scheduler)
         async with aclosing(stream.replies(self._header(call, opened, wanted))) as replies:
             async for reply in replies:
                 yield reply
@@ -279,7 +279,7 @@ class RootService:
         """Heartbeats while the blob arrives, then the header with its verified bytes."""
         if not opened.is_whole:
             async with background(opened.wait_whole(), name="small blob") as arriving:
-                while not (await asyncio.wait([arriving], timeout=_TICK_S))[0]:
+                while not (await asyncio.wait([arriving], timeout=caller.pace.progress_s))[0]:
                     yield Heartbeat(received=opened.file.progress)
                 arriving.result()
         size = opened.file.size
@@ -348,9 +348,15 @@ class _RootStream:
     """The replies to one authorized `FetchCall`."""
 
     def __init__(
-        self, call: FetchCall, opened: OpenBlob, wanted: ByteRange, scheduler: OriginScheduler
+        self,
+        call: FetchCall,
+        caller: Caller,
+        opened: OpenBlob,
+        wanted: ByteRange,
+        scheduler: OriginScheduler,
     ) -> None:
         self._call = call
+        self._caller = caller
         self._opened = opened
         self._scheduler = scheduler
         self._rest = wanted
@@ -401,7 +407,7 @@ class _RootStream:
             for reply in _in_replies(_roots(file, file.range)):
                 yield reply
         download = None
-        heartbeat_at = _next_heartbeat()
+        heartbeat_at = self._caller.next_heartbeat()
         while True:
             seen = file.changed.version
             if download is not None and download.finished.done():
@@ -419,7 +425,7 @@ class _RootStream:
             if not self._rest.length and download is None:
                 return
             if monotonic() >= heartbeat_at:
-                heartbeat_at = _next_heartbeat()
+                heartbeat_at = self._caller.next_heartbeat()
                 yield Heartbeat(
                     received=file.progress,
                     is_queued=download in self._scheduler.queued,
@@ -462,11 +468,6 @@ class _RootStream:
         has_verdict = file.is_verified and file.can_be_streamed
         root = file.pieces.root(file.range) if has_verdict else None
         return Heartbeat(available=self._rest.stop) if root is None else Verdict(root=root)
-
-
-def _next_heartbeat() -> float:
-    """All calls share these moments, so a caller gets the heartbeats of an image in one packet."""
-    return (monotonic() // _TICK_S + 1) * _TICK_S
 
 
 async def _read_whole(file: BlobFile) -> bytes:

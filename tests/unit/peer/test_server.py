@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,9 @@ import pytest
 
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.config.values import RegistryConfig
+from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
     MAX_CALL,
     BlobName,
     CheckCall,
@@ -20,7 +23,7 @@ from eagle_node.peer.protocol import (
     Reply,
     decode_reply,
 )
-from eagle_node.peer.server import Caller
+from eagle_node.peer.server import Caller, HeartbeatPace
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.security.trust import Trust
 from tests.support import http
@@ -114,3 +117,17 @@ def test_only_a_member_may_cause_use_of_a_client_certificate(name: str) -> None:
     assert Caller("192.0.2.7", trust=Trust.KEY, registries=[registry]).registry(name) == name
     with pytest.raises(Unavailable, match="client certificate"):
         Caller("192.0.2.7", registries=[registry]).registry(name)
+
+
+@pytest.mark.parametrize(("calls", "ticks"), [(0, 1), (499, 1), (500, 2), (1000, 3), (60_000, 3)])
+def test_many_calls_take_turns_for_heartbeats_but_no_caller_gives_up(
+    calls: int, ticks: int
+) -> None:
+    pace = HeartbeatPace()
+    pace.open_calls = calls
+    now = 1000.1
+    hosts = Counter(pace.next_at(f"host {number}", now) for number in range(3000))
+    assert len(hosts) == ticks
+    assert max(hosts.values()) < 1.25 * hosts.total() / ticks
+    assert now < min(hosts) <= max(hosts) < now + pace.interval_s
+    assert pace.interval_s == ticks * HEARTBEAT_S < SILENCE_S
