@@ -5,7 +5,7 @@ tracker have their own messages. This file has the two protocols of the data pat
 `common.wire` has the versions of all of them.
 
 **Calls** ask a seeder: ``POST /v1/seeder/NAME`` with a `Call` as JSON. The response has status 200
-and one `Reply` per line. A second without a reply is filled with a `Heartbeat`. An `Error` is the
+and one `Reply` per line. A pause without a reply is filled with a `Heartbeat`. An `Error` is the
 last line. Unknown fields and unknown replies are skipped.
 
     FetchCall        Header, Roots unless it is streamed, and at last a Verdict; or a Referral

@@ -11,7 +11,7 @@ baseline is the same with ten hosts. ``--pull`` chooses what each host wants:
     shards   four small ranges of the largest layer, which no other host reads
     window   the largest layer, which exceeds the seeder's cache; a real node then pulls it
 
-All hosts share one core, which is enough to keep one seeder and one tracker busy. With more of
+All hosts share one process, which is enough to keep one seeder and one tracker busy. With more of
 those, the hosts stall in their own handshakes, and the nodes end some.
 """
 
