@@ -61,6 +61,8 @@ async def test_the_last_range_fails_until_the_wrong_one_is_read_again(
         *earlier, last = parts
         received = {each: await read(node, each) for each in earlier}
         assert await read(node, last) is None
+        if cache == "1GiB":  # the seeder sends the same pieces again until it has their digest too
+            await here.nodes[0].until_logged("but the bytes are")
         (wrong,) = [each for each in parts if each.startswith("0-")]
         if wrong != last:
             assert received[wrong] != CONTENT[: len(received[wrong] or b"")]
