@@ -78,7 +78,7 @@ class Cursor:
         self.wants_roots = wants_roots
         """Whether a task waits for the root of each of its segments."""
         self.branches: list[Cursor] = []
-        """One for each of its callers that has skipped ahead. They are closed with it."""
+        """One for each of its callers that has skipped ahead. They end when any caller leaves."""
 
     def __enter__(self) -> Self:
         return self
@@ -157,17 +157,23 @@ class Window:
         """End one use of a cursor. After the last one, a read that waits for it returns."""
         with self._lock:
             assert cursor.is_open
-            self._cursors[cursor] -= 1
-            if self._cursors[cursor] > 0:
+            is_change = self._cursors[cursor] == 1 or bool(cursor.branches)
+            self._release(cursor)
+            if not is_change:
                 return
-            del self._cursors[cursor]
-            cursor.is_open = False
-            for branch in cursor.branches:
-                self.close_cursor(branch)
             self._follow_uploads()
             self._pieces.wake()
         if cursor.is_fetched or self.is_sliding:
             self._on_change()
+
+    def _release(self, cursor: Cursor) -> None:
+        """Any branch may be that of the caller that leaves. Uploads that wait get new ones."""
+        while cursor.branches:
+            self._release(cursor.branches.pop())
+        self._cursors[cursor] -= 1
+        if not self._cursors[cursor]:
+            del self._cursors[cursor]
+            cursor.is_open = False
 
     def _shared(self, new: Cursor) -> Cursor:
         """The open cursor that would move just as the ``new`` one of a fetch, or else that one."""
@@ -582,6 +588,7 @@ class Window:
             assert self._pieces.stored_bytes <= self._allotted
             for each in self._cursors:
                 assert each.is_open
+                assert len(each.branches) < self._cursors[each]
                 assert 0 <= each.offset <= each.stop <= self._size
 
     def _read_ahead(self) -> IntervalSet:

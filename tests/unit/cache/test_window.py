@@ -400,3 +400,19 @@ def test_a_caller_that_skips_ahead_takes_no_bytes_from_those_with_the_same_call(
     ):
         assert [each.start for each in window.needed(whole)] == [0, 32 * MIB]
     assert window.is_idle
+
+
+@pytest.mark.parametrize(("has_skipper_left", "start"), [(True, 0), (False, 32 * MIB)])
+def test_a_shared_cursor_follows_the_caller_that_stays(has_skipper_left: bool, start: int) -> None:
+    """One of two callers has skipped ahead. Nothing is fetched for the one that has left."""
+    pieces, window = window_with(64 * MIB, 48 * MIB, allotted=8 * MIB)
+    window.limit(8 * MIB)
+    whole = ByteRange(0, 64 * MIB)
+    pieces.drop([whole])
+    staying = window.cursor(Reading.FETCH, whole)
+    with window.cursor(Reading.FETCH, whole):
+        upload = window.cursor(Reading.UPLOAD, ByteRange(32 * MIB, 64 * MIB))
+        if has_skipper_left:
+            window.close_cursor(upload)
+    window.check()
+    assert [each.start for each in window.needed(whole)] == [staying.offset] == [start]
