@@ -52,7 +52,7 @@ from eagle_node.peer.health import (
     PeerHealth,
     Stalled,
 )
-from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat
+from eagle_node.peer.protocol import HEARTBEAT_S, MAX_HEARTBEAT_S, Heartbeat
 from eagle_node.peer.receiver import DamagedPiece, Disconnected
 from eagle_node.tracker.messages import PeerAddress, UnreachablePeer
 from eagle_node.tracker.nodes import COMPLAINT_TTL_S
@@ -70,8 +70,6 @@ _UNTRUSTED_TIMEOUTS = 5
 """Timeouts for which an untrusted node's heartbeats count without a new root."""
 _OVERLOADED_TIMEOUTS = 10
 """Timeouts for which a node may say only that it is short of CPU: as long as containerd waits."""
-_TWO_HEARTBEATS_S = 2 * HEARTBEAT_S
-"""A node that works has sent a heartbeat within this time, even if one was delayed."""
 
 
 class NotShared(Unavailable):
@@ -404,7 +402,7 @@ class Call:
 
     def is_answering(self, now: float) -> bool:
         """Whether it sends heartbeats. If it does not, `PeerHealth` tells whether it is alive."""
-        return self._replied_at is not None and now - self._replied_at < _TWO_HEARTBEATS_S
+        return self._replied_at is not None and now - self._replied_at < MAX_HEARTBEAT_S
 
 
 class _Answer(Struct, frozen=True):
@@ -535,9 +533,11 @@ class Choice:
         if need.must_break_deadlock and call.source.kind is Kind.HOLDER:
             return Unavailable("it waits for this node")
         quiet_s = call.seconds_without_progress(now, need)
+        if quiet_s < MAX_HEARTBEAT_S:
+            return None
         if quiet_s >= _ATTEMPTS * self._sources.timeouts.source_s and call.is_answering(now):
             return Stalled(f"it has made no progress for {quiet_s:.0f} s")
-        if quiet_s >= _TWO_HEARTBEATS_S and not self._sources.has_role(call.source):
+        if not self._sources.has_role(call.source):
             return Unreachable("it has lost its role, and sends nothing")
         return None
 

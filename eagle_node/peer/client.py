@@ -29,6 +29,7 @@ from eagle_node.common.wire import SPOKEN, IncompatibleNodes
 from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S, CallInterrupted, PeerHealth
 from eagle_node.peer.pool import CallPool
 from eagle_node.peer.protocol import (
+    MAX_HEARTBEAT_S,
     MAX_PREFETCHED,
     MAX_REPLY,
     BlobName,
@@ -345,7 +346,8 @@ class SeederClient:
             yield
         except (aiohttp.ClientError, OSError) as error:  # a `TimeoutError` is an `OSError`
             text = f"seeder {node} does not answer: {_reason(error)}"
-            if isinstance(error, aiohttp.ClientPayloadError) and silence.elapsed_s < SILENCE_S / 2:
+            is_cut = isinstance(error, aiohttp.ClientPayloadError)
+            if is_cut and silence.elapsed_s < MAX_HEARTBEAT_S:
                 raise CallInterrupted(text) from error  # the next call tells whether it is dead
             failure = Unreachable(text)
             self.health.note_unreachable(node, failure)

@@ -85,8 +85,9 @@ from eagle_node.tracker.messages import (
 )
 
 HEARTBEAT_S = 1.0
-"""A call gets a reply at least so often, unless the node has hundreds of calls (`HeartbeatPace`).
-Callers of all releases wait four times as long."""
+"""A call gets a reply at least so often, unless the node has hundreds (`HeartbeatPace`)."""
+MAX_HEARTBEAT_S = 2 * HEARTBEAT_S
+"""A node that works replies within this time. Callers judge its progress by that."""
 MAX_CALL = 256 << 10
 """Bytes of a call."""
 MAX_REPLY = 2 * MAX_MANIFEST

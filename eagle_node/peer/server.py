@@ -28,6 +28,7 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import (
     HEARTBEAT_S,
     MAX_CALL,
+    MAX_HEARTBEAT_S,
     BlobName,
     Call,
     Error,
@@ -61,8 +62,8 @@ _TICK_S = 0.8 * HEARTBEAT_S
 """Heartbeats with progress come before the server sends empty ones."""
 _CALLS_PER_TICK = 500
 """So many heartbeats in each tick take a sixth of a core."""
-_MAX_TICKS = 3
-"""Ticks between two heartbeats of a call. With more, callers would take this node for dead."""
+_MAX_TICKS = int(MAX_HEARTBEAT_S / _TICK_S)
+"""Ticks between two heartbeats of a call."""
 
 
 class HeartbeatPace:
@@ -77,7 +78,7 @@ class HeartbeatPace:
     @property
     def interval_s(self) -> float:
         """The longest time without a reply to a call."""
-        return self._ticks * HEARTBEAT_S
+        return HEARTBEAT_S + (self._ticks - 1) * _TICK_S
 
     @property
     def progress_s(self) -> float:

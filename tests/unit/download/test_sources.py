@@ -22,6 +22,7 @@ from eagle_node.download.sources import (
 from eagle_node.peer.health import SILENCE_S, CallInterrupted, Missing, PeerHealth, Stalled
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.peer.receiver import DamagedPiece, Disconnected
+from eagle_node.peer.server import HeartbeatPace
 from eagle_node.tracker.messages import address_of
 from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 from tests.unit.tracker.builders import node, number_of
@@ -41,7 +42,9 @@ def addresses(numbers: Sequence[int]) -> list[Address]:
 class Fetch:
     """A `Choice` with its clock and its `Roles`. Nodes are known by their numbers."""
 
-    def __init__(self, *seeders: int, is_elected: bool = False) -> None:
+    def __init__(
+        self, *seeders: int, is_elected: bool = False, timeout_s: float = TIMEOUT_S
+    ) -> None:
         self.seeder_numbers: Sequence[int] = seeders
         self.fallbacks: Sequence[int] = ()
         self.holders: Sequence[int] = ()
@@ -51,7 +54,7 @@ class Fetch:
         self.received = 0
         self.is_at_seeder = False
         self.has_callers = False
-        self.sources = Sources(self, PeerHealth(clock=lambda: self.now), Timeouts(TIMEOUT_S))
+        self.sources = Sources(self, PeerHealth(clock=lambda: self.now), Timeouts(timeout_s))
         self.choice = Choice(self.sources)
 
     def seeders(self) -> Sequence[Address]:
@@ -235,6 +238,21 @@ def test_a_former_seeder_is_left_soon_unless_bytes_arrive(gain: int, called: int
     fetch.now = 2.0
     fetch.received += gain
     assert fetch.called() == called
+
+
+@pytest.mark.parametrize("open_calls", [1, 500, 60_000])
+@pytest.mark.parametrize("timeout_s", [0.2, TIMEOUT_S])
+@pytest.mark.parametrize("seeders", [[0, 2], [2]], ids=["with its role", "without"])
+def test_a_seeder_is_never_left_before_its_next_heartbeat_is_due(
+    open_calls: int, timeout_s: float, seeders: list[int]
+) -> None:
+    pace = HeartbeatPace()
+    pace.open_calls = open_calls
+    fetch = Fetch(0, is_elected=True, timeout_s=timeout_s)
+    fetch.answer()
+    fetch.seeder_numbers = seeders
+    fetch.now = pace.interval_s
+    assert fetch.called() == 0
 
 
 def test_wrong_bytes_at_a_seeder_end_a_download_that_may_have_some_of_them() -> None:

@@ -12,10 +12,9 @@ import pytest
 
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.config.values import RegistryConfig
-from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import (
-    HEARTBEAT_S,
     MAX_CALL,
+    MAX_HEARTBEAT_S,
     BlobName,
     CheckCall,
     Error,
@@ -119,7 +118,7 @@ def test_only_a_member_may_cause_use_of_a_client_certificate(name: str) -> None:
         Caller("192.0.2.7", registries=[registry]).registry(name)
 
 
-@pytest.mark.parametrize(("calls", "ticks"), [(0, 1), (499, 1), (500, 2), (1000, 3), (60_000, 3)])
+@pytest.mark.parametrize(("calls", "ticks"), [(0, 1), (499, 1), (500, 2), (60_000, 2)])
 def test_many_calls_take_turns_for_heartbeats_but_no_caller_gives_up(
     calls: int, ticks: int
 ) -> None:
@@ -130,4 +129,4 @@ def test_many_calls_take_turns_for_heartbeats_but_no_caller_gives_up(
     assert len(hosts) == ticks
     assert max(hosts.values()) < 1.25 * hosts.total() / ticks
     assert now < min(hosts) <= max(hosts) < now + pace.interval_s
-    assert pace.interval_s == ticks * HEARTBEAT_S < SILENCE_S
+    assert pace.interval_s < MAX_HEARTBEAT_S
