@@ -382,7 +382,9 @@ class EtcdLeases(LeaseStore):
         if any(plan[name] and now > self._leases[name].free_at + _RESERVED_S for name in plan):
             # The planned holder cannot reach etcd. Plan again with the nodes that can.
             able = {self._node_id, *(each.holder for each in cluster.leases)}
-            plan = plan_leases(cluster, [each for each in members if each.node_id in able])
+            candidates = [each for each in members if each.node_id in able]
+            others = [each for each in members if each.node_id not in able]
+            plan = plan_leases(cluster, candidates, cluster_size=len(members), others=others)
         return [
             name
             for name, each in self._leases.items()

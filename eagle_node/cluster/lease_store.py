@@ -208,13 +208,18 @@ def role_of(lease: str) -> str:
 
 
 def plan_leases(
-    state: ClusterState, members: Collection[Candidate], *, cluster_size: int = 0
+    state: ClusterState,
+    members: Collection[Candidate],
+    *,
+    cluster_size: int = 0,
+    others: Collection[Candidate] = (),
 ) -> dict[str, NodeId | None]:
     """The new holder of each lease that has to change.
 
     A holder that is not among ``members`` loses its lease. No node has two leases of one role.
     Nodes with a fixed role come first, and each gets a lease. ``cluster_size`` also counts the
     members that cannot get a lease now, such as those that a new leader has not heard yet.
+    ``others`` take free leases by themselves, so a `LARGE_CLUSTER` may leave some to them.
     """
     held = {record.name: record.holder for record in state.leases}
     planned: dict[str, NodeId | None] = dict.fromkeys(held)
@@ -232,7 +237,8 @@ def plan_leases(
         if max(cluster_size, len(members)) >= LARGE_CLUSTER:
             busy = _busy_with_other_role(role, held, planned) - fixed
             free = {node: each for node, each in able.items() if node not in busy}
-            able = free if len(free) >= len(holders) else able
+            spare = sum(role in each.able_roles for each in others)
+            able = free if len(free) + spare >= len(holders) else able
         planned |= _assign(role, holders, able, fixed)
     return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
 

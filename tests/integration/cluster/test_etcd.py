@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.cluster.etcd import HELD_S, EtcdLeases
-from eagle_node.cluster.lease_store import uptime
+from eagle_node.cluster.lease_store import LARGE_CLUSTER, VIP, uptime
 from eagle_node.common.tasks import background
 from eagle_node.config.load import load
 from tests.integration.raft.test_settings import assert_compare_and_swap
@@ -28,11 +28,17 @@ from tests.unit.cluster.raft.builders import node
 
 
 @asynccontextmanager
-async def nodes_of(*urls: str, **options: float) -> AsyncIterator[list[EtcdLeases]]:
-    """A node for each ``--lease-store``; no lease ever has two holders."""
-    members, nodes = tuple(map(node, range(len(urls)))), []
+async def nodes_of(
+    *urls: str, absent: int = 0, **options: float
+) -> AsyncIterator[list[EtcdLeases]]:
+    """A node for each ``--lease-store``; no lease ever has two holders.
+
+    So many older members are ``absent``: they never call etcd.
+    """
+    members = tuple(map(node, range(absent + len(urls))))
+    nodes = []
     async with AsyncExitStack() as stack:
-        for member, url in zip(members, urls, strict=True):
+        for member, url in zip(members[absent:], urls, strict=True):
             option = load(
                 {"lease-store": [url], "role": ["auto"]}, file=None, environment={}
             ).lease_store
@@ -74,6 +80,21 @@ async def test_a_node_that_cannot_reach_etcd_loses_its_leases_to_another(tmp_pat
             await until_held(nodes[1:], 3)
             await relay.set(Fault.NONE)
             await until_held(nodes, 5)
+
+
+@pytest.mark.slow
+async def test_a_large_cluster_settles_though_the_planned_holders_cannot_reach_etcd(
+    tmp_path: Path,
+) -> None:
+    """No seeder is a tracker there, so five nodes have these roles."""
+    async with (
+        etcd(tmp_path) as [server],
+        nodes_of(*[f"etcd://127.0.0.1:{server.port}"] * 8, absent=LARGE_CLUSTER) as nodes,
+    ):
+        await until(lambda: sum(bool(set(each.held()) - {VIP}) for each in nodes) == 5, timeout=60)
+        settled = [set(each.held()) for each in nodes]
+        await until_held(nodes, 6, since=uptime() + HELD_S)
+        assert [set(each.held()) for each in nodes] == settled
 
 
 @pytest.mark.slow
