@@ -218,6 +218,7 @@ class TrackerServer:
         finally:
             if self._long_polls.get(poll) is changed:
                 del self._long_polls[poll]
+                changed.set()  # a repetition of this poll would hear of no change any more
         return state.current_plan(request)
 
     async def announce(self, announcement: Announcement) -> bool:

@@ -292,6 +292,15 @@ async def test_all_long_polls_of_a_node_return_when_its_parent_leaves(chain: Cha
     assert not other.done()
 
 
+async def test_a_repeated_long_poll_does_not_outlast_the_first_one(chain: Chain) -> None:
+    """Its node then polls again. It must not miss that its parent leaves."""
+    first, repeated = [await chain.long_poll(5) for _ in range(2)]
+    first.cancel()
+    await asyncio.wait([first])
+    await chain.remove(4)
+    assert await soon(repeated)
+
+
 async def test_long_polls_return_when_another_node_reports_a_peer(chain: Chain) -> None:
     """The long poll of the reported node gets no stripes, and does not bring it back."""
     reported, child = await chain.long_poll(3), await chain.long_poll(4)
