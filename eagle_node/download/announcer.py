@@ -207,7 +207,7 @@ class Announcer:
         self._meter.observe(now, self._received(), len(self._downloads.running()))
         resync = self._resync_due is not None and now >= self._resync_due
         full = self._wants_full or resync
-        progress = soon or full or now >= self._progress_due
+        progress = soon or full or now >= min(self._progress_due, self._keepalive_due)
         held = self._held(with_progress=progress)
         announcement = self._announcement(held, full=full)
         if full or now >= self._keepalive_due or self._is_due(announcement, progress):

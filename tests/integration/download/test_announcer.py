@@ -240,3 +240,18 @@ async def test_progress_waits_as_long_as_a_busy_tracker_asks(nodes: Nodes) -> No
         assert not any(each.blobs for each in busy.announcements[1:])
         times.append(11.0)
         await once(busy.changed, lambda: any(each.blobs for each in busy.announcements[1:]))
+
+
+async def test_a_keepalive_takes_the_progress_along(nodes: Nodes) -> None:
+    """A tracker would take the node for idle, and close its connection."""
+    times = [0.0]
+    node = await nodes.start(clock=lambda: times[-1])
+    node.origins.add(DATA)
+    await node.read(BLOB, SEGMENTS[0].range)
+    async with background(node.announcer.run(), name="announcing"):
+        await once(node.tracker.changed, lambda: counts(node) == [1])
+        await node.read(BLOB, SEGMENTS[1].range)
+        node.announcer.roles_changed()
+        times.append(3.0)
+        await once(node.tracker.changed, lambda: len(node.tracker.announcements) > 1)
+        assert counts(node) == [1, 2]
