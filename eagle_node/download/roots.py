@@ -160,6 +160,7 @@ class Roots:
 
     async def _begin(self, call: Call, request: FetchCall, header: Header) -> None:
         swarm = self._swarm
+        call.note_news(clock.now())  # a header with a body may have taken long to arrive
         self.answered_at = self.answered_at or monotonic()
         swarm.peers.client.refusals.served(swarm.request.question, header.age_s)
         file = await swarm.begin(call.source, header)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 
 import pytest
+from aiohttp import web
 from msgspec.structs import replace
 
 from eagle_node.cache.blob_file import BlobFile
@@ -15,7 +16,17 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import by_label, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Origin
-from eagle_node.peer.protocol import MAX_BODY, FetchCall, Header, Heartbeat, Reply, Roots, Verdict
+from eagle_node.peer.protocol import (
+    MAX_BODY,
+    MAX_HEARTBEAT_S,
+    FetchCall,
+    Header,
+    Heartbeat,
+    Reply,
+    Roots,
+    Verdict,
+    encode_reply,
+)
 from eagle_node.peer.server import Caller, Replies
 from eagle_node.registry.files import FileRef
 from eagle_node.security.trust import Trust
@@ -29,11 +40,12 @@ from tests.integration.download.builders import (
     for_ever,
 )
 from tests.integration.download.peers import until_called
-from tests.support import MIB
+from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.cache.builders import creating, fill, hashes_of
+from tests.unit.peer.examples import address_of
 
 SIZE = 6 * MIB + 9
 DATA = random_bytes(SIZE)
@@ -295,6 +307,26 @@ async def test_a_small_blob_is_one_call(nodes: Nodes, trust: Trust) -> None:
     assert await child.read(blob_of(SMALL)) == SMALL
     assert (len(seeder.calls), seeder.transfers, child.origins.fetched) == (1, 0, [])
     assert total(child.metrics.peer_download_bytes) == seeder.uploaded == len(SMALL)
+
+
+async def test_a_small_blob_that_was_long_on_its_way_is_taken(nodes: Nodes) -> None:
+    """No heartbeat can pass the reply that has it. The download limit then delays its write."""
+    seeder, child = await pair(nodes, SMALL, timeout_s=0.5)
+    line = encode_reply(Header(size=len(SMALL), node=seeder.peer, age_s=0, body=SMALL))
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await response.write(encode_reply(Heartbeat()) + line[:-1])
+        await asyncio.sleep(1.5 * MAX_HEARTBEAT_S)
+        await response.write(line[-1:])
+        return response
+
+    async with http.web_server(web.post(FetchCall.PATH, answer)) as url:
+        child.own.order = [address_of(url)]
+        child.traffic.download.rate = 2 * len(SMALL)
+        assert await child.read(blob_of(SMALL)) == SMALL
+    assert not child.origins.fetched
 
 
 @pytest.mark.parametrize("body", [SMALL[::-1], SMALL[:-1]], ids=["other", "short"])
