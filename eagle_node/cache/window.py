@@ -78,7 +78,7 @@ class Cursor:
         self.wants_roots = wants_roots
         """Whether a task waits for the root of each of its segments."""
         self.branches: list[Cursor] = []
-        """One for each of its callers that has skipped ahead. They end when any caller leaves."""
+        """One for each of its callers that has skipped ahead."""
 
     def __enter__(self) -> Self:
         return self
@@ -167,13 +167,19 @@ class Window:
             self._on_change()
 
     def _release(self, cursor: Cursor) -> None:
-        """Any branch may be that of the caller that leaves. Uploads that wait get new ones."""
-        while cursor.branches:
-            self._release(cursor.branches.pop())
+        """A branch without an upload may be that of the caller that leaves, so it ends too."""
         self._cursors[cursor] -= 1
+        for branch in cursor.branches.copy():
+            if len(cursor.branches) >= self._cursors[cursor] or not self._has_upload(branch):
+                cursor.branches.remove(branch)
+                self._release(branch)
         if not self._cursors[cursor]:
             del self._cursors[cursor]
             cursor.is_open = False
+
+    def _has_upload(self, branch: Cursor) -> bool:
+        uploads = (each for each in self._cursors if each.kind is Reading.UPLOAD)
+        return any(each.offset <= branch.offset <= each.stop for each in uploads)
 
     def _shared(self, new: Cursor) -> Cursor:
         """The open cursor that would move just as the ``new`` one of a fetch, or else that one."""

@@ -416,3 +416,15 @@ def test_a_shared_cursor_follows_the_caller_that_stays(has_skipper_left: bool, s
             window.close_cursor(upload)
     window.check()
     assert [each.start for each in window.needed(whole)] == [staying.offset] == [start]
+
+
+def test_a_caller_that_has_skipped_ahead_goes_on_when_a_third_one_leaves() -> None:
+    pieces, window = window_with(64 * MIB, 48 * MIB, allotted=8 * MIB)
+    window.limit(8 * MIB)
+    whole = ByteRange(0, 64 * MIB)
+    pieces.drop([whole])
+    calls = [window.cursor(Reading.FETCH, whole) for _ in range(3)]
+    for start in (32 * MIB, 0):
+        window.cursor(Reading.UPLOAD, ByteRange(start, start + MIB))
+    window.close_cursor(calls.pop())
+    assert [each.start for each in window.needed(whole)] == [0, 32 * MIB]
