@@ -193,7 +193,7 @@ class Space:
 
     @contextmanager
     def preheating(self, digests: Iterable[Digest]) -> Iterator[None]:
-        """No other blob displaces these during the block. Only one block runs at a time."""
+        """Only blobs that have to stay displace these during the block. One runs at a time."""
         self._inventory.preheating = frozenset(digests)
         try:
             yield
@@ -247,14 +247,21 @@ class Space:
 
         ``is_urgent`` means that its download needs them for its smallest window. A required blob
         ends uploads before any download becomes a window, because an upload lasts as long as the
-        receiver's client takes.
+        receiver's client takes. One that has to stay finally displaces the running preheat.
         """
-        if self._inventory.is_required(digest) and digest not in self._blobs:
+        inventory = self._inventory
+        is_required = inventory.is_required(digest) and digest not in self._blobs
+        if is_required:
             if await self._evict_after_uploads(needed):
                 return True
             if await self._evict_for(needed, with_uploads=True):
                 return True
-        return await self._make_room(needed, is_urgent)
+        if await self._make_room(needed, is_urgent):
+            return True
+        if not is_required or digest in inventory.preheating:
+            return False
+        inventory.preheating = frozenset()
+        return await self._evict_for(needed, with_uploads=True)
 
     async def _make_room(self, needed: int, is_urgent: bool = False) -> bool:
         """Take ``needed`` bytes from unused blobs, else from windows that nobody reads.

@@ -236,6 +236,22 @@ async def test_a_blob_that_has_to_stay_ends_an_upload_for_its_space(
             assert cache.used <= cache.limit
 
 
+@pytest.mark.parametrize("has_to_stay", [True, False])
+async def test_only_a_blob_that_has_to_stay_displaces_a_running_preheat(
+    cache: BlobCache, has_to_stay: bool
+) -> None:
+    """A ``keep`` entry that finds no room gives up its other layers too."""
+    cache.space.resize(10 * MIB)
+    other = content(8 * MIB, 1)
+    if has_to_stay:
+        cache.space.protect({digest_of(other)})
+    with cache.space.preheating({await ingest(cache, DATA)}):
+        async with creating(cache, other) as download:
+            await download.make_room(len(other))
+            assert cache.is_kept(download) == has_to_stay
+    assert (digest_of(DATA) in cache) != has_to_stay
+
+
 async def test_a_download_does_not_wait_for_an_upload_at_each_step(cache: BlobCache) -> None:
     """Its smallest window takes 30 steps, and each wait would take a second."""
     size = 1000 * MIB
