@@ -281,10 +281,11 @@ class RateLimit:
         return self._waiters > 0
 
     def step(self, maximum: int) -> int:
-        """Bytes to move at a time, so that callers take turns many times a second."""
-        return (
-            min(maximum, max(1024, int(self._rate * self.BURST_S / 2))) if self._rate else maximum
-        )
+        """Bytes to move at a time, so that each caller has a turn at least twice a second."""
+        if not self._rate:
+            return maximum
+        turns_per_s = max(2 / self.BURST_S, 2 * self._waiters)
+        return min(maximum, max(1024, int(self._rate / turns_per_s)))
 
     async def take(self, count: int) -> None:
         """Wait until ``count`` bytes may move; a count may be larger than the burst."""

@@ -160,9 +160,11 @@ async def _chunks(file: BlobFile, limit: RateLimit) -> AsyncIterator[bytes]:
         while cursor.unread.length:
             if not (data := await file.run(file.read, cursor, buffer, 0.0)):
                 raise Unavailable(f"its piece at {cursor.offset} is damaged")
-            await limit.take(len(data))
-            yield bytes(data)
             file.window.advance(cursor, len(data))
+            while step := data[: limit.step(len(data))]:
+                await limit.take(len(step))
+                yield bytes(step)
+                data = data[len(step) :]
 
 
 def object_name(digest: Digest) -> str:

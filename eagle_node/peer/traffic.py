@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import threading
 from collections import Counter
@@ -67,6 +68,7 @@ class PeerTraffic:
         """Those that have a thread. Only the event loop uses the set."""
         self.received = 0
         """Bytes of all transfers to this node."""
+        self._body_turn = asyncio.Lock()
         self._lock = threading.Lock()
         self._recent = PeerBytes(Counter(), Counter())
 
@@ -77,6 +79,14 @@ class PeerTraffic:
         self.download.rate = _target(self.limits.download)
         for listener in self.on_change:
             listener()
+
+    async def wait_to_send_body(self, size: int) -> None:
+        """Wait until the upload limit allows a reply with a small blob or file of ``size`` bytes.
+
+        One at a time queues there. Those of a wave would keep all transfers silent.
+        """
+        async with self._body_turn:
+            await self.upload.take(size)
 
     def count_received(self, digest: Digest, peer: Address, count: int) -> None:
         """``count`` bytes of a blob have arrived."""

@@ -140,7 +140,7 @@ class SeederService(Struct, frozen=True):
                 if isinstance(reply, Heartbeat):
                     yield reply
                 elif isinstance(reply, SmallFile) and self.is_in_zone(call.node_id):
-                    await self.traffic.upload.take(reply.size)
+                    await self.traffic.wait_to_send_body(reply.size)
                     self.traffic.metrics.peer_upload_bytes.inc(reply.size)
                     yield Resolved(digest=reply.digest, size=reply.size, body=reply.body)
                 else:  # other zones make a `FetchCall`, which sends a blob to each of them once
@@ -186,8 +186,6 @@ class RootService:
         self._prefetcher = prefetcher
         self._readers = RangeReaders(own_node)
         self._reads = SingleFlight[BlobFile, bytes]("read of a small blob")
-        self._upload_turn = asyncio.Lock()
-        """One small blob at a time waits for ``--upload-limit``, where transfers queue too."""
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -283,8 +281,7 @@ class RootService:
                     yield Heartbeat(received=opened.file.progress)
                 arriving.result()
         size = opened.file.size
-        async with self._upload_turn:
-            await self._traffic.upload.take(size)
+        await self._traffic.wait_to_send_body(size)
         async with _memory_for_body(caller, size):
             while len(body := await self._read_once(opened.file)) < size:
                 await opened.wait_whole()  # a piece was damaged

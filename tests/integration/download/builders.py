@@ -22,7 +22,7 @@ from eagle_node.common.listener import PeerListener, Preface
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import Clock, RateLimit, background, monotonic, retrieve_error
+from eagle_node.common.tasks import Clock, background, monotonic, retrieve_error
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest, NodeId, Origin, digest_of
 from eagle_node.config.config import Config
@@ -494,9 +494,9 @@ class LocalNode:
     def _origin_source(self) -> OriginSource:
         store = None
         if (storage := self._options.storage) is not None:
-            unlimited = RateLimit(0)
+            traffic = self.traffic
             store = BlobStore(
-                storage, self.cache, self.metrics, upload=unlimited, download=unlimited
+                storage, self.cache, self.metrics, upload=traffic.upload, download=traffic.download
             )
             self._stack.push_async_callback(store.aclose)
             self.cache.on_commit.append(store.upload)

@@ -186,3 +186,16 @@ async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(
         return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in store.list()]
 
     await until(is_noted, what="the store to know the second registry")
+
+
+async def test_a_child_shares_the_upload_limit_with_the_store(nodes: Nodes) -> None:
+    """A mebibyte for the store would keep the seeder silent for longer than the child waits."""
+    seeder = await nodes.start(storage=Store())
+    seeder.traffic.upload.rate = MIB // 8
+    await seeder.add(DATA)
+    await until(lambda: seeder.traffic.upload.has_waiters)
+    child = await nodes.start(seeder, timeout_s=2.0)
+    child.origins.add(DATA)
+    assert await child.read(BLOB, ByteRange(0, 1000)) == DATA[:1000]
+    assert (len(seeder.calls), child.origins.fetched) == (1, [])
+    seeder.traffic.upload.rate = 0

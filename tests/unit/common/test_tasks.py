@@ -212,6 +212,22 @@ async def test_busy_callers_share_the_rate_equally(callers: int) -> None:
 
 
 @in_virtual_time
+async def test_no_caller_waits_long_for_its_step_among_many() -> None:
+    """A receiver gives up a sender that is silent for three seconds."""
+    limit = RateLimit(RATE, clock=now)
+    waits_s = []
+
+    async def take() -> None:
+        while (began := now()) < 10:
+            await limit.take(limit.step(RATE))
+            waits_s.append(now() - began)
+
+    await asyncio.gather(*(take() for _ in range(64)))
+    assert max(waits_s) < 1.5
+    assert waits_s[-1] < 0.6
+
+
+@in_virtual_time
 async def test_callers_are_served_in_fifo_order() -> None:
     limit, served = RateLimit(RATE, clock=now), []
 
