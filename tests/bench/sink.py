@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import mmap
 import re
 import socket
 import tempfile
@@ -83,7 +84,8 @@ def _drain(connection: socket.socket, consumers: Sequence[Consumer]) -> None:
     if not headers.startswith(b"HTTP/1.1 200") or length is None:
         raise ConnectionError(f"unexpected answer: {headers.decode(errors='replace')}")
     missing = int(length[1]) - len(body)
-    buffer = memoryview(bytearray(HASHED_CHUNK if consumers else CHUNK))
+    # A bytearray would touch all its pages. For a wave's threads that takes seconds, under the GIL.
+    buffer = memoryview(mmap.mmap(-1, HASHED_CHUNK if consumers else CHUNK))
     for consume in consumers:
         consume(memoryview(body))
     while missing:
