@@ -160,6 +160,13 @@ def _manifest_reply(found: Manifest, *, is_head: bool) -> ManifestReply:
     )
 
 
+class _LookUp(Struct, frozen=True):
+    """The holders that a tracker has named for the node that makes ``call``."""
+
+    call: FetchCall
+    holders: list[PeerAddress]
+
+
 class RootService:
     """Answers a `FetchCall`. Without a ``prefetcher`` the node is no seeder, only a holder."""
 
@@ -186,6 +193,7 @@ class RootService:
         self._prefetcher = prefetcher
         self._readers = RangeReaders(own_node)
         self._reads = SingleFlight[BlobFile, bytes]("read of a small blob")
+        self._look_ups = SingleFlight[tuple[Digest, str], _LookUp]("look-up of holders")
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -304,11 +312,26 @@ class RootService:
         if any(each.gets_from_origin(run) for each in running):
             return ()
         own = self._own_node
-        whole = await self._whole_holders(call)
+        is_whole = call.start == 0 and call.stop is None
+        whole = await (self._shared_look_up(call) if is_whole else self._whole_holders(call))
         if has_origin:  # it is nearer than a third zone
             near = (None, call.node.zone, own.info().zone)
             whole = [each for each in whole if own.zone_of(each.node_id) in near]
         return _first_holders(whole)
+
+    async def _shared_look_up(self, call: FetchCall) -> list[PeerAddress]:
+        """As `_whole_holders`. The calls of a wave learn from one look-up that a blob is cold.
+
+        If it has holders, each caller needs a look-up of its own, which names the nearest.
+        """
+
+        async def look_up() -> _LookUp:
+            return _LookUp(call, await self._whole_holders(call))
+
+        first = await self._look_ups.run((call.blob.digest, call.node.group), look_up)
+        if first.call is call or not first.holders:
+            return first.holders
+        return await self._whole_holders(call)
 
     async def _whole_holders(self, call: FetchCall) -> list[PeerAddress]:
         found = await find_holders(self._tracker, call.blob.digest, call.node)

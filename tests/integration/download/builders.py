@@ -234,11 +234,15 @@ class ScriptedTracker(TrackerClient):
     def __init__(self) -> None:
         super().__init__(["http://tracker.invalid"])
         self.known_holders: list[Holder] = []
+        self.look_ups: list[NodeInfo] = []
+        """The node for which each look-up of holders was made."""
         self.requests: list[PlanRequest] = []
         self.announcements: list[Announcement] = []
         self.changed = Signal()
         self.may_answer = asyncio.Event()
         self.may_answer.set()
+        self.may_name_holders = asyncio.Event()
+        self.may_name_holders.set()
         self._plan = Plan(stripes=((),), interval_s=30.0, revision="0")
 
     def set_plan(self, *stripes: Sequence[LocalNode]) -> None:
@@ -264,6 +268,8 @@ class ScriptedTracker(TrackerClient):
     async def holders(
         self, digest: Digest, node: NodeInfo, skipped: Collection[str] = ()
     ) -> tuple[Holder, ...]:
+        self.look_ups.append(node)
+        await self.may_name_holders.wait()
         return tuple(self.known_holders)
 
     async def announce(self, announcement: Announcement) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import pytest
@@ -188,6 +188,53 @@ async def test_a_referral_names_the_other_nodes_that_have_the_whole_blob(
     referral = Referral(holders=(holder.peer,), may_wait=False)
     assert await rest(fetch(node, accepts_referral=True)) == [referral]
     assert source.opened == []
+
+
+async def first_replies(node: LocalNode, calls: list[Replies]) -> list[Reply]:
+    """The first reply to each call. All of them have begun before the tracker answers."""
+    node.tracker.may_name_holders.clear()
+    async with AsyncExitStack() as stack:
+        for each in calls:
+            stack.push_async_callback(each.aclose)
+        replies = asyncio.gather(*map(anext, calls))
+        await until(lambda: node.tracker.look_ups)
+        node.tracker.may_name_holders.set()
+        return await replies
+
+
+async def test_the_calls_for_a_cold_blob_share_one_look_up_in_each_group(node: LocalNode) -> None:
+    node.origins.add(DATA)
+    calls = [
+        fetch(node, caller=number, group=group, accepts_referral=True)
+        for number, group in enumerate("aaabbb", 1)
+    ]
+    assert all(isinstance(each, Header) for each in await first_replies(node, calls))
+    assert sorted(each.group for each in node.tracker.look_ups) == ["a", "b"]
+
+
+async def test_each_call_for_a_blob_with_holders_gets_those_near_its_node(
+    nodes: Nodes, node: LocalNode
+) -> None:
+    holder = await nodes.start()
+    node.tracker.add_holders(holder)
+    calls = [fetch(node, caller=number, accepts_referral=True) for number in (1, 2, 3)]
+    referral = Referral(holders=(holder.peer,), may_wait=False)
+    assert await first_replies(node, calls) == [referral] * 3
+    assert sorted(each.port for each in node.tracker.look_ups) == [1, 2, 3]
+
+
+async def test_a_shared_look_up_outlasts_the_call_that_began_it(
+    nodes: Nodes, node: LocalNode
+) -> None:
+    holder = await nodes.start()
+    node.tracker.add_holders(holder)
+    node.tracker.may_name_holders.clear()
+    first, second = (fetch(node, caller=number, accepts_referral=True) for number in (1, 2))
+    async with background(rest(first), name="call"):
+        staying = asyncio.create_task(rest(second))
+        await until(lambda: node.tracker.look_ups)
+    node.tracker.may_name_holders.set()
+    assert await staying == [Referral(holders=(holder.peer,), may_wait=False)]
 
 
 async def test_a_seeder_that_has_or_fetches_the_blob_refers_to_nobody(
