@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Set
 from contextlib import aclosing, suppress
 from typing import Self
 
@@ -97,12 +97,14 @@ class Race:
             return None
         return NearestZone(zone=min(self.seconds, key=rank), is_provisional=self.is_provisional)
 
-    def ttl_s(self, former_ttl_s: float) -> float:
+    def ttl_s(self, former_ttl_s: float, new_zones: Set[str] = frozenset()) -> float:
         """The age at which the result is measured again.
 
-        An incumbent without a timing may be back soon. It is probed with exponential back-off.
+        An incumbent without a timing may be back soon. So may the ``new_zones``, which this tracker
+        has not probed before. They are probed with exponential back-off.
         """
-        if self._incumbent is not None and self._incumbent not in self.seconds:
+        expected = new_zones if self._incumbent is None else {*new_zones, self._incumbent}
+        if not self.is_provisional and expected - self.seconds.keys():
             return ASK_AGAIN_S
         return min(2 * former_ttl_s, MEASURE_AGAIN_S)
 
@@ -143,6 +145,8 @@ class _Measured:
         self.result: NearestZone | None = None
         self.digest: Digest | None = None
         self.probers: set[tuple[Address, bool]] = set()
+        self.zones: Set[str] = frozenset()
+        """Those that were probed for the latest result that was not provisional."""
         self.at = -math.inf
         self.ttl_s = MEASURE_AGAIN_S
         self.failed_at = -math.inf
@@ -290,7 +294,8 @@ class NearestZones:
         """The new result, or else the ``known`` one. Raises `Denied` if all zones are refused."""
         incumbent = known.zone if known and not known.is_provisional else None
         race = Race(self._clock(), incumbent)
-        await self._run(race, sample, zones.probers(sample.blob.registry))
+        probers = zones.probers(sample.blob.registry)
+        await self._run(race, sample, probers)
         if (result := race.result()) is None:
             measured.failed_at = self._clock()
             return known
@@ -302,7 +307,9 @@ class NearestZones:
         measured.digest = sample.blob.digest
         measured.probers = _prober_states(zones, sample.blob.registry)
         measured.at = self._clock()
-        measured.ttl_s = race.ttl_s(measured.ttl_s)
+        measured.ttl_s = race.ttl_s(measured.ttl_s, probers.keys() - measured.zones)
+        if not result.is_provisional:
+            measured.zones = probers.keys()
         return result
 
     async def _run(self, race: Race, sample: _Sample, probers: Mapping[str, Address]) -> None:

@@ -147,13 +147,18 @@ async def test_an_origin_is_measured_again_when_the_nearest_zone_has_lost_it(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("is_first", [False, True])
 async def test_the_nearest_zone_is_back_within_minutes_after_it_has_missed_a_measurement(
-    tmp_path: Path,
+    tmp_path: Path, is_first: bool
 ) -> None:
-    """A new zone causes the measurement. It is behind the thin line too."""
+    """A new zone causes the measurement. It is behind the thin line too.
+
+    At a tracker's first measurement, as after its election, it knows no former nearest zone.
+    """
     async with zones(tmp_path, {"a": ["origin", "a1"], "b": ["b1", "c1"]}) as here:
         nodes = await start(here, ["a1", "b1"])
-        await until_measured(here, nodes)
+        if not is_first:
+            await until_measured(here, nodes)
         first, *later = (await pushed(here, "image", [300 * KIB] * 16)).layers
         new = await here.node("c1", *joining(nodes[0]), "--zone=c")
         await until_elected([*nodes, new])

@@ -151,3 +151,21 @@ def test_after_the_incumbent_has_missed_a_race_the_next_ones_back_off() -> None:
         race.add(0.0, "b", Timing(seconds=0.3, size=SAMPLE_SIZE))
         ttls_s.append(race.ttl_s(ttls_s[-1]))
     assert [each / 60 for each in ttls_s[1:]] == [60, 1, 2, 4, 8, 16, 32, 60, 60]
+
+
+@pytest.mark.parametrize("incumbent", [None, "b"])
+@pytest.mark.parametrize(("new_zones", "minutes"), [({"a", "b"}, 1), ({"b"}, 60), (set(), 60)])
+def test_a_zone_that_misses_its_first_measurement_is_probed_again_soon(
+    incumbent: str | None, new_zones: set[str], minutes: int
+) -> None:
+    """It may be the nearest: a new tracker knows no incumbent."""
+    race = Race(0.0, incumbent)
+    race.add(0.0, "b", Timing(seconds=0.3, size=SAMPLE_SIZE))
+    assert race.ttl_s(MEASURE_AGAIN_S, new_zones) == 60 * minutes
+
+
+def test_small_blobs_cause_no_early_measurement() -> None:
+    """Their timings are so short that a distant zone never has one."""
+    race = Race(0.0, None)
+    race.add(0.0, "b", Timing(seconds=0.001, size=100))
+    assert race.ttl_s(MEASURE_AGAIN_S, {"a", "b"}) == MEASURE_AGAIN_S
