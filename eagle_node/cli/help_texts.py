@@ -251,7 +251,7 @@ examples:
 From now on a name means this content for all clients of the cluster, whatever
 its registry or hub says. They need no login for it. It needs root and a key.
 
-SOURCE is an OCI layout or a tar of one, an archive of docker save (either may
+SOURCE is an OCI layout, a dir: of skopeo, an archive of docker save (a tar may
 be compressed), the directory of a model, or a name that the cluster can pull.
 Signatures and referrers are imported too. The command ends when the replicas
 are made. They are spread over zones, and replaced when a host dies.

@@ -1,8 +1,9 @@
 """Finds the images or the model in the files of an archive, and checks that they are whole.
 
 The formats are the OCI image layout (OCI image-spec, image-layout.md), which ``docker save`` also
-writes from release 25 on; the ``manifest.json`` of earlier ones (Docker's image spec v1.2); and the
-files of a model. Functions raise `EagleError` for what is damaged, and `UsageError` for names.
+writes from release 25 on; the ``manifest.json`` of earlier ones (Docker's image spec v1.2);
+skopeo's ``dir:`` (containers-transports(5)); and the files of a model. Functions raise `EagleError`
+for what is damaged, and `UsageError` for names.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ _CONFIG = "application/vnd.oci.image.config.v1+json"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
+_TOP_FILES = ("index.json", "manifest.json")
+"""Each format of images has one of these."""
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 _UNFINISHED = re.compile(r"(?P<directory>.*/|)\.(?P<name>[^/]+)\.part")
 _MAX_LISTED = 5
@@ -100,12 +103,15 @@ class _Image(Struct, frozen=True):
 
 
 class ImageArchive:
-    """The images in the scanned ``files`` of ``archive``. It is their `ManifestSource`."""
+    """The images in the scanned ``files`` of ``archive``. It is their `ManifestSource`.
+
+    Raises `EagleError` unless the archive, or one directory of it, has a format of images.
+    """
 
     def __init__(self, archive: Archive, files: Mapping[str, ScannedFile]) -> None:
         self._archive = archive
-        self._files = files
-        self._blobs = {each.digest: each for each in files.values()}
+        self._files = _image_files(archive, files)
+        self._blobs = {each.digest: each for each in self._files.values()}
         self._tags: dict[str, Digest] = {}
         self._referrers = defaultdict[str, list[Digest]](list)
 
@@ -114,12 +120,10 @@ class ImageArchive:
         self._check_hashes()
         if "index.json" in self._files:
             images = self._of_layout()
-        elif "manifest.json" in self._files:
-            images = self._of_docker()
+        elif self._file("manifest.json").head.lstrip().startswith(b"{"):
+            images = self._of_skopeo()
         else:
-            what = "it has neither the index.json of an OCI layout nor Docker's manifest.json"
-            remedy = "for a model, add its name: hf://ORG/NAME"
-            raise EagleError(f"{self._archive.name} has no image: {what}; {remedy}")
+            images = self._of_docker()
         if not images:
             raise EagleError(f"{self._archive.name} lists no image")
         contents = {}
@@ -138,9 +142,10 @@ class ImageArchive:
         return self._referrers.get(subject, ())
 
     def _check_hashes(self) -> None:
-        """Both formats name most files by their hash."""
+        """All formats name most files by their hash. A layout may have others beside its blobs."""
+        directory = "blobs/" if "index.json" in self._files else ""
         for path, file in self._files.items():
-            named = _NAMED_BY_HASH.fullmatch(path)
+            named = _NAMED_BY_HASH.fullmatch(path) if path.startswith(directory) else None
             if named and named[1] != digest_hex(file.digest):
                 raise self._damaged(f"the bytes of {path} have another digest")
 
@@ -208,6 +213,12 @@ class ImageArchive:
                 with suppress(EagleError):  # another document
                     self._referrers[subject_of(stored_manifest(file.head))].append(digest)
 
+    # A directory of skopeo
+
+    def _of_skopeo(self) -> list[_Image]:
+        """Its ``manifest.json`` is that of the registry. It does not record the name."""
+        return [_Image(self._manifest(self._file("manifest.json").digest), "")]
+
     # An archive of Docker before release 25
 
     def _of_docker(self) -> list[_Image]:
@@ -257,7 +268,7 @@ class ImageArchive:
                 remedy = "add a name, like registry.example/team/app:1"
                 raise UsageError(f"an image in {self._archive.name} has {has}; {remedy}")
             if named.setdefault(image.name, image).top != image.top:
-                raise self._damaged(f"two images have the name {image.name[:300]!r}")
+                raise self._ambiguous(image.name)
         return named
 
     def _chosen(self, images: Sequence[_Image], name: str) -> _Image:
@@ -266,12 +277,37 @@ class ImageArchive:
         by_name = [each for each in images if _normalized(each.name) == str(wanted)]
         by_reference = [i for i in images if wanted.reference in (i.name, digest_of(i.top.body))]
         found = by_name or by_reference or images
+        if len({each.top for each in by_name}) > 1:
+            raise self._ambiguous(name)
         if len({each.top for each in found}) > 1:
             known = ", ".join(
                 sorted({each.name[:300] or "no name" for each in images})[:_MAX_LISTED]
             )
             raise UsageError(f"{name} is none of the images in {self._archive.name}: {known}")
         return found[0]
+
+    def _ambiguous(self, name: str) -> UsageError:
+        """``crane pull`` adds to a layout, and tools disagree on which entry counts."""
+        what = f"{self._archive.name} has several images with the name {name[:300]!r}"
+        return UsageError(f"{what}; export the one that you want into an empty directory")
+
+
+def _image_files(archive: Archive, files: Mapping[str, ScannedFile]) -> Mapping[str, ScannedFile]:
+    """``files`` by their paths in the directory that has the images, which a tar may wrap."""
+    paths = map(posixpath.split, files)
+    directories = sorted({directory for directory, name in paths if name in _TOP_FILES})
+    if not directories:
+        what = "it has neither the index.json of an OCI layout nor Docker's manifest.json"
+        remedy = "for a model, add its name: hf://ORG/NAME"
+        raise EagleError(f"{archive.name} has no image: {what}; {remedy}")
+    if "" in directories:
+        return files
+    if len(directories) > 1:
+        listed = ", ".join(repr(each[:200]) for each in directories[:_MAX_LISTED])
+        what = f"{archive.name} has images in {len(directories)} directories, such as {listed}"
+        raise UsageError(f"{what}; import each of them")
+    prefix = f"{directories[0]}/"
+    return {path[len(prefix) :]: file for path, file in files.items() if path.startswith(prefix)}
 
 
 def _normalized(name: str) -> str:

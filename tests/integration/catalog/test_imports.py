@@ -81,6 +81,10 @@ async def test_runtimes_pull_what_real_tools_have_exported(
     await run(["zstd", "--quiet", str(by_skopeo)])
     (row,) = await imported(node, f"{by_skopeo}.zst")
     assert (row["image"], row["digest"]) == ("docker.io/team/app:1", image.digest)
+    await copy_image(image.source, f"dir:{tmp_path}/app")
+    await run(["tar", "--create", f"--file={tmp_path}/app.tar", f"--directory={tmp_path}", "app"])
+    (row,) = await imported(node, tmp_path / "app.tar", "team/from-dir:1")
+    assert row["digest"] == image.digest
     route = Route(name="docker.io", mirror=node.proxy_address)
 
     async with dockerd(tmp_path / "docker", route) as docker:

@@ -57,6 +57,20 @@ def old_docker(layer: bytes = LAYER) -> Files:
     return {"a/layer.tar": layer, "c.json": CONFIG, "manifest.json": json.dumps([saved]).encode()}
 
 
+def skopeo_dir() -> Files:
+    """An index, whose image is a file of its own."""
+    index = json.dumps({"manifests": [described(manifest())]}).encode()
+    blobs = {digest_hex(digest_of(each)): each for each in (LAYER, CONFIG)}
+    image = {f"{digest_hex(digest_of(manifest()))}.manifest.json": manifest()}
+    return (
+        {"manifest.json": index, "version": b"Directory Transport Version: 1.1\n"} | image | blobs
+    )
+
+
+def within(directory: str, files: Files) -> dict[str, bytes]:
+    return {f"{directory}/{path}": data for path, data in files.items()}
+
+
 def header(name: str, kind: bytes, target: str = "", size: int = 0) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.type = kind
@@ -103,6 +117,42 @@ async def test_an_old_docker_archive_gets_a_manifest(layer: bytes, ending: str) 
     layers = json.loads(content.manifests[content.digest].body)["layers"]
     assert [each["digest"] for each in layers] == [digest_of(layer)] * 2
     assert layers[0]["mediaType"].endswith(ending)
+
+
+async def test_a_directory_of_skopeo_keeps_its_digest_and_needs_a_name() -> None:
+    content = (await read(tar(skopeo_dir()), NAME))[NAME]
+    assert content.digest == digest_of(skopeo_dir()["manifest.json"])
+    assert content.blobs.keys() == {digest_of(CONFIG), digest_of(LAYER)}
+    with pytest.raises(UsageError, match="has no name; add a name"):
+        await read(tar(skopeo_dir()))
+
+
+@pytest.mark.parametrize(
+    "files",
+    [layout(), skopeo_dir(), {**old_docker(gzip.compress(LAYER)), "b/layer.tar": LAYER}],
+    ids=["layout", "skopeo", "docker"],
+)
+async def test_a_tar_may_wrap_the_directory_of_its_images(files: Files) -> None:
+    wrapped = {"README": b"text"} | within("export/app", files)
+    assert await read(tar(wrapped), NAME) == await read(tar(files), NAME)
+    with pytest.raises(UsageError, match="2 directories, such as 'a', 'b'; import each of them"):
+        await read(tar(within("a", files) | within("b", files)), NAME)
+
+
+async def test_a_layout_may_have_other_files_that_are_named_like_blobs() -> None:
+    """BuildKit 0.35 leaves such locks in the directory of a cache."""
+    lock = {f"ingest-locks/{digest_hex(digest_of(LAYER))}": b""}
+    assert await read(tar({**layout(), **lock})) == await read(tar(layout()))
+
+
+async def test_a_name_that_two_images_have_is_refused_and_blocks_no_other() -> None:
+    newer = manifest(annotations={})
+    entries = [(manifest(), NAME), (newer, NAME), (newer, "app:2")]
+    archive = tar(layout(*((body, {REF_NAME: name}) for body, name in entries)))
+    for names in ([], [NAME]):
+        with pytest.raises(UsageError, match=f"several images with the name '{NAME}'; export"):
+            await read(archive, *names)
+    assert (await read(archive, "app:2"))["app:2"].digest == digest_of(newer)
 
 
 async def test_an_index_may_lack_some_platforms_but_not_all() -> None:
@@ -155,6 +205,7 @@ REFUSED = {
     "no index": (tar(without("index.json")), "has no image"),
     "broken index": (tar({"index.json": b"[" * 100_000}), "index.json is malformed"),
     "wrong size": (tar(layout((WRONG_SIZE, {FULL_NAME: NAME}))), "5000 bytes, not 1"),
+    "skopeo, wrong byte": (tar(skopeo_dir()).replace(b"layerl", b"Layerl", 1), "another digest"),
     "old, wrong layer": (tar(old_docker(b"other"), SAME_LAYER), "have another digest"),
     "old, wrong gzip": (tar(old_docker(gzip.compress(b"x")), SAME_LAYER), "have another digest"),
     "old, no layer": (tar(old_docker()), "it lacks 'b/layer.tar'"),
