@@ -52,6 +52,7 @@ T = TypeVar("T")
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
+_IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
 _TOP_FILES = ("index.json", "manifest.json")
@@ -190,7 +191,7 @@ class ImageArchive:
         for each in self._document("index.json", _Index).manifests or ():
             top = self._manifest(each.digest, each.media_type)
             annotations = each.annotations or {}
-            name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
+            name = _name_in(annotations)
             if (named := name.partition("@")[2]) != each.digest and named in self._blobs:
                 top = self._manifest(named)  # ``get`` lists one platform of this index
             tag = name.rpartition(":")[2]
@@ -204,7 +205,8 @@ class ImageArchive:
             prefix = digest_of(image.top.body).replace(":", "-")
             self._tags |= {prefix + suffix: digest for suffix, digest in by_cosign.items()}
         below = {child.digest for each in images for child in index_entries(each.top.body) or ()}
-        return [each for each in images if each.name or digest_of(each.top.body) not in below]
+        covered = below | {digest_of(each.top.body) for each in images if each.name}
+        return [each for each in images if each.name or digest_of(each.top.body) not in covered]
 
     def _find_referrers(self) -> None:
         """``cosign save`` writes them without listing them in ``index.json``."""
@@ -308,6 +310,12 @@ def _image_files(archive: Archive, files: Mapping[str, ScannedFile]) -> Mapping[
         raise UsageError(f"{what}; import each of them")
     prefix = f"{directories[0]}/"
     return {path[len(prefix) :]: file for path, file in files.items() if path.startswith(prefix)}
+
+
+def _name_in(annotations: Mapping[str, str]) -> str:
+    """containerd's CRI also lists each image under its id, by which no client can pull it."""
+    name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
+    return "" if _IMAGE_ID.fullmatch(name) else name
 
 
 def _normalized(name: str) -> str:

@@ -155,6 +155,14 @@ async def test_a_name_that_two_images_have_is_refused_and_blocks_no_other() -> N
     assert (await read(archive, "app:2"))["app:2"].digest == digest_of(newer)
 
 
+async def test_the_id_of_an_image_is_no_name() -> None:
+    """``ctr --namespace k8s.io images list`` prints it as one, and ``export`` takes it."""
+    by_id = (manifest(), {FULL_NAME: digest_of(CONFIG), REF_NAME: digest_hex(digest_of(CONFIG))})
+    assert list(await read(tar(layout(by_id, (manifest(), {FULL_NAME: NAME}))))) == [NAME]
+    with pytest.raises(UsageError, match="has no name; add a name"):
+        await read(tar(layout(by_id)))
+
+
 async def test_an_index_may_lack_some_platforms_but_not_all() -> None:
     platforms = {"amd64": manifest(), "arm64": manifest(b"other")}
     listed = [
