@@ -526,7 +526,8 @@ async def resolve_platforms(
     source = _ProxyManifests(fetcher, name.repository, is_wanted)
     source.note_children(top.body)
     content = await collect_image(source, stored_manifest(top.body, top.media_type), str(name))
-    attached = [descriptor_of(each) for each in content.manifests.values() if subject_of(each)]
+    below = (each for digest, each in content.manifests.items() if digest != top.digest)
+    attached = [descriptor_of(each) for each in below if subject_of(each)]
     for tag, digest in content.tags.items():
         attached.append(descriptor_of(content.manifests[digest]) | {"annotations": {REF_NAME: tag}})
     first, *others = (

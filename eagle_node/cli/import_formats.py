@@ -184,7 +184,10 @@ class ImageArchive:
     # An OCI layout
 
     def _of_layout(self) -> list[_Image]:
-        """Its index lists images, and beside them their signatures and referrers."""
+        """Its index lists images, and beside them their signatures and referrers.
+
+        A referrer with a name of its own is an image too, such as a converted one for lazy pulls.
+        """
         self._find_referrers()
         images = []
         by_cosign = {}
@@ -199,7 +202,7 @@ class ImageArchive:
                 self._tags[tag] = Digest(each.digest)
             elif suffix := _COSIGN_KINDS.get(annotations.get("kind", "")):
                 by_cosign[suffix] = Digest(each.digest)
-            elif not subject_of(top):
+            elif name or not subject_of(top):
                 images.append(_Image(top, name))
         for image in images[:1]:
             prefix = digest_of(image.top.body).replace(":", "-")

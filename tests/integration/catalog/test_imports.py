@@ -159,6 +159,7 @@ async def test_signatures_and_referrers_cross_the_air_gap(
     described = {"mediaType": MANIFEST_TYPE, "digest": digest_of(sbom), "size": len(sbom)}
     tag = image.digest.replace(":", "-")
     pushed = {"latest": manifest, f"{tag}.sig": signature, digest_of(sbom): sbom}
+    sbom_name = f"{NAME}/{REPOSITORY}@{digest_of(sbom)}"
     if not has_api:
         index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [described]}
         pushed[tag] = json.dumps(index).encode()
@@ -176,6 +177,7 @@ async def test_signatures_and_referrers_cross_the_air_gap(
             headers = {"Content-Type": json.loads(data)["mediaType"]}
             assert (await http.request("PUT", url, data=data, headers=headers)).status == 201
         await command(connected, "get", IMAGE, "--referrers", "--format=oci-archive", "-o", archive)
+        await command(connected, "get", sbom_name, "--referrers", "-o", tmp_path / "sbom")
     await imported(node, archive)
     for reference, data in pushed.items():
         await http.download(manifest_url(node, reference), digest=digest_of(data))
@@ -183,6 +185,10 @@ async def test_signatures_and_referrers_cross_the_air_gap(
     assert (await http.get_json(referrers))["manifests"] == [described | {"artifactType": "x/sbom"}]
     assert (await http.get_json(f"{referrers}&artifactType=x/other"))["manifests"] == []
     assert (await http.get(manifest_url(node, f"{tag}.att"))).status == 404
+
+    assert len(json.loads((tmp_path / "sbom/index.json").read_text())["manifests"]) == 1
+    (alone,) = await imported(node, tmp_path / "sbom")
+    assert alone["image"] == sbom_name
 
 
 async def test_a_model_keeps_its_commit_and_opens_no_other_one(

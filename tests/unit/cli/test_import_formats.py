@@ -157,10 +157,19 @@ async def test_a_name_that_two_images_have_is_refused_and_blocks_no_other() -> N
 
 async def test_the_id_of_an_image_is_no_name() -> None:
     """``ctr --namespace k8s.io images list`` prints it as one, and ``export`` takes it."""
-    by_id = (manifest(), {FULL_NAME: digest_of(CONFIG), REF_NAME: digest_hex(digest_of(CONFIG))})
+    by_id = (manifest(), dict.fromkeys((FULL_NAME, REF_NAME), digest_of(CONFIG)))
     assert list(await read(tar(layout(by_id, (manifest(), {FULL_NAME: NAME}))))) == [NAME]
     with pytest.raises(UsageError, match="has no name; add a name"):
         await read(tar(layout(by_id)))
+
+
+async def test_a_referrer_with_a_name_is_an_image_and_its_subject_does_not_take_that_name() -> None:
+    """oras copies the subject too, and lists it without a name."""
+    converted = manifest(subject=described(manifest()))
+    alone = tar(layout((converted, {FULL_NAME: NAME})))
+    by_oras = tar(layout((converted, {REF_NAME: "1"}), (manifest(), {})))
+    assert (await read(alone))[NAME].digest == digest_of(converted)
+    assert (await read(by_oras, NAME))[NAME].digest == digest_of(converted)
 
 
 async def test_an_index_may_lack_some_platforms_but_not_all() -> None:
