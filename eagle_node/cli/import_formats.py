@@ -52,7 +52,6 @@ T = TypeVar("T")
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
-_IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
 _TOP_FILES = ("index.json", "manifest.json")
@@ -282,9 +281,9 @@ class ImageArchive:
         by_name = [each for each in images if _normalized(each.name) == str(wanted)]
         by_reference = [i for i in images if wanted.reference in (i.name, digest_of(i.top.body))]
         found = by_name or by_reference or images
-        if len({each.top for each in by_name}) > 1:
-            raise self._ambiguous(name)
         if len({each.top for each in found}) > 1:
+            if by_name or by_reference:
+                raise self._ambiguous(name)
             known = ", ".join(
                 sorted({each.name[:300] or "no name" for each in images})[:_MAX_LISTED]
             )
@@ -318,7 +317,7 @@ def _image_files(archive: Archive, files: Mapping[str, ScannedFile]) -> Mapping[
 def _name_in(annotations: Mapping[str, str]) -> str:
     """containerd's CRI also lists each image under its id, by which no client can pull it."""
     name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
-    return "" if _IMAGE_ID.fullmatch(name) else name
+    return "" if name.startswith("sha256:") else name
 
 
 def _normalized(name: str) -> str:
