@@ -155,6 +155,12 @@ async def test_a_name_that_two_images_have_is_refused_and_blocks_no_other() -> N
     assert (await read(archive, "app:2"))["app:2"].digest == digest_of(newer)
 
 
+async def test_a_tag_that_two_images_have_is_refused() -> None:
+    images = (manifest(), manifest(annotations={}))
+    with pytest.raises(UsageError, match="several images with the name"):
+        await read(tar(layout(*((body, {REF_NAME: "1"}) for body in images))), NAME)
+
+
 async def test_the_id_of_an_image_is_no_name() -> None:
     """``ctr --namespace k8s.io images list`` prints it as one, and ``export`` takes it."""
     by_id = (manifest(), dict.fromkeys((FULL_NAME, REF_NAME), digest_of(CONFIG)))
