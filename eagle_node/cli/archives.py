@@ -239,7 +239,10 @@ class TarFile(Struct, frozen=True):
             return Link(path, self._checked(posixpath.normpath(target)))
         if member.islnk():
             return Link(path, self._checked(member.linkname))
-        is_plain = member.isreg() and not member.issparse() and member.size >= 0
+        if member.issparse():
+            remedy = "pack it without --sparse, or with bsdtar's --no-read-sparse"
+            raise EagleError(f"{self.name} has the sparse file {path!r}; {remedy}")
+        is_plain = member.isreg() and member.size >= 0
         if not is_plain or (file := tar.extractfile(member)) is None:
             raise EagleError(f"{self.name} is not safe: {path!r} is no regular file")
         return ArchivedFile(path, member.size, _chunks(file, member.size, self.name))

@@ -41,7 +41,13 @@ from eagle_node.cli.archives import (
 from eagle_node.cli.download_image import FULL_NAME, REF_NAME
 from eagle_node.cli.download_model import NOT_OF_MODEL
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.values import Digest, digest_hex, digest_of, looks_like_digest
+from eagle_node.common.values import (
+    Digest,
+    digest_hex,
+    digest_of,
+    is_of_other_algorithm,
+    looks_like_digest,
+)
 from eagle_node.hub.documents import matches
 from eagle_node.hub.names import is_commit, parse_model
 from eagle_node.registry.images import index_entries, parse_image
@@ -157,6 +163,9 @@ class ImageArchive:
                 raise self._damaged(f"{digest} has {self._blobs[digest].size} bytes, not {size}")
 
     def _manifest(self, digest: str, media_type: str = "") -> StoredManifest:
+        if is_of_other_algorithm(digest):
+            what = f"{self._archive.name} names a manifest by {digest[:80]}"
+            raise EagleError(f"{what}, which nodes do not share; export it with sha256 digests")
         if (file := self._blobs.get(Digest(digest))) is None:
             raise self._incomplete(f"the manifest {digest[:80]}")
         if len(file.head) < file.size:

@@ -217,6 +217,7 @@ def without(path: str) -> Files:
 
 
 WRONG_SIZE = manifest(layers=[described(LAYER, size=1)])
+BY_SHA512 = json.dumps({"manifests": [{"digest": "sha512:" + "0" * 128}]}).encode()
 REFUSED = {
     "no tar": (b"text" * 1000, "or no tar file"),
     "empty": (b"", "or no tar file"),
@@ -238,6 +239,8 @@ REFUSED = {
     "symbolic link": (tar(layout(), header("x", tarfile.SYMTYPE, "/etc/shadow")), "leads out"),
     "hard link": (tar(layout(), header("x", tarfile.LNKTYPE, "../x")), "leads out of it"),
     "device": (tar(layout(), header("x", tarfile.CHRTYPE)), "no regular file"),
+    "sparse": (tar(layout(), header("x", tarfile.GNUTYPE_SPARSE)), "pack it without --sparse"),
+    "sha512": (tar({"index.json": BY_SHA512}), "export it with sha256"),
     "twice": (tar({**layout(), "./index.json": b"{}"}), "two files 'index.json'"),
     "huge file": (tar({}, header("x", tarfile.REGTYPE, size=1 << 50)), "the node's cache has"),
     "huge header": (
