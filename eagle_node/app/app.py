@@ -423,8 +423,9 @@ async def start_proxy(
         if largest := max(blobs, key=lambda each: each.size, default=None):
             sample = BlobRef(query.repository, largest.digest)
             parts.nearest_zones.expect(sample, query.credentials, largest.size)
-        if parts.config.prefetch and digest is not None and blobs:
-            prefetch.manifest_served(BlobRef(query.repository, digest), blobs)
+        expected = [each for each in blobs if each.digest not in named.on_demand]
+        if parts.config.prefetch and digest is not None and expected:
+            prefetch.manifest_served(BlobRef(query.repository, digest), expected)
 
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)

@@ -77,6 +77,18 @@ _MAX_BLOBS = 256
 _FOREIGN = ("foreign", "nondistributable")
 """Words in the media types of layers that are not at the registry (OCI image-spec, layer.md). A
 descriptor's ``urls`` only say where else a blob is."""
+_IMAGE_CONFIGS = (
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+)
+_BUILD_CACHE = "application/vnd.buildkit.cacheconfig.v0"
+"""The media type of a build cache's config. BuildKit reads only the layers that a build needs."""
+_LAZY_ANNOTATIONS = (
+    "containerd.io/snapshot/nydus-blob",
+    "containerd.io/snapshot/overlaybd/blob-digest",
+)
+"""Snapshotters read layers with these annotations in ranges. containerd pulls the image's other
+layers whole, such as the bootstrap of nydus."""
 
 
 class BlobDescriptor(Struct, frozen=True, kw_only=True):
@@ -98,15 +110,19 @@ class ManifestContent(Struct, frozen=True):
     """
     manifests: Sequence[Digest] = ()
     """The manifests of an index."""
+    on_demand: frozenset[Digest] = frozenset()
+    """The layers that a client may never ask for, although it pulls others whole."""
 
 
 def manifest_content(body: bytes) -> ManifestContent:
     """Parse the descriptors of a manifest or index."""
     if len(body) > _MAX_MANIFEST_SIZE:
         return ManifestContent()
-    match document := _document(body):
+    match document := _manifest_document(body):
         case {"layers": list(layers)}:
-            return ManifestContent(blobs=_blobs(document.get("config"), layers)[:_MAX_BLOBS])
+            config = document.get("config")
+            blobs = _blobs(config, layers)[:_MAX_BLOBS]
+            return ManifestContent(blobs=blobs, on_demand=_on_demand(config, layers))
         case {"manifests": list(manifests)}:
             digests = [each.digest for each in map(_blob, manifests) if each is not None]
             return ManifestContent(manifests=digests[:_MAX_BLOBS])
@@ -118,7 +134,7 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
 
     Raises `Unavailable` for other content, and for malformed descriptors.
     """
-    match _document(body):
+    match _manifest_document(body):
         case {"layers": list(layers), "config": dict(config)}:
             for each in (config, *layers):
                 if _blob(each) is None and not _is_foreign(each):
@@ -130,10 +146,21 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
 
 def image_config(body: bytes) -> BlobDescriptor | None:
     """The config descriptor of an image manifest. None if it is missing or too large."""
-    match _document(body):
+    match _manifest_document(body):
         case {"config": config} if (found := _blob(config)) and found.size <= _MAX_CONFIG_SIZE:
             return found
     return None
+
+
+def artifact_type(body: bytes) -> str:
+    """The media type of a manifest's config if that belongs to no image; else empty.
+
+    Old images have general types, such as ``application/octet-stream`` (moby, issue 22378).
+    """
+    match _manifest_document(body):
+        case {"config": {"mediaType": str(kind)}} if "/vnd." in kind and kind not in _IMAGE_CONFIGS:
+            return kind
+    return ""
 
 
 def _document(body: bytes) -> Any:
@@ -144,6 +171,33 @@ def _document(body: bytes) -> Any:
         return None
 
 
+def _manifest_document(body: bytes) -> Any:
+    """As `_document`, but a build cache always has the form of an image manifest.
+
+    With ``image-manifest=false`` BuildKit writes an index whose entries are layers and the config.
+    """
+    match document := _document(body):
+        case {"manifests": list(entries)}:
+            for config in entries:
+                if _media_type(config) == _BUILD_CACHE:
+                    layers = [each for each in entries if each is not config]
+                    return {"config": config, "layers": layers}
+    return document
+
+
+def _on_demand(config: object, layers: Iterable[object]) -> frozenset[Digest]:
+    if _media_type(config) != _BUILD_CACHE:
+        layers = filter(_is_lazy, layers)
+    return frozenset(each.digest for each in _blobs(None, layers))
+
+
+def _is_lazy(descriptor: object) -> bool:
+    match descriptor:
+        case {"annotations": dict(annotations)}:
+            return any(key in annotations for key in _LAZY_ANNOTATIONS)
+    return False
+
+
 def _blobs(config: object, layers: Iterable[object]) -> list[BlobDescriptor]:
     found: dict[Digest, BlobDescriptor] = {}
     for blob in filter(None, (_blob(config, is_config=True), *map(_blob, layers))):
@@ -152,8 +206,14 @@ def _blobs(config: object, layers: Iterable[object]) -> list[BlobDescriptor]:
 
 
 def _is_foreign(descriptor: object) -> bool:
-    media_type = descriptor.get("mediaType") if isinstance(descriptor, dict) else None
-    return isinstance(media_type, str) and any(word in media_type for word in _FOREIGN)
+    return any(word in _media_type(descriptor) for word in _FOREIGN)
+
+
+def _media_type(descriptor: object) -> str:
+    match descriptor:
+        case {"mediaType": str(media_type)}:
+            return media_type
+    return ""
 
 
 def _blob(descriptor: object, is_config: bool = False) -> BlobDescriptor | None:
@@ -221,7 +281,7 @@ def parse_platform(text: str) -> str:
 
 def index_entries(body: bytes) -> list[IndexEntry] | None:
     """The entries of an index, or None for another manifest. Raises `Unavailable` if malformed."""
-    if not isinstance(document := _document(body), dict):
+    if not isinstance(document := _manifest_document(body), dict):
         raise Unavailable("the registry sent a manifest that is not a JSON object")
     manifests = document.get("manifests")
     return [_entry(each) for each in manifests] if isinstance(manifests, list) else None

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.content.documents import OCI_LAYER, descriptor
 from tests.support import KIB, MIB, http
 from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image, random_image
 from tests.support.node import PATIENT, Node, cluster_key
@@ -26,6 +27,7 @@ from tests.support.registry import USER, Credentials
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import pair, scripted_site, site
 from tests.support.tokens import token_site
+from tests.support.waiting import until
 
 OTHER = Credentials(user="other", password="of-the-other")
 ACCEPT = {"Accept": MANIFEST_TYPE}
@@ -169,6 +171,22 @@ async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_pa
                 await refusal(blob_url(each, blob.digest), status=401)
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
         await pull_blob(node, image.layers[0].digest, headers={"Authorization": USER.header})
+
+
+async def test_the_bootstrap_of_a_nydus_image_prefetches_no_data_layer(tmp_path: Path) -> None:
+    """Prefetches run in the order of the manifest, where the data layer comes first."""
+    data, bootstrap, last = (seed * 100 * KIB for seed in (b"d", b"b", b"l"))
+    lazy = {"containerd.io/snapshot/nydus-blob": "true"}
+    layers = [descriptor(OCI_LAYER, data, annotations=lazy)]
+    layers += [descriptor(OCI_LAYER, each) for each in (bootstrap, last)]
+    async with pair(tmp_path) as nodes:
+        origin = nodes.origin
+        digests = [origin.add(each) for each in (data, bootstrap, last)]
+        digest = origin.add_manifest("latest", json.dumps({"layers": layers}).encode())
+        await http.download(manifest_url(nodes.child, "latest"), digest=digest)
+        await pull_blob(nodes.child, digests[1])
+        await until(lambda: origin.gets(digests[2]))
+        assert origin.gets(digests[0]) == []
 
 
 async def test_nothing_is_prefetched_when_it_is_off(tmp_path: Path) -> None:

@@ -12,8 +12,10 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.images import (
     ALL,
     BlobDescriptor,
+    ManifestContent,
     ManifestSelector,
     all_image_blobs,
+    artifact_type,
     best_platform,
     config_platform,
     index_entries,
@@ -29,6 +31,7 @@ OCI = "application/vnd.oci.image."
 FOREIGN = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"
 DIGEST = "sha256:" + "0" * 64
 CONFIG = {"mediaType": OCI + "config.v1+json", "digest": digest_of(b"config"), "size": 6}
+CACHE_CONFIG = CONFIG | {"mediaType": "application/vnd.buildkit.cacheconfig.v0"}
 
 
 def layer(content: bytes, media_type: str = OCI + "layer.v1.tar+gzip", **more: Any) -> Any:
@@ -59,6 +62,46 @@ def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str
     body = manifest(layer(b"f", foreign), layer(b"own", urls=urls))
     own = names(b"config", b"own")
     assert manifest_content(body).blobs == all_image_blobs(body, image="app") == own
+
+
+@pytest.mark.parametrize("key", ["nydus-blob", "overlaybd/blob-digest"])
+def test_a_layer_that_a_snapshotter_reads_in_ranges_is_on_demand(key: str) -> None:
+    lazy = layer(b"data", annotations={f"containerd.io/snapshot/{key}": "true"})
+    whole = layer(b"boot", annotations={"containerd.io/snapshot/nydus-bootstrap": "true"})
+    content = manifest_content(manifest(lazy, whole, layer(b"odd", annotations=7)))
+    assert content.blobs == names(b"config", b"data", b"boot", b"odd")
+    assert content.on_demand == {digest_of(b"data")}
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"config": CACHE_CONFIG, "layers": [layer(b"one"), layer(b"two")]},
+        {"manifests": [layer(b"one"), layer(b"two"), CACHE_CONFIG]},
+        {"manifests": [CACHE_CONFIG, layer(b"one"), layer(b"two")]},
+    ],
+    ids=["manifest", "index", "index with the config first"],
+)
+def test_a_build_cache_is_a_manifest_whose_layers_are_on_demand(document: Any) -> None:
+    body = json.dumps(document).encode()
+    blobs = names(b"config", b"one", b"two")
+    layers = frozenset(each.digest for each in blobs[1:])
+    assert manifest_content(body) == ManifestContent(blobs=blobs, on_demand=layers)
+    assert all_image_blobs(body, image="cache") == blobs
+    assert index_entries(body) is None
+    assert artifact_type(body) == CACHE_CONFIG["mediaType"]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        OCI + "config.v1+json",
+        "application/vnd.docker.container.image.v1+json",
+        "application/octet-stream",
+    ],
+)
+def test_an_image_has_no_artifact_type(kind: str) -> None:
+    assert not artifact_type(manifest(config=layer(b"config", kind)))
 
 
 def test_only_all_image_blobs_has_no_bound() -> None:
