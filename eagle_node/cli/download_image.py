@@ -404,10 +404,10 @@ class RemoteImage(Struct, frozen=True):
         """Write a tar of an OCI layout; for ``docker load`` with a ``manifest.json``.
 
         For a file, blobs stay in ``.NAME.parts`` until it is complete, so a later call resumes.
-        Raises `EagleError` for several platforms for Docker, or if ``out`` cannot be written.
+        Raises `EagleError` for what Docker cannot load, or if ``out`` cannot be written.
         """
-        if is_for_docker and len(self.manifests) != 1:
-            raise EagleError("an archive holds one platform; name it with --platform")
+        if is_for_docker:
+            self._require_loadable()
         write = self._for_docker if is_for_docker else self._layout_in
         if not isinstance(out, Path):
             with tempfile.TemporaryDirectory(prefix=".eagle-get-") as temporary:
@@ -422,6 +422,13 @@ class RemoteImage(Struct, frozen=True):
                 await asyncio.to_thread(_pack, layout, file)
             os.replace(packed, out)
             await asyncio.to_thread(shutil.rmtree, parts)
+
+    def _require_loadable(self) -> None:
+        if len(self.manifests) != 1:
+            raise EagleError("an archive holds one platform; name it with --platform")
+        if kind := images.artifact_type(self.manifests[0].body):
+            what = f"{self.name} is no image: its config has the type {kind[:200]!r}"
+            raise EagleError(f"{what}; use --format oci or oci-archive")
 
     async def _layout_in(self, parent: Path, bars: ProgressBars) -> Path:
         layout = parent / digest_hex(self.top.digest)

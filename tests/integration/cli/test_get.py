@@ -21,6 +21,7 @@ from eagle_node.api.client import ApiClient
 from eagle_node.cli.download_image import FULL_NAME, Fetcher
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
+from tests.integration.content.documents import artifact
 from tests.support import MIB, http, write
 from tests.support.images import Image, many_layers_image, push, random_image
 from tests.support.node import EAGLE_NODE, Node, eagle_node
@@ -72,6 +73,19 @@ async def test_the_registry_sends_an_image_once_for_all_formats(
         (entry,) = json.load(tar.extractfile("manifest.json"))  # type: ignore[arg-type]
     assert entry["RepoTags"] == [IMAGE]
     assert not list(layout.rglob(".*")), "no partial file is left"
+
+
+async def test_a_chart_is_not_written_as_an_archive_for_docker(tmp_path: Path) -> None:
+    config = "application/vnd.cncf.helm.config.v1+json"
+    chart = artifact("chart", config, ("application/x-tar", b"chart"))
+    out = tmp_path / "chart.tar"
+    async with site(tmp_path) as here:
+        await chart.push(here.registry, REPOSITORY, "latest")
+        node = await here.node("a")
+        with pytest.raises(CommandFailed, match=r"is no image: .*helm.*; use --format oci"):
+            await get(node, IMAGE, out, "--format", "docker")
+        assert not out.exists()
+        await get(node, IMAGE, out, "--format", "oci-archive")
 
 
 async def test_a_preheated_image_is_listed_and_can_be_pinned(tmp_path: Path, image: Image) -> None:
