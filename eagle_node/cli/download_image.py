@@ -40,6 +40,7 @@ from eagle_node.registry.files import GitBlob
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import ImageReference, Reference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
+from eagle_node.registry.transport import USER_AGENT
 
 Destination = Path | BinaryIO | None
 """None discards the bytes: they are only in the node's cache."""
@@ -149,7 +150,7 @@ class Fetcher:
     def __init__(self, proxy: str, authorization: str | None = None) -> None:
         self._proxy = proxy
         self._quota_reset_at = 0.0
-        headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
+        headers = {"X-Eagle-Node": "get", "User-Agent": USER_AGENT, "Accept-Encoding": "identity"}
         if authorization:
             headers["Authorization"] = authorization
         self._session = new_session(

@@ -60,6 +60,7 @@ async def test_the_registry_sends_an_image_once_for_all_formats(
         result = await get(node, IMAGE, layout)
         assert (result["digest"], result["size"]) == (image.digest, image.size)
         assert sum(result["from"].values()) >= image.size
+        await until(lambda: f"pulled {IMAGE} for 127.0.0.1 (eagle-node/" in node.log())
         again = await get(node, IMAGE, layout)
         assert sum(again["from"].values()) < MIB, "blobs that are there are kept"
         await get(node, IMAGE, archive, "--format", "docker")
