@@ -427,7 +427,7 @@ class RemoteImage(Struct, frozen=True):
     def _require_loadable(self) -> None:
         if len(self.manifests) != 1:
             raise EagleError("an archive holds one platform; name it with --platform")
-        if kind := images.artifact_type(self.manifests[0].body):
+        if kind := images.artifact_config_type(self.manifests[0].body):
             what = f"{self.name} is no image: its config has the type {kind[:200]!r}"
             raise EagleError(f"{what}; use --format oci or oci-archive")
 

@@ -52,11 +52,10 @@ from eagle_node.hub.documents import matches
 from eagle_node.hub.names import is_commit, parse_model
 from eagle_node.registry.images import index_entries, parse_image
 from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, BadName, Reference
-from eagle_node.registry.responses import MAX_MANIFEST, OCI_MANIFEST
+from eagle_node.registry.responses import MAX_MANIFEST, OCI_CONFIG, OCI_MANIFEST
 
 T = TypeVar("T")
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
-_CONFIG = "application/vnd.oci.image.config.v1+json"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
@@ -251,7 +250,7 @@ class ImageArchive:
             manifest = {
                 "schemaVersion": 2,
                 "mediaType": OCI_MANIFEST,
-                "config": _descriptor(_CONFIG, self._file(each.config)),
+                "config": _descriptor(OCI_CONFIG, self._file(each.config)),
                 "layers": [_descriptor(_LAYER + _compression(file), file) for file in layers],
             }
             top = StoredManifest(OCI_MANIFEST, msgspec.json.encode(manifest))

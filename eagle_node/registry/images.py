@@ -38,7 +38,7 @@ from eagle_node.registry.names import (
     parse_registry,
     parse_repository_name,
 )
-from eagle_node.registry.responses import DOCKER_LIST, MANIFESTS, OCI_INDEX, Manifest
+from eagle_node.registry.responses import DOCKER_LIST, IMAGE_CONFIGS, MANIFESTS, OCI_INDEX, Manifest
 
 
 def parse_image(text: str, *, default_registry: str) -> ImageReference:
@@ -77,10 +77,6 @@ _MAX_BLOBS = 256
 _FOREIGN = ("foreign", "nondistributable")
 """Words in the media types of layers that are not at the registry (OCI image-spec, layer.md). A
 descriptor's ``urls`` only say where else a blob is."""
-_IMAGE_CONFIGS = (
-    "application/vnd.oci.image.config.v1+json",
-    "application/vnd.docker.container.image.v1+json",
-)
 _BUILD_CACHE = "application/vnd.buildkit.cacheconfig.v0"
 """The media type of a build cache's config. BuildKit reads only the layers that a build needs."""
 _LAZY_ANNOTATIONS = (
@@ -152,13 +148,13 @@ def image_config(body: bytes) -> BlobDescriptor | None:
     return None
 
 
-def artifact_type(body: bytes) -> str:
-    """The media type of a manifest's config if that belongs to no image; else empty.
+def artifact_config_type(body: bytes) -> str:
+    """The media type of the config of an artifact, such as a chart; empty for an image.
 
     Old images have general types, such as ``application/octet-stream`` (moby, issue 22378).
     """
     match _manifest_document(body):
-        case {"config": {"mediaType": str(kind)}} if "/vnd." in kind and kind not in _IMAGE_CONFIGS:
+        case {"config": {"mediaType": str(kind)}} if "/vnd." in kind and kind not in IMAGE_CONFIGS:
             return kind
     return ""
 

@@ -35,6 +35,8 @@ DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 MANIFESTS = (OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST)
 """The media types of current manifests and indexes."""
 INDEXES = frozenset({OCI_INDEX, DOCKER_LIST})
+OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
+IMAGE_CONFIGS = (OCI_CONFIG, "application/vnd.docker.container.image.v1+json")
 SCHEMA_1 = frozenset(
     {
         "application/vnd.docker.distribution.manifest.v1+json",

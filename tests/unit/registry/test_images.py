@@ -15,7 +15,7 @@ from eagle_node.registry.images import (
     ManifestContent,
     ManifestSelector,
     all_image_blobs,
-    artifact_type,
+    artifact_config_type,
     best_platform,
     config_platform,
     index_entries,
@@ -89,7 +89,7 @@ def test_a_build_cache_is_a_manifest_whose_layers_are_on_demand(document: Any) -
     assert manifest_content(body) == ManifestContent(blobs=blobs, on_demand=layers)
     assert all_image_blobs(body, image="cache") == blobs
     assert index_entries(body) is None
-    assert artifact_type(body) == CACHE_CONFIG["mediaType"]
+    assert artifact_config_type(body) == CACHE_CONFIG["mediaType"]
 
 
 @pytest.mark.parametrize(
@@ -100,8 +100,8 @@ def test_a_build_cache_is_a_manifest_whose_layers_are_on_demand(document: Any) -
         "application/octet-stream",
     ],
 )
-def test_an_image_has_no_artifact_type(kind: str) -> None:
-    assert not artifact_type(manifest(config=layer(b"config", kind)))
+def test_an_image_has_no_artifact_config_type(kind: str) -> None:
+    assert not artifact_config_type(manifest(config=layer(b"config", kind)))
 
 
 def test_only_all_image_blobs_has_no_bound() -> None:
