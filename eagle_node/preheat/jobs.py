@@ -45,7 +45,13 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef
-from eagle_node.registry.images import parse_image, parse_platform, resolve_image
+from eagle_node.registry.images import (
+    NotRunnable,
+    parse_image,
+    parse_platform,
+    require_runnable,
+    resolve_image,
+)
 from eagle_node.registry.names import BadName, BlobRef, Repository
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
@@ -175,6 +181,7 @@ class _JobOptions(Struct, frozen=True):
 
     credentials: Credentials = NODE_CREDENTIALS
     just_pushed: bool = False
+    is_notification: bool = False
     strict: bool = False
     """Whether the platform was requested explicitly, so that the image must match it."""
 
@@ -308,9 +315,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         *,
         credentials: Credentials = NODE_CREDENTIALS,
         just_pushed: bool = False,
+        is_notification: bool = False,
     ) -> PreheatJob:
         """Start a job, or return an equal one that has yet to resolve its name: tags move.
 
+        Registries send a notification for each manifest of a push, so also for the images of other
+        platforms and for build caches. The job of such a notification is cancelled.
         Raises `UsageError` or `ApiError`.
         """
         try:
@@ -324,7 +334,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             credentials = ClientCredentials(f"Bearer {request.token}")
         elif request.login:
             credentials = ClientCredentials(request.login)
-        options = _JobOptions(credentials, just_pushed, strict=bool(request.platform))
+        options = _JobOptions(credentials, just_pushed, is_notification, bool(request.platform))
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
@@ -396,14 +406,16 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                     self._tasks.spawn(self.tracker.cancel_task(task.id), name="preheat-task-cancel")
                 await self._update(number, state="succeeded")
         except EagleError as error:
-            await self._update(number, state="failed", error=str(error))
+            is_unwanted = options.is_notification and isinstance(error, NotRunnable)
+            state = "cancelled" if is_unwanted else "failed"
+            await self._update(number, state=state, error=str(error))
         except Exception as error:
             log.exception("preheat job %d has raised an exception", number)
             text = f"this node has raised {type(error).__name__}; see its log"
             await self._update(number, state="failed", error=text)
         job = self._jobs[number]
         why = f": {job.error}" if job.error else ""
-        log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
+        log.info("preheat job %d of %s: %s%s", number, job.image, job.state, why)
 
     async def _with_login(self, job: PreheatJob, options: _JobOptions) -> _JobOptions:
         """A job without credentials gets those of ``--preheat-docker-config``."""
@@ -460,6 +472,9 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             strict=options.strict,
             imports=self.imports,
         )
+        if options.is_notification:
+            read = partial(self.worker.read_config, image.repository, options.credentials)
+            await require_runnable(resolved.top, job.platform, read, image=job.image)
         return PreheatTask(
             id=self._task_id(job, resolved.digest),
             registry=image.repository.registry,

@@ -31,7 +31,7 @@ from eagle_node.common.net import parse_url, raw_url
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.config.values import RegistryConfig
 from eagle_node.preheat.jobs import PreheatService
-from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, client_credentials
+from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.names import (
     BadName,
@@ -274,7 +274,9 @@ class Webhooks:
         return web.json_response({"healthy": True})
 
     async def _dragonfly(self, request: web.Request) -> web.Response:
-        job = await self._start(*parse_dragonfly(await request.read()))
+        event, nodes, credentials = parse_dragonfly(await request.read())
+        wanted = PreheatRequest(image=self._image_of(event), nodes=nodes)
+        job = await self._jobs.start(wanted, credentials=credentials, just_pushed=True)
         return web.json_response(render_dragonfly(job))
 
     async def _dragonfly_job(self, request: web.Request) -> web.Response:
@@ -287,12 +289,14 @@ class Webhooks:
         jobs: list[int] = []
         for each in parse(await request.read()):
             try:
-                jobs.append((await self._start(each, self._nodes, NODE_CREDENTIALS)).id)
+                wanted = PreheatRequest(image=self._image_of(each), nodes=self._nodes)
+                job = await self._jobs.start(wanted, just_pushed=True, is_notification=True)
+                jobs.append(job.id)
             except (UsageError, BadDigest) as error:
                 log.info("a push is not preheated: %s", error)
         return web.json_response({"jobs": jobs}, status=202)
 
-    async def _start(self, event: PushEvent, nodes: str, credentials: Credentials) -> PreheatJob:
+    def _image_of(self, event: PushEvent) -> str:
         registry = next((self._names[host] for host in event.hosts if host in self._names), None)
         if registry is None:
             named = ", ".join(host[:100] for host in event.hosts) or "(no host)"
@@ -302,11 +306,9 @@ class Webhooks:
             )
         try:
             repository = Repository(registry, parse_repository_name(event.repository))
-            image = ImageReference(repository, parse_reference(event.reference))
+            return str(ImageReference(repository, parse_reference(event.reference)))
         except BadName as error:
             raise UsageError(str(error)) from error
-        request = PreheatRequest(image=str(image), nodes=nodes)
-        return await self._jobs.start(request, credentials=credentials, just_pushed=True)
 
 
 async def _has_token(request: web.Request, token: str) -> bool:

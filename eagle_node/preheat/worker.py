@@ -10,9 +10,11 @@ from msgspec import Struct, field
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, NoSpace, Unavailable
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet, background, map_concurrently, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, digest_hex, parse_digest
 from eagle_node.download.manager import DownloadManager
+from eagle_node.download.reader import BlobReader
 from eagle_node.hub.models import HubClient, Models
 from eagle_node.hub.names import (
     HubReference,
@@ -182,6 +184,26 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         running.work = self._tasks.spawn(
             self._work(task, running, credentials), name=f"preheat-{task.id}"
         )
+
+    async def read_config(
+        self, repository: Repository, credentials: Credentials, config: BlobDescriptor
+    ) -> bytes:
+        """An image's config, or nothing if it cannot be read.
+
+        It comes through the cache, so the registry does not send it again for the task.
+        """
+        content = bytearray()
+        try:
+            request = await self.manager.request(BlobRef(repository, config.digest), credentials)
+            with await BlobReader.open(self.manager, request) as reader:
+                if reader.size == config.size:
+                    await reader.send(
+                        ByteRange(0, reader.size), lambda data, _: content.extend(data)
+                    )
+        except EagleError as error:
+            log.debug("the config %s of %s is not read: %s", config.digest, repository, error)
+            return b""
+        return bytes(content)
 
     async def _work(
         self, task: PreheatTask, running: _RunningTask, credentials: Credentials

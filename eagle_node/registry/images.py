@@ -79,6 +79,8 @@ _FOREIGN = ("foreign", "nondistributable")
 descriptor's ``urls`` only say where else a blob is."""
 _BUILD_CACHE = "application/vnd.buildkit.cacheconfig.v0"
 """The media type of a build cache's config. BuildKit reads only the layers that a build needs."""
+_FILE_SYSTEM_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
+"""How the media types of layers begin that a runtime unpacks."""
 _LAZY_ANNOTATIONS = (
     "containerd.io/snapshot/nydus-blob",
     "containerd.io/snapshot/overlaybd/blob-digest",
@@ -242,6 +244,10 @@ ATTESTATION_PLATFORM = "unknown/unknown"
 """The platform of attestations beside images, as BuildKit writes it."""
 
 
+class NotRunnable(Unavailable):
+    """A name is no image for the wanted platform."""
+
+
 class IndexEntry(Struct, frozen=True):
     """A manifest that an index names."""
 
@@ -297,18 +303,40 @@ def best_platform(wanted: str, known: Iterable[str]) -> str | None:
     return max(found)[1] if found else None
 
 
-def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> Unavailable:
+def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> NotRunnable:
     """An error that lists the available platforms."""
     names = ", ".join(sorted({*known} - {"", ATTESTATION_PLATFORM}))
     if not names:
         remedy = "ask for platform all"
-        return Unavailable(f"{image} names no platform, so it is not a runnable image; {remedy}")
-    return Unavailable(f"{image} is not made for {wanted}, but for {names}")
+        return NotRunnable(f"{image} names no platform, so it is not a runnable image; {remedy}")
+    return NotRunnable(f"{image} is not made for {wanted}, but for {names}")
 
 
 def config_platform(body: bytes) -> str:
     """The platform that an image's config names; empty: none."""
     return _platform(_document(body))
+
+
+async def require_runnable(
+    body: bytes, platform: str, read: Callable[[BlobDescriptor], Awaitable[bytes]], *, image: str
+) -> None:
+    """Raise `NotRunnable` for the manifest of a build cache, or of another system's or CPU's image.
+
+    ``read`` fetches a config. Variants do not count: runtimes compare them only in an index. Other
+    artifacts pass, whatever their config says: that of each ollama model names linux/amd64.
+    """
+    match _manifest_document(body):
+        case {"config": config} if _media_type(config) == _BUILD_CACHE:
+            raise NotRunnable(f"{image} is a build cache")
+        case {"layers": list(layers)} if any(map(_is_file_system, layers)):
+            named = image_config(body)
+            found = config_platform(await read(named)) if named else ""
+            if found and found.split("/")[:2] != platform.split("/")[:2]:
+                raise no_such_platform(image, platform, [found])
+
+
+def _is_file_system(layer: object) -> bool:
+    return _media_type(layer).startswith(_FILE_SYSTEM_LAYERS)
 
 
 def _split(text: str) -> tuple[str, int]:
@@ -436,9 +464,14 @@ webhook some seconds before all its replicas have the manifest."""
 class ResolvedImage(Struct, frozen=True, kw_only=True):
     """The blobs of an image."""
 
-    digest: Digest
-    """The digest of the top manifest or index."""
+    top: bytes
+    """The manifest or index that its name leads to."""
     blobs: tuple[BlobDescriptor, ...]
+
+    @property
+    def digest(self) -> Digest:
+        """The digest of ``top``."""
+        return digest_of(self.top)
 
 
 async def resolve_as_runtime(
@@ -465,7 +498,7 @@ async def resolve_as_runtime(
         for manifest in await selector.select(top, parse_platform(""), strict=False)
         for blob in all_image_blobs(manifest.body, image=str(image))
     ]
-    return ResolvedImage(digest=digest_of(top.body), blobs=tuple(blobs))
+    return ResolvedImage(top=top.body, blobs=tuple(blobs))
 
 
 async def resolve_image(
@@ -521,4 +554,4 @@ async def resolve_image(
         for each in await selector.select(top, platform, strict=strict)
         for blob in all_image_blobs(each.body, image=str(image))
     }
-    return ResolvedImage(digest=digest_of(top.body), blobs=tuple(found.values()))
+    return ResolvedImage(top=top.body, blobs=tuple(found.values()))

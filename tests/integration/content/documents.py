@@ -43,10 +43,12 @@ class Document:
         await upload_manifest(registry, repository, self.body, self.media_type, tag)
 
 
-def image(seed: str, *, docker: bool = False, compression: str = "gzip") -> Document:
+def image(
+    seed: str, *, docker: bool = False, compression: str = "gzip", architecture: str = "amd64"
+) -> Document:
     """An image of one layer; gzip or zstd by its first bytes and its media type."""
     layer = MAGIC[compression] + random.Random(seed).randbytes(300_000)
-    config = json.dumps({"architecture": "amd64", "os": "linux", "seed": seed}).encode()
+    config = json.dumps({"architecture": architecture, "os": "linux", "seed": seed}).encode()
     if docker:
         kind = f"{DOCKER_LAYER}.{compression}"
         return _manifest(DOCKER_MANIFEST, (DOCKER_CONFIG, config), (kind, layer))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import json
+import platform
 import re
 from base64 import b64encode
 from functools import partial
@@ -14,8 +15,12 @@ from typing import Any
 import pytest
 from yarl import URL
 
+from eagle_node.common.values import digest_of
+from eagle_node.preheat.jobs import ENDED
+from eagle_node.registry.responses import OCI_INDEX
+from tests.integration.content import documents
 from tests.support import http
-from tests.support.images import Image, many_layers_image, push
+from tests.support.images import ARCHITECTURES, Image, many_layers_image, push
 from tests.support.node import eagle_node
 from tests.support.pulls import REPOSITORY, pull_image
 from tests.support.registry import Notify, free_port
@@ -65,6 +70,37 @@ async def test_a_push_warms_the_seeders_before_anybody_pulls(
             assert await here.registry.blob_bytes() == once
             await pull_image(node, image)
         assert await here.registry.blob_bytes() == once
+
+
+async def test_a_push_preheats_no_other_platform_and_no_build_cache(
+    tmp_path: Path, base: str
+) -> None:
+    """The registry notifies of each manifest. That of a signature's fallback tag is an index."""
+    own = ARCHITECTURES[platform.machine()]
+    images = {each: documents.image(each, architecture=each) for each in (own, "s390x")}
+    index = documents.index(OCI_INDEX, *(documents.entry(images[each], each) for each in images))
+    signature = documents.referring(images[own], b"signature")
+    referrers = documents.index(
+        OCI_INDEX, documents.descriptor(signature.media_type, signature.body)
+    )
+    stage = (documents.OCI_LAYER, b"stage")
+    cache = documents.artifact("cache", "application/vnd.buildkit.cacheconfig.v0", stage)
+    states = dict.fromkeys([images[own], index, signature], "succeeded")
+    states |= dict.fromkeys([images["s390x"], referrers, cache], "cancelled")
+    notify = Notify(url=f"{base}/v1/notifications", authorization=f"Bearer {TOKEN}")
+    async with site(tmp_path, notify=notify) as here:
+        node = await here.node("a", *flags(tmp_path, base))
+        for document in (*images.values(), index, signature, referrers, cache):
+            await document.push(here.registry, REPOSITORY)
+        found = await until_value(
+            partial(node.api, "/v1/preheat"),
+            lambda now: sum(job["state"] in ENDED for job in now["jobs"]) == len(states),
+        )
+        outcomes = {job["image"].partition("@")[2]: job["state"] for job in found["jobs"]}
+        assert outcomes == {digest_of(each.body): state for each, state in states.items()}
+        other_config, _ = images["s390x"].blobs
+        sent = (*images[own].blobs, *signature.blobs, other_config)
+        assert set(await here.registry.blob_bytes()) == set(map(digest_of, sent))
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,
     ManifestSelector,
+    NotRunnable,
     all_image_blobs,
     artifact_config_type,
     best_platform,
@@ -23,6 +24,7 @@ from eagle_node.registry.images import (
     normalized,
     parse_image,
     parse_platform,
+    require_runnable,
 )
 from eagle_node.registry.names import BadName
 from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
@@ -268,6 +270,45 @@ async def test_an_image_without_an_index_matches_unless_strict(repository: Repos
         await repository.choose(image, "linux/amd64", strict=True)
     with pytest.raises(Unavailable, match="names no platform"):
         await repository.choose(repository.image("chart"), "linux/amd64", strict=True)
+
+
+async def require_for_amd64(body: bytes, config: bytes) -> None:
+    async def read(_: BlobDescriptor) -> bytes:
+        return config
+
+    await require_runnable(body, "linux/amd64", read, image="app")
+
+
+@pytest.mark.parametrize(
+    ("kind", "config"),
+    [
+        (OCI + "layer.v1.tar", b'{"os": "linux", "architecture": "x86_64"}'),
+        (OCI + "layer.v1.tar", b'{"os": "linux", "architecture": "amd64", "variant": "v3"}'),
+        (OCI + "layer.v1.tar", b'{"os": "", "architecture": ""}'),
+        (OCI + "layer.v1.tar", b""),
+        ("application/vnd.ollama.image.model", b'{"os": "linux", "architecture": "arm64"}'),
+    ],
+)
+async def test_variants_artifacts_and_unknown_platforms_are_runnable(
+    kind: str, config: bytes
+) -> None:
+    await require_for_amd64(manifest(layer(b"a", kind)), config)
+
+
+@pytest.mark.parametrize("kind", [OCI + "layer.v1.tar+zstd", FOREIGN])
+@pytest.mark.parametrize(("system", "architecture"), [("linux", "arm64"), ("windows", "amd64")])
+async def test_an_image_for_another_system_or_cpu_is_not_runnable(
+    kind: str, system: str, architecture: str
+) -> None:
+    config = json.dumps({"os": system, "architecture": architecture}).encode()
+    with pytest.raises(NotRunnable, match=f"but for {system}/{architecture}$"):
+        await require_for_amd64(manifest(layer(b"a", kind)), config)
+
+
+async def test_a_build_cache_in_the_form_of_an_index_is_not_runnable() -> None:
+    body = json.dumps({"manifests": [layer(b"stage"), CACHE_CONFIG]}).encode()
+    with pytest.raises(NotRunnable, match="app is a build cache"):
+        await require_for_amd64(body, b"")
 
 
 async def test_the_numbers_of_indexes_and_manifests_are_bounded(repository: Repository) -> None:

@@ -171,7 +171,7 @@ class PreheatPage(TablePage[PreheatJob]):
         what = f"{text.size(job.size_bytes)} each, {job.platform or 'default platform'}"
         lines = [spread(counted, Style.MUTED(what) if cells >= 100 else (), cells)]
         if job.error:
-            lines.append(_marked("failed", job.error))
+            lines.append(_marked(job.state, job.error))
         return lines + [self._target(job, each, cells) for each in self._targets(job)[:rows]]
 
     def _target(self, job: PreheatJob, target: PreheatTarget, cells: int) -> Line:
