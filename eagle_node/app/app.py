@@ -287,6 +287,10 @@ async def serve_nodes(
 
 
 def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) -> None:
+    def note_size(digest: Digest, size: int) -> None:
+        if parts.trust.believes_nodes:
+            parts.registry.remember_size(digest, size)
+
     roots = RootService(
         parts.manager,
         parts.own,
@@ -296,6 +300,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         traffic=parts.traffic,
         prefetcher=prefetcher,
         is_origin_failing=parts.registry.health.is_failing,
+        note_size=note_size,
     )
     server.add(FetchCall, roots.fetch)
     if parts.runs(Role.TRACKER):
@@ -303,14 +308,13 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
     if parts.bittorrent is not None:
         server.add(SeedCall, parts.bittorrent.answer_seed)
     if prefetcher is not None:
-        remember_size = parts.registry.remember_size if parts.trust.believes_nodes else None
         SeederService(
             parts.gateway_for,
             parts.own.is_in_zone,
             parts.file_resolver,
             prefetcher,
             parts.traffic,
-            remember_size,
+            note_size,
         ).add_to(server)
         server.add(ProbeCall, parts.nearest_zones.probe)
 
@@ -417,15 +421,17 @@ async def start_proxy(
         parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
         for blob in named.blobs:
             parts.registry.remember_size(blob.digest, blob.size)
-        blobs = [
-            b for b in named.blobs if not parts.imports.has(BlobRef(query.repository, b.digest))
-        ]
+
+        def is_from_origin(blob: BlobDescriptor) -> bool:
+            return not parts.imports.has(BlobRef(query.repository, blob.digest))
+
+        blobs = filter(is_from_origin, named.blobs)
         if largest := max(blobs, key=lambda each: each.size, default=None):
             sample = BlobRef(query.repository, largest.digest)
             parts.nearest_zones.expect(sample, query.credentials, largest.size)
-        expected = [each for each in blobs if each.digest not in named.on_demand]
-        if parts.config.prefetch and digest is not None and expected:
-            prefetch.manifest_served(BlobRef(query.repository, digest), expected)
+        layers = list(filter(is_from_origin, named.layers))
+        if parts.config.prefetch and digest is not None and layers:
+            prefetch.manifest_served(BlobRef(query.repository, digest), layers)
 
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)

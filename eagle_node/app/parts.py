@@ -551,6 +551,7 @@ class Parts:
             torrents=self.bittorrent,
             replicas_of=self.replica_finder.holders_of,
             nearest_zones=self.nearest_zones,
+            known_size=self.registry.known_size,
         )
 
     async def _open_blob_store(self, url: str) -> BlobStore:

@@ -452,7 +452,7 @@ class Config:
     prefetch: int = option(
         values.SIZE,
         "Prefetch budget: when a client pulls a whole layer, seeders fetch up to this much of "
-        "the image's other layers ahead, at most a quarter of the cache; 0 = off",
+        "the layers above it ahead, at most a quarter of the cache; 0 = off",
         default="8GiB",
     )
     announce_interval: float = option(

@@ -81,6 +81,8 @@ class Peers(Struct, frozen=True, kw_only=True):
     replicas_of: Callable[[BlobRef], Sequence[Address]] = lambda _: ()
     """The other nodes that should hold an imported blob."""
     nearest_zones: NearestZones | None = None
+    known_size: Callable[[Digest], int | None] = lambda _: None
+    """The size that a manifest has named for a blob."""
 
     @property
     def can_stream(self) -> bool:

@@ -194,6 +194,7 @@ class Roots:
             may_wait=source.address in self._expected_holders,
             accepts_stream=self._may_stream,
             accepts_body=self.run is None,
+            size=swarm.peers.known_size(self._download.digest),
         )
 
     def _start(self) -> int:

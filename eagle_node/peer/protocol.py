@@ -175,6 +175,8 @@ class FetchCall(Call, frozen=True, kw_only=True):
     """The caller can do without roots, because it sends a `StreamRequest`."""
     accepts_body: bool = False
     """The caller takes a small blob from the `Header`."""
+    size: Size | None = None
+    """The blob's bytes, if a manifest has named them. Some registries send no Content-Length."""
 
 
 class PrefetchBlob(Struct, frozen=True):
@@ -185,7 +187,7 @@ class PrefetchBlob(Struct, frozen=True):
 
 
 class PrefetchCall(Call, frozen=True, kw_only=True):
-    """A client has got a manifest, and may ask for these blobs soon, in this order."""
+    """A client pulls an image, and may ask for these blobs soon, in this order."""
 
     PATH = "/v1/seeder/prefetch"
     registry: RegistryName

@@ -46,7 +46,7 @@ from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
 _DEDUPE_S = 60.0
-"""Within this time, a client starts the prefetch of an image only once."""
+"""Within this time, a client starts the prefetch of a layer of an image only once."""
 _MAX_IMAGES = 128
 """Served manifests that are remembered."""
 _MAX_NOTIFIED = 4096
@@ -57,10 +57,11 @@ _STALE = '110 eagle-node "Response is Stale"'
 
 
 class PrefetchNotifier(Struct, frozen=True, kw_only=True):
-    """Asks the seeder of each blob of an image to prefetch it, with the client's credentials.
+    """Asks the seeders to prefetch the layers above one that a client requests whole.
 
-    It waits until the client requests a whole layer. A manifest alone proves no pull: ``cosign
-    verify`` reads nothing else, ``skopeo inspect`` the config, and lazy pullers ranges.
+    A manifest alone proves no pull: ``cosign verify`` reads nothing else, ``skopeo inspect`` the
+    config, and lazy pullers ranges. The client may have the lower layers already, from another
+    image with the same base. The seeders use the client's credentials.
 
     A failed request is not retried. Its blobs are fetched when a client requests them.
     """
@@ -76,19 +77,19 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     _images: BoundedDict[BlobRef, Mapping[Digest, BlobDescriptor]] = field(
         default_factory=lambda: BoundedDict(_MAX_IMAGES)
     )
-    """The blobs of each served manifest, the latest last."""
-    prefetched: ExpiringDict[AuthorizationKey, None] = field(
+    """The layers of each served manifest, the latest manifest last."""
+    lowest_requested: ExpiringDict[AuthorizationKey, int] = field(
         default_factory=lambda: ExpiringDict(_MAX_NOTIFIED, _DEDUPE_S)
     )
-    """The images whose prefetch each client has started lately."""
+    """For each client and image, the index of the lowest layer that it has requested lately."""
 
     async def aclose(self) -> None:
         """Cancel the notifications that are still running."""
         await self._tasks.cancel()
 
-    def manifest_served(self, manifest: BlobRef, blobs: Sequence[BlobDescriptor]) -> None:
-        """Remember the blobs of a manifest."""
-        self._images[manifest] = {blob.digest: blob for blob in blobs}
+    def manifest_served(self, manifest: BlobRef, layers: Sequence[BlobDescriptor]) -> None:
+        """Remember a manifest's ``layers``, which are as in `ManifestContent`."""
+        self._images[manifest] = {layer.digest: layer for layer in layers}
 
     def blob_requested(self, blob: BlobRef, credentials: Credentials, is_whole: bool) -> None:
         """Start the prefetch requests that follow from this. Returns at once and never fails.
@@ -98,21 +99,21 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
         manifest = self._latest_manifest_with(blob)
         if manifest is None:
             return
-        blobs = self._images[manifest]
-        if blobs[blob.digest].is_config:
-            # The seeder learns the size, which some registries do not send.
-            self._ask_seeders(blob.repository, [blobs[blob.digest]], credentials)
-        elif not is_whole:
+        if not is_whole:
             del self._images[manifest]  # a lazy puller may read its small layers whole
-        else:
-            key = self.authorizations.key(manifest, credentials)
-            if key not in self.prefetched:
-                self.prefetched[key] = None
-                self._ask_seeders(blob.repository, blobs.values(), credentials)
+            return
+        layers = self._images[manifest]
+        key = self.authorizations.key(manifest, credentials)
+        index = list(layers).index(blob.digest)
+        lowest = self.lowest_requested.get(key, len(layers))
+        if index < lowest:  # the first requests of a pull arrive in any order
+            self.lowest_requested[key] = index
+            above = list(layers.values())[index + 1 : lowest]
+            self._ask_seeders(blob.repository, above, credentials)
 
     def _latest_manifest_with(self, blob: BlobRef) -> BlobRef | None:
-        for manifest, blobs in reversed(self._images.items()):
-            if blob.digest in blobs and manifest.repository == blob.repository:
+        for manifest, layers in reversed(self._images.items()):
+            if blob.digest in layers and manifest.repository == blob.repository:
                 return manifest
         return None
 

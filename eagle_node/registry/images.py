@@ -81,12 +81,6 @@ _BUILD_CACHE = "application/vnd.buildkit.cacheconfig.v0"
 """The media type of a build cache's config. BuildKit reads only the layers that a build needs."""
 _FILE_SYSTEM_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
 """How the media types of layers begin that a runtime unpacks."""
-_LAZY_ANNOTATIONS = (
-    "containerd.io/snapshot/nydus-blob",
-    "containerd.io/snapshot/overlaybd/blob-digest",
-)
-"""Snapshotters read layers with these annotations in ranges. containerd pulls the image's other
-layers whole, such as the bootstrap of nydus."""
 
 
 class BlobDescriptor(Struct, frozen=True, kw_only=True):
@@ -108,8 +102,11 @@ class ManifestContent(Struct, frozen=True):
     """
     manifests: Sequence[Digest] = ()
     """The manifests of an index."""
-    on_demand: frozenset[Digest] = frozenset()
-    """The layers that a client may never ask for, although it pulls others whole."""
+    layers: Sequence[BlobDescriptor] = ()
+    """An image's layers from its base upwards: a runtime that lacks one also lacks the later ones.
+
+    For that reason a repeated layer stands only at its last place, and a build cache has none.
+    """
 
 
 def manifest_content(body: bytes) -> ManifestContent:
@@ -120,7 +117,10 @@ def manifest_content(body: bytes) -> ManifestContent:
         case {"layers": list(layers)}:
             config = document.get("config")
             blobs = _blobs(config, layers)[:_MAX_BLOBS]
-            return ManifestContent(blobs=blobs, on_demand=_on_demand(config, layers))
+            if _media_type(config) == _BUILD_CACHE:
+                return ManifestContent(blobs=blobs)
+            downwards = _blobs(None, reversed(layers))
+            return ManifestContent(blobs=blobs, layers=downwards[::-1][:_MAX_BLOBS])
         case {"manifests": list(manifests)}:
             digests = [each.digest for each in map(_blob, manifests) if each is not None]
             return ManifestContent(manifests=digests[:_MAX_BLOBS])
@@ -181,19 +181,6 @@ def _manifest_document(body: bytes) -> Any:
                     layers = [each for each in entries if each is not config]
                     return {"config": config, "layers": layers}
     return document
-
-
-def _on_demand(config: object, layers: Iterable[object]) -> frozenset[Digest]:
-    if _media_type(config) != _BUILD_CACHE:
-        layers = filter(_is_lazy, layers)
-    return frozenset(each.digest for each in _blobs(None, layers))
-
-
-def _is_lazy(descriptor: object) -> bool:
-    match descriptor:
-        case {"annotations": dict(annotations)}:
-            return any(key in annotations for key in _LAZY_ANNOTATIONS)
-    return False
 
 
 def _blobs(config: object, layers: Iterable[object]) -> list[BlobDescriptor]:

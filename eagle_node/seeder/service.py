@@ -84,8 +84,8 @@ class SeederService(Struct, frozen=True):
     files: FileResolverApi
     prefetcher: Prefetcher
     traffic: PeerTraffic
-    remember_size: Callable[[Digest, int], None] | None
-    """None if the sizes that other nodes state do not count."""
+    note_size: Callable[[Digest, int], None]
+    """Gets the size that a caller has read in a manifest."""
 
     def add_to(self, server: CallServer) -> None:
         """Answer these calls at ``server``."""
@@ -99,8 +99,7 @@ class SeederService(Struct, frozen=True):
     async def _prefetch(self, call: PrefetchCall, caller: Caller) -> Replies:
         repository = caller.repository(call.registry, call.repository)
         for blob in call.blobs:
-            if self.remember_size is not None:
-                self.remember_size(blob.digest, blob.size)
+            self.note_size(blob.digest, blob.size)
             self.prefetcher.note(BlobRef(repository, blob.digest), blob.size, caller.credentials)
         yield Heartbeat()
 
@@ -168,7 +167,10 @@ class _LookUp(Struct, frozen=True):
 
 
 class RootService:
-    """Answers a `FetchCall`. Without a ``prefetcher`` the node is no seeder, only a holder."""
+    """Answers a `FetchCall`. Without a ``prefetcher`` the node is no seeder, only a holder.
+
+    ``note_size`` is as for `SeederService`.
+    """
 
     def __init__(
         self,
@@ -181,8 +183,10 @@ class RootService:
         traffic: PeerTraffic,
         prefetcher: Prefetcher | None,
         is_origin_failing: Callable[[str], bool] = lambda _: False,
+        note_size: Callable[[Digest, int], None] = lambda *_: None,
     ) -> None:
         self._is_origin_failing = is_origin_failing
+        self._note_size = note_size
         self._manager = manager
         self._cache = manager.cache
         self._own_node = own_node
@@ -219,6 +223,8 @@ class RootService:
                 self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
                 yield Referral(holders=holders, may_wait=False)
                 return
+            if call.size is not None:
+                self._note_size(blob.digest, call.size)
         with await self._open(call, request) as opened:
             if self._prefetcher is not None:
                 self._prefetcher.requested(blob.digest)

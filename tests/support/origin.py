@@ -187,8 +187,8 @@ class Origin:
     async def _send(
         self, request: web.Request, content: bytes, behaviour: Behaviour, exchange: Exchange
     ) -> web.StreamResponse:
-        response = web.StreamResponse(headers=dict(behaviour.headers))
-        response.content_type = _media_type(request.path, content)
+        headers = {"Content-Type": _media_type(request.path, content), **behaviour.headers}
+        response = web.StreamResponse(headers=headers)
         first, stop = 0, len(content)
         match = _RANGE.match(request.headers.get("Range", ""))
         if match and behaviour.ranges:

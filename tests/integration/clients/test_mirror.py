@@ -26,12 +26,13 @@ from tests.support.images import (
     files_image,
     many_layers_image,
     push,
+    random_image,
     runnable_image,
 )
-from tests.support.node import EAGLE_NODE
+from tests.support.node import EAGLE_NODE, cluster_key
 from tests.support.origin import NAME, Behaviour
 from tests.support.process import CommandFailed, run
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, traffic
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, traffic
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until, until_value
@@ -102,6 +103,34 @@ async def test_skopeo_inspect_and_ranges_start_no_prefetch(tmp_path: Path) -> No
         sent = await here.registry.blob_bytes()
         assert sent[read.layers[0].digest] < MIB
         assert read.layers[1].digest not in sent
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["containerd", *(pytest.param(n, marks=pytest.mark.slow) for n in ("dockerd", "podman"))],
+)
+async def test_the_registry_sends_no_layer_of_a_base_that_the_runtime_has(
+    name: str, tmp_path: Path
+) -> None:
+    """No node has the base. Prefetches run in order, so those of a later image come last."""
+    base = random_image(tmp_path / "base", [MIB] * 2)
+    app = random_image(tmp_path / "app", [MIB] * 2 + [20 * KIB] * 4)
+    later = random_image(tmp_path / "later", [20 * KIB] * 2, seed="later")
+    async with site(tmp_path, *cluster_key(tmp_path / "key"), image=app) as here:
+        registry = here.registry
+        await push(later, registry, REPOSITORY, "later")
+        hub = [f"--registry=docker.io={registry.url}", "--default-registry=docker.io"]
+        _, node = await here.nodes("seeder", "child", flags=hub)
+        mirrored = Route(name="docker.io", mirror=node.proxy_address)
+        direct = Route(name=registry.address, origin=registry.address)
+        client = await here.enter(CLIENTS[name](tmp_path / name, mirrored, direct))
+        await client.pull(await push(base, registry, REPOSITORY, "base"))
+        assert await client.pull(f"docker.io/{REPOSITORY}:latest") == app.digest
+        await http.get(manifest_url(node, "later"), headers={"Accept": MANIFEST_TYPE})
+        await pull_blob(node, later.layers[0].digest)
+        await until_value(registry.blob_bytes, lambda sent: later.layers[1].digest in sent)
+        blobs = (*base.blobs, *app.blobs, *later.layers)
+        assert await registry.blob_bytes() == {blob.digest: blob.size for blob in blobs}
 
 
 async def test_a_container_starts_from_a_pulled_image(tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.content.documents import OCI_LAYER, descriptor
 from tests.support import KIB, MIB, http
 from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image, random_image
 from tests.support.node import PATIENT, Node, cluster_key
@@ -27,7 +26,6 @@ from tests.support.registry import USER, Credentials
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import pair, scripted_site, site
 from tests.support.tokens import token_site
-from tests.support.waiting import until
 
 OTHER = Credentials(user="other", password="of-the-other")
 ACCEPT = {"Accept": MANIFEST_TYPE}
@@ -144,15 +142,15 @@ async def _read_manifest(node: Node, image: Image, reference: str, **headers: st
     )
 
 
-async def test_a_request_for_one_layer_prefetches_each_other_one_once(tmp_path: Path) -> None:
+async def test_a_request_for_the_first_layer_prefetches_each_other_one_once(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", size=3 * MIB)
     async with site(tmp_path, image=image) as here:
         seeder, node = await here.nodes("a", "b")
         references = ("latest", image.digest) * 3
         await asyncio.gather(*(_read_manifest(node, image, each) for each in references))
         await pull_blob(node, image.layers[0].digest)
-        await seeder.until_cached(len(image.blobs))
-        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+        await seeder.until_cached(len(image.layers))
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.layers}
         await node.until_cached(1)
         await pull_image(node, image)
         assert await here.registry.blob_bytes() == {blob.digest: blob.size for blob in image.blobs}
@@ -164,29 +162,27 @@ async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_pa
         seeder, node = await here.nodes("a", "b")
         await refusal(manifest_url(node, "latest"), status=401)
         await _read_manifest(node, image, "latest", Authorization=USER.header)
-        await pull_blob(node, image.layers[-1].digest, headers={"Authorization": USER.header})
-        await seeder.until_cached(len(image.blobs))
-        for blob in image.layers[:2]:
+        await pull_blob(node, image.layers[0].digest, headers={"Authorization": USER.header})
+        await seeder.until_cached(len(image.layers))
+        for blob in image.layers[-2:]:
             for each in (node, seeder):
                 await refusal(blob_url(each, blob.digest), status=401)
-        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
-        await pull_blob(node, image.layers[0].digest, headers={"Authorization": USER.header})
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.layers}
+        await pull_blob(node, image.layers[-1].digest, headers={"Authorization": USER.header})
 
 
-async def test_the_bootstrap_of_a_nydus_image_prefetches_no_data_layer(tmp_path: Path) -> None:
-    """Prefetches run in the order of the manifest, where the data layer comes first."""
-    data, bootstrap, last = (seed * 100 * KIB for seed in (b"d", b"b", b"l"))
-    lazy = {"containerd.io/snapshot/nydus-blob": "true"}
-    layers = [descriptor(OCI_LAYER, data, annotations=lazy)]
-    layers += [descriptor(OCI_LAYER, each) for each in (bootstrap, last)]
-    async with pair(tmp_path) as nodes:
-        origin = nodes.origin
-        digests = [origin.add(each) for each in (data, bootstrap, last)]
-        digest = origin.add_manifest("latest", json.dumps({"layers": layers}).encode())
-        await http.download(manifest_url(nodes.child, "latest"), digest=digest)
-        await pull_blob(nodes.child, digests[1])
-        await until(lambda: origin.gets(digests[2]))
-        assert origin.gets(digests[0]) == []
+async def test_the_seeder_learns_sizes_from_the_manifest_that_its_caller_has(
+    tmp_path: Path,
+) -> None:
+    """Only its size tells a blob in text/html from a login page. One layer is prefetched."""
+    async with pair(tmp_path, *cluster_key(tmp_path / "key")) as nodes:
+        image = ScriptedImage(nodes.origin, "latest")
+        for blob in image.blobs:
+            nodes.origin.always(blob, Behaviour(headers={"Content-Type": "text/html"}))
+        await image.manifest(nodes.child, "latest")
+        await pull_blob(nodes.child, image.blobs[0])
+        await nodes.seeder.until_cached(len(image.blobs))
+        assert [len(nodes.origin.gets(blob)) for blob in image.blobs] == [1, 1]
 
 
 async def test_nothing_is_prefetched_when_it_is_off(tmp_path: Path) -> None:

@@ -196,21 +196,21 @@ class Seeders:
             notify=self.record,
             has_blob=self.cached.__contains__,
             authorizations=AuthorizationCache(Source(), Config()),
-            prefetched=ExpiringDict(16, 60.0, clock=lambda: self.now),
+            lowest_requested=ExpiringDict(16, 60.0, clock=lambda: self.now),
         )
 
     async def record(self, *request: Any) -> None:
         self.requests.append(request)
         raise Unavailable("down")
 
-    def start(self, authorization: str | None) -> None:
-        self.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS)
-        last = BlobRef(REPOSITORY, BLOBS[-1].digest)
-        self.notifier.blob_requested(last, client_credentials(authorization), True)
+    def start(self, authorization: str | None, index: int = 1) -> None:
+        self.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS[1:])
+        asked = BlobRef(REPOSITORY, BLOBS[index].digest)
+        self.notifier.blob_requested(asked, client_credentials(authorization), True)
 
-    async def serve(self, authorization: str | None = None) -> int:
-        """Serve the manifest and a layer. Returns the number of prefetch requests so far."""
-        self.start(authorization)
+    async def serve(self, authorization: str | None = None, index: int = 1) -> int:
+        """Serve the manifest and one of `BLOBS`. Returns the number of prefetch requests so far."""
+        self.start(authorization, index)
         await asyncio.sleep(0)
         await self.notifier.aclose()
         return len(self.requests)
@@ -222,9 +222,30 @@ async def test_each_seeder_prefetches_its_blobs_in_order_with_the_clients_creden
     """A failure is not logged as an error, and the credentials are not kept."""
     seeders, credentials = Seeders(), client_credentials("Basic c2VjcmV0")
     await seeders.serve("Basic c2VjcmV0")
-    assert seeders.requests == [(SEEDERS[n], REPOSITORY, BLOBS[n::2], credentials) for n in (0, 1)]
+    expected = [(SEEDERS[n], REPOSITORY, BLOBS[2 + n :: 2], credentials) for n in (0, 1)]
+    assert seeders.requests == expected
     assert "c2VjcmV0" not in repr((seeders.notifier, seeders.requests))
     assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("requested", "prefetched"),
+    [
+        pytest.param([0], [], id="the config"),
+        pytest.param([7], [], id="the top layer"),
+        pytest.param([5, 6, 7], [6, 7], id="upwards"),
+        pytest.param([5, 4, 3], [6, 7], id="downwards"),
+        pytest.param([7, 2, 3, 1], [3, 4, 5, 6], id="the top layer first"),
+    ],
+)
+async def test_the_layers_above_the_lowest_requested_one_are_prefetched_once(
+    requested: list[int], prefetched: list[int]
+) -> None:
+    seeders = Seeders()
+    for index in requested:
+        await seeders.serve(index=index)
+    named = [BLOBS.index(blob) for request in seeders.requests for blob in request[2]]
+    assert sorted(named) == prefetched
 
 
 async def test_cached_blobs_are_not_prefetched() -> None:
@@ -239,8 +260,8 @@ async def test_cached_blobs_are_not_prefetched() -> None:
 
 async def test_nothing_is_prefetched_for_a_client_that_has_read_a_range() -> None:
     seeders = Seeders()
-    seeders.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS)
-    for blob, is_whole in ((BLOBS[-1], False), (BLOBS[-2], True)):
+    seeders.notifier.manifest_served(BlobRef(REPOSITORY, DIGEST), BLOBS[1:])
+    for blob, is_whole in ((BLOBS[-1], False), (BLOBS[1], True)):
         asked = BlobRef(REPOSITORY, blob.digest)
         seeders.notifier.blob_requested(asked, client_credentials(None), is_whole)
     await asyncio.sleep(0)

@@ -66,13 +66,10 @@ def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str
     assert manifest_content(body).blobs == all_image_blobs(body, image="app") == own
 
 
-@pytest.mark.parametrize("key", ["nydus-blob", "overlaybd/blob-digest"])
-def test_a_layer_that_a_snapshotter_reads_in_ranges_is_on_demand(key: str) -> None:
-    lazy = layer(b"data", annotations={f"containerd.io/snapshot/{key}": "true"})
-    whole = layer(b"boot", annotations={"containerd.io/snapshot/nydus-bootstrap": "true"})
-    content = manifest_content(manifest(lazy, whole, layer(b"odd", annotations=7)))
-    assert content.blobs == names(b"config", b"data", b"boot", b"odd")
-    assert content.on_demand == {digest_of(b"data")}
+def test_a_repeated_layer_counts_at_its_last_place() -> None:
+    """BuildKit's empty layer is in many bases, and again above them."""
+    body = manifest(layer(b""), layer(b"base"), layer(b"app"), layer(b""), layer(b"top"))
+    assert manifest_content(body).layers == names(b"base", b"app", b"", b"top")
 
 
 @pytest.mark.parametrize(
@@ -84,11 +81,10 @@ def test_a_layer_that_a_snapshotter_reads_in_ranges_is_on_demand(key: str) -> No
     ],
     ids=["manifest", "index", "index with the config first"],
 )
-def test_a_build_cache_is_a_manifest_whose_layers_are_on_demand(document: Any) -> None:
+def test_a_build_cache_is_a_manifest_whose_layers_have_no_order(document: Any) -> None:
     body = json.dumps(document).encode()
     blobs = names(b"config", b"one", b"two")
-    layers = frozenset(each.digest for each in blobs[1:])
-    assert manifest_content(body) == ManifestContent(blobs=blobs, on_demand=layers)
+    assert manifest_content(body) == ManifestContent(blobs=blobs, layers=())
     assert all_image_blobs(body, image="cache") == blobs
     assert index_entries(body) is None
     assert artifact_config_type(body) == CACHE_CONFIG["mediaType"]
