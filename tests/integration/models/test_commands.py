@@ -228,7 +228,7 @@ async def test_a_preheat_that_waits_does_not_renew_a_withdrawn_permission(tmp_pa
         async with background(command(node, "preheat", NAME), name="preheat") as preheat:
             await node.until_logged("for the hub's quota")
             hub.readers.clear()
-            await node.until_logged("has failed")
+            await node.until_logged(f"preheat job 1 of {NAME}: failed")
             with pytest.raises(CommandFailed, match="Invalid username"):
                 await preheat
 
