@@ -27,7 +27,11 @@ _SECRET_NAMES = frozenset(
 CloudFront, GCS, Azure and OSS, and of tokens as servers commonly call them."""
 _END = r"""\s'"<>"""
 """What ends a URL in a sentence."""
-_USER_INFO = re.compile(rf"((?::|%3a)(?://|%2f%2f))[^{_END}/?#]{{0,1000}}(?:@|%40)", re.IGNORECASE)
+_MODEL = r"(?<=\bhf://)(?!hf_)"
+"""``hf://gpt2@main`` has a model and its revision. A hub's tokens begin with ``hf_``."""
+_USER_INFO = re.compile(
+    rf"((?::|%3a)(?://|%2f%2f))(?!{_MODEL})[^{_END}/?#]{{0,1000}}(?:@|%40)", re.IGNORECASE
+)
 """``//user:password@``, also percent-encoded as part of another URL."""
 _PASSWORD = re.compile(
     rf"((?:://|(?<![^{_END}=,(])(?!(?:[\da-f]*:){{2}}[\da-f:.]*/\d{{1,3}}@))"

@@ -44,6 +44,8 @@ SECRET = "marked-s3cret"
         "Authorization: Basic {}",
         "{{'Authorization': 'Bearer {}'}}",
         "http://host/x?sig=%2B{}%3D",
+        "hf://user:{}@org/name",
+        "hf://hf_{}@org/name",
     ],
 )
 def test_secrets_are_masked(text: str) -> None:
@@ -64,6 +66,7 @@ def test_secrets_are_masked(text: str) -> None:
         "2001:db8::7/64@eth0 names no interface",
         "the registry asks for Basic authentication, or a Bearer token",
         "somebody@example.org",
+        "pulled hf://gpt2@607a30d7 for 192.0.2.1",
     ],
 )
 def test_text_without_secrets_is_unchanged(text: str) -> None:
