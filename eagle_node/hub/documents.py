@@ -19,6 +19,7 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.names import (
+    MAIN,
     ApiRoute,
     FileRoute,
     HubReference,
@@ -103,20 +104,24 @@ class HubQuery(DocumentQuery, frozen=True):
         return BlobRef(repository, digest if self.is_page else digest_of(b""), is_manifest=True)
 
     async def references(self, found: Manifest) -> Sequence[str]:
-        """An answer that names the commit of a branch is that for the commit too."""
+        """An answer that names the commit of a branch is that for the commit too.
+
+        A hub describes a repository by its main branch, so in an outage that answers for both.
+        """
         route = self.route
         repository = route.reference.repository
+        paths = {self.path}
         if isinstance(route, FileRoute):
             commit = parse_file_info((await Page.unpack(found)).body).commit
-            path = HubReference(repository, commit).file_path(route.path)
+            paths.add(HubReference(repository, commit).file_path(route.path))
         elif self.path == route.reference.revision_path:
             body = (await Page.unpack(found)).body if self.is_page else found.body
-            path = HubReference(repository, parse_revision(body).sha).revision_path
+            paths.add(HubReference(repository, parse_revision(body).sha).revision_path)
+            if route.reference.revision == MAIN and not found.stale:
+                paths.add(repository.api_path)
         elif route.what == "tree" and not self.is_page:
             return [self.reference] if parse_tree(found.body).has_all_hashes else []
-        else:
-            return [self.reference]
-        return list({self.reference, msgspec.structs.replace(self, path=path).reference})
+        return [msgspec.structs.replace(self, path=path).reference for path in paths]
 
     def revocation(self, denial: Denied) -> Revocation:
         """A hub may refuse one route of its API to a client that may read the files."""

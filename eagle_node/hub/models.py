@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -222,8 +222,9 @@ class Models:
             except Unverifiable as error:
                 log.debug("%s; asking for it as a compressed page", error)
         page = page or await Page.unpack(await self._documents.get(query(is_page=True)))
-        if path == reference.revision_path:
-            self._note_name(reference, parse_revision(page.body).sha)
+        if path in (reference.revision_path, reference.repository.api_path):
+            with suppress(Unavailable):  # the client may need no commit
+                self._note_name(reference, parse_revision(page.body).sha)
         return page
 
     async def snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:

@@ -226,6 +226,8 @@ _CHANGED_S = 600.0
 
 It is longer than the default ``--authorization-ttl``.
 """
+_UNKNOWN = digest_of(b"unknown")
+"""It stands for the digest of an answer that this node has never had. No permission has it."""
 
 
 class ManifestCache:
@@ -421,7 +423,7 @@ class ManifestCache:
                 denial = Denied(str(denial), status=404, code="")  # it covers no other name
         digests = await self._last_digests(query, any_accept=True)
         # The denial of the repository is recorded even if no digest is known.
-        for digest in digests or [digest_of(b"")]:
+        for digest in digests or [_UNKNOWN]:
             self.authorizations.revoke(query.permission(digest), query.credentials, denial)
 
     async def _last_digests(self, query: Query, any_accept: bool = False) -> list[Digest]:

@@ -125,6 +125,8 @@ class Hub:
         self.status = 0
         """If it is not 0, every request gets it."""
         self.has_xet = True
+        self.explains_absence = True
+        """Whether the 404 for a file has a code and a commit. Some caches of the hub drop both."""
         self.wrong: dict[str, int] = {}
         """For how many more GETs a file has a wrong first byte, by its path."""
         self.answering = asyncio.Event()
@@ -311,6 +313,8 @@ class Hub:
             raise _error(kind, "GatedRepo", f"Access to model {name} is restricted.")
         headers = {"X-Repo-Commit": commit}
         if (file := repository.commits[commit].get(path)) is None:
+            if not self.explains_absence:
+                raise web.HTTPNotFound
             raise _error(web.HTTPNotFound, "EntryNotFound", "Entry not found", headers)
         if is_cache:
             return await self._send(request, file, headers | {"ETag": f'"{file.etag}"'})

@@ -131,6 +131,17 @@ async def test_a_download_of_a_former_commit_is_not_listed_as_the_branch(tmp_pat
         assert listed == {NAME: f"sha1:{new}", f"{NAME}@{old}": f"sha1:{old}"}
 
 
+async def test_a_download_that_has_resolved_no_branch_is_listed_as_main(tmp_path: Path) -> None:
+    """transformers 5 takes the commit from the repository's own document."""
+    async with mirrors(tmp_path, 1) as here:
+        node = here.nodes[0]
+        commit = f"hub.resolve_revision({MODEL!r})"
+        await here.client(node).call(
+            f"hub.hf_hub_download({MODEL!r}, {WEIGHTS!r}, revision={commit})"
+        )
+        assert [row["image"] for row in (await node.api("/v1/images"))["images"]] == [NAME]
+
+
 async def test_a_model_keeps_the_files_that_a_new_commit_has_not_changed(tmp_path: Path) -> None:
     """The client has them, and asks only for the changed one."""
     async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
@@ -181,6 +192,8 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
         for path in filter(FILES.get, FILES):
             assert (await ask(host, f"main/{path}", headers=READER)).body == FILES[path]
             assert (await ask(host, f"main/{path}")).status == (502 if is_gated else 200)
+        read = f"hub.HfFileSystem().read_text('{MODEL}/README.md')"
+        assert await here.client(host, HF_TOKEN=TOKEN).call(read) == FILES["README.md"].decode()
 
 
 @pytest.mark.parametrize("access", ["public", "gated"])

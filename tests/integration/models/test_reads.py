@@ -132,6 +132,26 @@ async def test_reads_of_the_api_are_served_in_an_outage_to_those_who_may_read(
         assert (await post()).status == 502
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "status"),
+    [("HEAD", f"/hf/{MODEL}/resolve/main/absent", 404), ("GET", f"{API}/commits/main", 403)],
+    ids=["a missing file", "a refused route"],
+)
+async def test_the_refusal_of_one_request_leaves_the_listing_for_an_outage(
+    tmp_path: Path, method: str, path: str, status: int
+) -> None:
+    """transformers asks for files that most models lack."""
+    async with mirrors(tmp_path, 3, *BRIEF) as here:
+        hub, (_, first, second) = here.hub, here.nodes
+        hub.explains_absence = False
+        hub.refusals["commits"] = 403
+        assert (await http.get(f"{first.proxy_url}{API}/tree/main")).status == 200
+        assert (await http.request(method, first.proxy_url + path)).status == status
+        await begin_outage(hub)
+        for node in (first, second):
+            assert (await http.get(f"{node.proxy_url}{API}/tree/main")).status == 200
+
+
 @pytest.mark.slow
 async def test_a_repository_of_100_000_files_is_listed_once_and_in_an_outage(
     tmp_path: Path,
