@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from msgspec import Struct, field
@@ -238,9 +239,14 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     ) -> None:
         """Return with all blobs in the cache. Raises `EagleError`."""
 
+        # Files of a model may have the same content. The cache keeps only the first download that
+        # begins, so the others must not end before it.
+        turns = defaultdict[Digest, asyncio.Lock](asyncio.Lock)
+
         async def fetch(blob: BlobRef) -> None:
             running.current.add(blob.digest)
-            await self.manager.fetch(blob, credentials)
+            async with turns[blob.digest]:
+                await self.manager.fetch(blob, credentials)
             running.current.discard(blob.digest)
             running.verified += 1
             running.verified_bytes += sizes[blob.digest]

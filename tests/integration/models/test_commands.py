@@ -196,6 +196,18 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
         assert await here.client(host, HF_TOKEN=TOKEN).call(read) == FILES["README.md"].decode()
 
 
+async def test_files_with_the_same_content_are_preheated_under_each_name(tmp_path: Path) -> None:
+    files = {f"{name}-{copy}.bin": b"%03d" % name * 100 for name in range(100) for copy in "ab"}
+    async with mirrors(tmp_path, 1) as here:
+        (node,) = here.nodes
+        here.hub.commit(MODEL, files)
+        await command(node, "preheat", NAME)
+        here.hub.status = 503
+        await node.restart()
+        for path, content in files.items():
+            assert (await ask(node, f"main/{path}")).body == content
+
+
 @pytest.mark.parametrize("access", ["public", "gated"])
 async def test_a_preheat_asks_for_small_files_side_by_side(tmp_path: Path, access: Access) -> None:
     async with mirrors(tmp_path, 1, "--tag-ttl=600") as here:
