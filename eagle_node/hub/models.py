@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -326,6 +326,20 @@ class Models:
         if not (selected := [each for each in files if each is not None]):
             raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
         return selected
+
+    async def cache_refs(
+        self, repository: HubRepository, paths: Iterable[str], client: HubClient
+    ) -> None:
+        """Fetch the list of branches for an outage, if one of ``paths`` is a file for llama.cpp.
+
+        That client takes the commit from this list. A failure is only logged.
+        """
+        if any(path.lower().endswith(".gguf") for path in paths):
+            query = self._query(repository, f"{repository.api_path}/refs", client, is_page=False)
+            try:
+                await self._documents.get(query)
+            except EagleError as error:
+                log.info("%s: llama.cpp may fail in an outage: %s", repository, error)
 
     def _recent_snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
         """That of a commit, also after ``--tag-ttl``. The caller checks the client's permission."""

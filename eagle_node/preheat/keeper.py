@@ -232,6 +232,7 @@ class Keeper:
             each.blob: BlobDescriptor(digest=each.blob.digest, size=each.file.size)
             for each in files
         }
+        await self._models.cache_refs(model.repository, (each.file.path for each in files), client)
         self._on_model(model, files[0].commit.revision, list(blobs.values()))
         return _Resolved(blobs, credentials)
 

@@ -306,6 +306,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             if file.etag in etags and file.path not in resolved:
                 await self.models.blob(await self.models.find(snapshot.commit, file.path, client))
                 resolved.add(file.path)
+        await self.models.cache_refs(snapshot.commit.repository, resolved, client)
 
     def _layers_of(self, task: PreheatTask) -> list[BlobRef]:
         repository = _repository_of(task)

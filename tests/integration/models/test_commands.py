@@ -23,7 +23,7 @@ from tests.integration.models.builders import (
     command,
     mirrors,
 )
-from tests.support import MIB, origin, write
+from tests.support import MIB, http, origin, write
 from tests.support.hub import TOKEN, Access, Hub, running_hub
 from tests.support.images import random_image
 from tests.support.model_clients import files_in
@@ -194,6 +194,24 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
             assert (await ask(host, f"main/{path}")).status == (502 if is_gated else 200)
         read = f"hub.HfFileSystem().read_text('{MODEL}/README.md')"
         assert await here.client(host, HF_TOKEN=TOKEN).call(read) == FILES["README.md"].decode()
+
+
+@pytest.mark.parametrize("way", ["preheat", "keep"])
+async def test_the_branches_of_a_gguf_model_are_known_in_an_outage(
+    tmp_path: Path, way: str
+) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        commit = here.hub.commit(MODEL, {"model-Q4_K_M.gguf": b"weights"})
+        host = here.nodes[0]
+        if way == "preheat":
+            await command(host, "preheat", NAME)
+        else:
+            host = await here.add("host", f"--keep={NAME}")
+            await host.until_logged("it is in the cache")
+        here.hub.status = 503
+        await host.restart()
+        refs = (await http.get(f"{host.proxy_url}/hf/api/models/{MODEL}/refs")).json()
+        assert [each["targetCommit"] for each in refs["branches"]] == [commit]
 
 
 async def test_files_with_the_same_content_are_preheated_under_each_name(tmp_path: Path) -> None:

@@ -13,12 +13,12 @@ from yarl import URL
 from eagle_node.common.values import Digest, digest_hex
 from eagle_node.registry.responses import DOCKER_MANIFEST, OCI_MANIFEST
 from eagle_node.security import local_ca
-from tests.integration.models.builders import mirrors
+from tests.integration.models.builders import command, mirrors
 from tests.support import MIB, http, write
 from tests.support.images import random_image
 from tests.support.layers import random_bytes
 from tests.support.model_clients import conda_program, sha256_of
-from tests.support.node import EAGLE_NODE
+from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import blob_url
@@ -117,22 +117,39 @@ async def test_oras_pulls_an_artifact_that_is_larger_than_the_caches(tmp_path: P
         assert here.registry.sent(layer) < 1.1 * size
 
 
+async def llama_download(node: Node, model: str) -> bytes:
+    """The file that llama.cpp downloads. It then fails to load the random bytes."""
+    home = node.directory / "hf"
+    env = {"HF_ENDPOINT": f"{node.proxy_url}/hf", "HF_HOME": str(home)}
+    with suppress(CommandFailed):
+        await run([LLAMA, "-hf", model, "-p", "x", "-n", "1"], env=env)
+    (found,) = home.glob("hub/*/snapshots/*/*.gguf")
+    return found.read_bytes()
+
+
 @pytest.mark.slow
 @FROM_CONDA
 async def test_llama_cpp_finds_a_file_on_the_second_page_of_the_tree(tmp_path: Path) -> None:
-    """It then fails to load the random bytes."""
     weights = random_bytes(20 * MIB, "gguf")
     async with mirrors(tmp_path, 2) as here:
         notes = {f"note-{number}": b"x" for number in range(10)}
         here.hub.commit("Team/Tiny-GGUF", notes | {"tiny-Q4_K_M.gguf": weights})
         for node in here.nodes:
-            home = node.directory / "hf"
-            env = {"HF_ENDPOINT": f"{node.proxy_url}/hf", "HF_HOME": str(home)}
-            with suppress(CommandFailed):
-                await run([LLAMA, "-hf", "Team/Tiny-GGUF", "-p", "x", "-n", "1"], env=env)
-            (found,) = home.glob("hub/*/snapshots/*/tiny-Q4_K_M.gguf")
-            assert found.read_bytes() == weights
+            assert await llama_download(node, "Team/Tiny-GGUF") == weights
         assert here.hub.sent == len(weights)
+
+
+@pytest.mark.slow
+@FROM_CONDA
+async def test_llama_cpp_gets_a_preheated_model_in_an_outage(tmp_path: Path) -> None:
+    weights = random_bytes(MIB, "gguf")
+    async with mirrors(tmp_path, 1) as here:
+        (node,) = here.nodes
+        here.hub.commit("Team/Tiny-GGUF", {"tiny-Q4_K_M.gguf": weights})
+        await command(node, "preheat", "hf://Team/Tiny-GGUF")
+        here.hub.status = 503
+        await node.restart()
+        assert await llama_download(node, "Team/Tiny-GGUF") == weights
 
 
 @pytest.mark.slow
