@@ -382,7 +382,8 @@ class BlobCache:
         if is_new:
             for listener in self.on_commit:
                 listener(digest)
-        await self.origins.add_download(digest, file.origin)
+        is_stored = digest in self or self._open.cache_file(digest) is not None
+        await self.origins.add_download(digest, file.origin, is_stored=is_stored)
 
     def _is_usable(self, file: BlobFile) -> bool:
         """Whether a new client may read ``file``. A damaged one needs a writable disk."""

@@ -56,14 +56,17 @@ class BlobOrigins:
         await self._unsaved.flush()
         await self._index.attempt(self._index.add_origins([(digest, origin)]))
 
-    async def add_download(self, digest: Digest, origin: Origin) -> None:
-        """As `add`, but it waits only if a restart would lose the origin of a stored blob."""
+    async def add_download(self, digest: Digest, origin: Origin, *, is_stored: bool) -> None:
+        """As `add`, but it waits only if a restart would lose the origin of a stored blob.
+
+        ``is_stored`` also holds while another origin's download of the blob is being stored.
+        """
         if not origin or (digest, origin) in self._recorded:
             return
         self._recorded[digest, origin] = None
         if self._in_headers.get(digest) == origin:
             self._unsaved.add(digest, origin)
-        elif digest in self._inventory:
+        elif is_stored:
             await self.add(digest, origin)
 
     def add_header(self, digest: Digest, origin: Origin) -> None:

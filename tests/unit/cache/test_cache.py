@@ -419,13 +419,21 @@ async def test_another_origin_opens_a_blob_only_after_it_has_sent_all_of_it(
     assert cache.used == bytes_on_disk(root) == len(DATA)
 
 
+async def test_an_origin_that_overtakes_the_stored_download_outlasts_a_restart(root: Path) -> None:
+    async with make_cache(root) as cache, creating(cache, DATA) as file:
+        await ingest(cache, DATA, ELSEWHERE)
+        await complete(cache, file, DATA)
+    async with make_cache(root) as cache:
+        assert set(cache.origins.of(DIGEST)) == {ORIGIN, ELSEWHERE}
+
+
 async def test_a_cached_blob_keeps_its_origin_however_many_others_arrive(root: Path) -> None:
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
     async with make_cache(root) as cache:
         blobs = (DIGEST, await ingest(cache, b"since the start"))
         for number in range(MAX_ORIGINS):
-            await cache.origins.add_download(digest_of(b"%d" % number), ELSEWHERE)
+            await cache.origins.add_download(digest_of(b"%d" % number), ELSEWHERE, is_stored=False)
         assert await read_back(cache, DIGEST) == DATA
         assert [cache.origins.of(each) for each in blobs] == [[ORIGIN], [ORIGIN]]
         await cache.space.drop(DIGEST)
