@@ -93,8 +93,8 @@ def headline(rollout: Rollout, cells: int) -> list[Line]:
     counts = {name: getattr(rollout, name) for name in ("done", "running", "failed", "stale")}
     states = join(line(glyph(k), f" {n:,} ", Style.MUTED(k)) for k, n in counts.items() if n)
     sent = Style.MUTED("registry sent ") + Style.REGISTRY(text.size(rollout.origin_bytes))
-    got = Style.MUTED("nodes got ") + Style.PEERS(text.size(rollout.have_bytes))
-    both = line(got, Style.MUTED(", "), sent)
+    have = Style.MUTED("nodes have ") + Style.PEERS(text.size(rollout.have_bytes))
+    both = line(have, Style.MUTED(", "), sent)
     fits = width(states) + width(both) + 2 <= cells
     lines = [share + bar + clock, spread(states, both if fits else sent, cells), verdict(rollout)]
     return [fit(each, cells) for each in lines]
