@@ -106,7 +106,7 @@ class HubQuery(DocumentQuery, frozen=True):
     async def references(self, found: Manifest) -> Sequence[str]:
         """An answer that names the commit of a branch is that for the commit too.
 
-        A hub describes a repository by its main branch, so in an outage that answers for both.
+        The answer for ``main`` is also that for the repository itself, which an outage may need.
         """
         route = self.route
         repository = route.reference.repository

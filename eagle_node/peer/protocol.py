@@ -176,7 +176,7 @@ class FetchCall(Call, frozen=True, kw_only=True):
     accepts_body: bool = False
     """The caller takes a small blob from the `Header`."""
     size: Size | None = None
-    """The blob's bytes, if a manifest has named them. Some registries send no Content-Length."""
+    """The blob's size, if a manifest has named it. Some registries send no Content-Length."""
 
 
 class PrefetchBlob(Struct, frozen=True):

@@ -239,8 +239,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     ) -> None:
         """Return with all blobs in the cache. Raises `EagleError`."""
 
-        # Files of a model may have the same content. The cache keeps only the first download that
-        # begins, so the others must not end before it.
+        # Files of a model may have the same content. Of two such downloads at once the cache keeps
+        # only the first. If the second ended before it, its fetch would find no blob, and fail.
         turns = defaultdict[Digest, asyncio.Lock](asyncio.Lock)
 
         async def fetch(blob: BlobRef) -> None:

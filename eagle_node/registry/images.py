@@ -105,7 +105,7 @@ class ManifestContent(Struct, frozen=True):
     layers: Sequence[BlobDescriptor] = ()
     """An image's layers from its base upwards: a runtime that lacks one also lacks the later ones.
 
-    For that reason a repeated layer stands only at its last place, and a build cache has none.
+    A repeated layer stands only at its last place. Empty for a build cache: it has no such order.
     """
 
 
