@@ -105,10 +105,7 @@ async def test_skopeo_inspect_and_ranges_start_no_prefetch(tmp_path: Path) -> No
         assert read.layers[1].digest not in sent
 
 
-@pytest.mark.parametrize(
-    "name",
-    ["containerd", *(pytest.param(n, marks=pytest.mark.slow) for n in ("dockerd", "podman"))],
-)
+@pytest.mark.parametrize("name", ["containerd", "dockerd", "podman"])
 async def test_the_registry_sends_no_layer_of_a_base_that_the_runtime_has(
     name: str, tmp_path: Path
 ) -> None:

@@ -171,18 +171,30 @@ async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_pa
         await pull_blob(node, image.layers[-1].digest, headers={"Authorization": USER.header})
 
 
+@pytest.mark.parametrize(("prefetch", "gets"), [("1MiB", [1, 1]), ("0", [1, 0])])
 async def test_the_seeder_learns_sizes_from_the_manifest_that_its_caller_has(
-    tmp_path: Path,
+    tmp_path: Path, prefetch: str, gets: list[int]
 ) -> None:
-    """Only its size tells a blob in text/html from a login page. One layer is prefetched."""
-    async with pair(tmp_path, *cluster_key(tmp_path / "key")) as nodes:
+    """Only its size tells a blob in text/html from a login page."""
+    async with pair(tmp_path, f"--prefetch={prefetch}", *cluster_key(tmp_path / "key")) as nodes:
         image = ScriptedImage(nodes.origin, "latest")
         for blob in image.blobs:
             nodes.origin.always(blob, Behaviour(headers={"Content-Type": "text/html"}))
         await image.manifest(nodes.child, "latest")
         await pull_blob(nodes.child, image.blobs[0])
-        await nodes.seeder.until_cached(len(image.blobs))
-        assert [len(nodes.origin.gets(blob)) for blob in image.blobs] == [1, 1]
+        await nodes.seeder.until_cached(sum(gets))
+        assert [len(nodes.origin.gets(blob)) for blob in image.blobs] == gets
+
+
+async def test_a_wrong_size_in_one_hosts_manifest_costs_no_pull(tmp_path: Path) -> None:
+    async with pair(tmp_path, *cluster_key(tmp_path / "key")) as nodes:
+        blob = nodes.origin.add_random(400 * KIB)
+        layers = [{"mediaType": "layer", "digest": blob, "size": 7}]
+        digest = nodes.origin.add_manifest("wrong", json.dumps({"layers": layers}).encode())
+        await http.download(manifest_url(nodes.child, "wrong"), digest=digest)
+        for node in (nodes.child, nodes.seeder):
+            await pull_blob(node, blob)
+        assert len(nodes.origin.gets(blob)) == 1
 
 
 async def test_nothing_is_prefetched_when_it_is_off(tmp_path: Path) -> None:
