@@ -116,10 +116,11 @@ def manifest_content(body: bytes) -> ManifestContent:
     match document := _manifest_document(body):
         case {"layers": list(layers)}:
             config = document.get("config")
-            blobs = _blobs(config, layers)[:_MAX_BLOBS]
+            upwards = list(map(_blob, layers))
+            blobs = _distinct([_blob(config, is_config=True), *upwards])[:_MAX_BLOBS]
             if _media_type(config) == _BUILD_CACHE:
                 return ManifestContent(blobs=blobs)
-            downwards = _blobs(None, reversed(layers))
+            downwards = _distinct(reversed(upwards))
             return ManifestContent(blobs=blobs, layers=downwards[::-1][:_MAX_BLOBS])
         case {"manifests": list(manifests)}:
             digests = [each.digest for each in map(_blob, manifests) if each is not None]
@@ -138,7 +139,7 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
                 if _blob(each) is None and not _is_foreign(each):
                     shown = json.dumps(each)[:200]
                     raise Unavailable(f"{image} names a layer that cannot be fetched: {shown}")
-            return _blobs(config, layers)
+            return _distinct([_blob(config, is_config=True), *map(_blob, layers)])
     raise Unavailable(f"{image} is not an image: its manifest names no config and layers")
 
 
@@ -183,9 +184,10 @@ def _manifest_document(body: bytes) -> Any:
     return document
 
 
-def _blobs(config: object, layers: Iterable[object]) -> list[BlobDescriptor]:
+def _distinct(blobs: Iterable[BlobDescriptor | None]) -> list[BlobDescriptor]:
+    """The first descriptor of each digest."""
     found: dict[Digest, BlobDescriptor] = {}
-    for blob in filter(None, (_blob(config, is_config=True), *map(_blob, layers))):
+    for blob in filter(None, blobs):
         found.setdefault(blob.digest, blob)
     return list(found.values())
 
