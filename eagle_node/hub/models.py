@@ -330,16 +330,16 @@ class Models:
     async def cache_refs(
         self, repository: HubRepository, paths: Iterable[str], client: HubClient
     ) -> None:
-        """Fetch the list of branches for an outage, if one of ``paths`` is a file for llama.cpp.
+        """Fetch the list of branches for an outage, if the client of ``paths`` needs it.
 
-        That client takes the commit from this list. A failure is only logged.
+        llama.cpp and the library kernels take the commit from this list. A failure is only logged.
         """
-        if any(path.lower().endswith(".gguf") for path in paths):
+        if repository.kind == "kernels" or any(path.lower().endswith(".gguf") for path in paths):
             query = self._query(repository, f"{repository.api_path}/refs", client, is_page=False)
             try:
                 await self._documents.get(query)
             except EagleError as error:
-                log.info("%s: llama.cpp may fail in an outage: %s", repository, error)
+                log.info("%s: its clients may fail in an outage: %s", repository, error)
 
     def _recent_snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
         """That of a commit, also after ``--tag-ttl``. The caller checks the client's permission."""

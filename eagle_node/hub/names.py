@@ -31,9 +31,12 @@ MIRROR_PATH = "/hf"
 """Where a node's proxy mirrors hubs."""
 ANY_DIGEST = digest_of(b"")
 """In a request for a file's permission, it stands for a digest that is not known."""
+_OTHER_KINDS = "datasets|spaces|kernels"
+KINDS = f"models|{_OTHER_KINDS}"
+"""A pattern for each `HubRepository.kind`."""
 _PART = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}"
 _NAME = rf"(?P<name>{_PART}(?:/{_PART})?)"
-_KIND = r"(?:(?P<kind>datasets|spaces)/)?"
+_KIND = rf"(?:(?P<kind>{_OTHER_KINDS})/)?"
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 _HUB = rf"~(?P<hub>{HUB_NAME})"
 _MIRROR = re.compile(rf"{MIRROR_PATH}(?:/{_HUB})?(?=[/?]|\Z)")
@@ -42,7 +45,7 @@ _REVISION = r"(?P<revision>refs/(?:pr|convert)/[^/]+|[^/]+)"
 """A hub takes these two kinds of names also with plain slashes."""
 _FILE_PATH = re.compile(rf"/{_KIND}{_NAME}/resolve/{_REVISION}/(?P<path>.+)")
 _PINNED_FILE = re.compile(rf"/{_KIND}{_NAME}/resolve/(?P<commit>{_COMMIT.pattern})/[^?]+\Z")
-_API = r"/api/(?P<kind>models|datasets|spaces)/"
+_API = rf"/api/(?P<kind>{KINDS})/"
 _API_PATH = re.compile(
     rf"{_API}{_NAME}(?:/(?P<what>refs\Z|revision|tree|treesize|paths-info|commits|compare"
     rf"|auth-check|parquet|croissant|xet-read-token)(?:/{_REVISION}(?:/(?P<path>.*))?)?)?"
@@ -55,10 +58,10 @@ _MAX_REVISION = 255
 
 
 class HubRepository(Struct, frozen=True):
-    """A model, dataset or space."""
+    """A model, a dataset, a space, or the builds of a compute kernel."""
 
     kind: str
-    """``models``, ``datasets`` or ``spaces``."""
+    """One of `KINDS`."""
     name: str
     """``ORG/NAME``; old ones have one part."""
     hub: str = ""

@@ -81,7 +81,7 @@ from eagle_node.registry.names import (
 log = logging.getLogger(__name__)
 _CLIENT_GONE = 499
 """nginx's status for a request whose client closed the connection."""
-_HUB_PATH = re.compile(r"/api/(models|datasets|spaces|whoami-v2)\b|(/[^/?]+){1,3}/resolve/")
+_HUB_PATH = re.compile(r"/api/(models|datasets|spaces|kernels|whoami-v2)\b|(/[^/?]+){1,3}/resolve/")
 _BACKLOG = 1024
 _CONNECT = b"CONNECT "
 _MAX_HEAD_SIZE = 16 << 10

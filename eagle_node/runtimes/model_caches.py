@@ -37,6 +37,7 @@ from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, Origin
 from eagle_node.config.config import Config
 from eagle_node.hub.names import (
+    KINDS,
     Hub,
     HubReference,
     HubRepository,
@@ -57,7 +58,7 @@ from eagle_node.runtimes.external_files import (
 )
 
 T = TypeVar("T")
-_REPOSITORY = re.compile(r"(models|datasets|spaces)--(.+)")
+_REPOSITORY = re.compile(rf"({KINDS})--(.+)")
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 _BLOBS = PurePosixPath("blobs")
 _TOP = PurePosixPath()

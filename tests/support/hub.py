@@ -2,6 +2,7 @@
 
 It answers as the public one does: a file in LFS is a 302 to signed storage, any other a relative
 307; trees have pages and Xet hashes; a gated repository shows its README and hides its hashes.
+Repositories of git's SHA-256 and of Xet V2 are as huggingface_hub 2.9 describes them.
 """
 
 from __future__ import annotations
@@ -30,15 +31,21 @@ from tests.support.netns import Host
 H = TypeVar("H", bound="Hub")
 TOKEN = "hf_reader"
 Access = Literal["public", "gated", "private"]
-_LFS = (".safetensors", ".bin", ".gguf", ".parquet")
+ObjectFormat = Literal["sha1", "sha256"]
+Storage = Literal["LFS", "Xet V2", "Xet V2, named by pointers"]
+"""Large files of Xet V2 have no SHA-256. Their ETag is the Xet hash, or the id of their pointer."""
+_LFS = (".safetensors", ".bin", ".gguf", ".parquet", ".so")
 _PAGE = 5
 _CHUNK = 256 << 10
 _MAX_GET = 50_000_000_000
 _FILE = re.compile(r"(?:/api/resolve-cache)?/(?P<name>.+?)/resolve/(?P<rev>[^/]+)/(?P<path>.+)")
 _API = re.compile(
-    r"/api/(?P<kind>models|datasets)/(?P<name>[^/]+/[^/]+)"
+    r"/api/(?P<kind>models|datasets|kernels)/(?P<name>[^/]+/[^/]+)"
     r"(?:/(?P<what>[^/]+)(?:/(?P<rev>[^/]+)(?:/(?P<path>.*))?)?)?"
 )
+_ORGANIZATION = re.compile(r"/api/organizations/([^/]+)/overview")
+_XET = re.compile(r"/cas/(v2/reconstructions|xorbs)/([0-9a-f]{64})")
+_XET_CHUNK = 64 << 10
 _TRUE = ("true", "True", "1")
 _CHALLENGE = 'Bearer realm="Authentication required", charset="UTF-8"'
 
@@ -71,15 +78,31 @@ class File:
 
     path: str
     content: bytes | Repeated
+    object_format: ObjectFormat = "sha1"
+    storage: Storage = "LFS"
 
     @property
     def is_lfs(self) -> bool:
         return self.path.endswith(_LFS)
 
-    @cached_property
+    @property
     def etag(self) -> str:
+        if not self.is_lfs or self.storage == "LFS":
+            return self._hash
+        return self.xet_hash if self.storage == "Xet V2" else self.oid
+
+    @property
+    def oid(self) -> str:
+        """Git has only a pointer to a large file."""
+        if not self.is_lfs:
+            return self._hash
+        return hashlib.new(self.object_format, f"pointer {self._hash}".encode()).hexdigest()
+
+    @cached_property
+    def _hash(self) -> str:
         size = len(self.content)
-        hashed = hashlib.sha256() if self.is_lfs else hashlib.sha1(b"blob %d\0" % size)
+        in_git = hashlib.new(self.object_format, b"blob %d\0" % size)
+        hashed = hashlib.sha256() if self.is_lfs else in_git
         if isinstance(self.content, Repeated) and self.content.stated_sha256:
             return self.content.stated_sha256
         for start in range(0, size, MIB):
@@ -88,12 +111,14 @@ class File:
 
     @property
     def xet_hash(self) -> str:
-        return hashlib.sha256(self.etag.encode()).hexdigest()
+        return hashlib.sha256(self._hash.encode()).hexdigest()
 
     def entry(self, *, is_hidden: bool, has_xet: bool) -> dict[str, Any]:
         size = len(self.content)
-        entry = {"type": "file", "oid": self.etag[:40], "size": size, "path": self.path}
-        if self.is_lfs:
+        entry = {"type": "file", "oid": self.oid, "size": size, "path": self.path}
+        if self.is_lfs and self.storage != "LFS":
+            entry["xetHash"] = "*" * 64 if is_hidden else self.xet_hash
+        elif self.is_lfs:
             oid = "*" * 64 if is_hidden else self.etag
             entry["lfs"] = {"oid": oid, "size": size, "pointerSize": 134}
             entry |= {"xetHash": self.xet_hash} if has_xet and not is_hidden else {}
@@ -102,9 +127,11 @@ class File:
 
 @dataclass
 class Repository:
-    """Its name begins with ``datasets/`` unless it is a model."""
+    """Its name begins with ``datasets/`` or ``kernels/``, unless it is a model."""
 
     access: Access = "public"
+    object_format: ObjectFormat = "sha1"
+    storage: Storage = "LFS"
     commits: dict[str, dict[str, File]] = field(default_factory=dict)
     branches: dict[str, str] = field(default_factory=dict)
 
@@ -166,8 +193,10 @@ class Hub:
         repository = self.repositories.setdefault(name, Repository())
         repository.access = access or repository.access
         tree = dict(repository.commits.get(repository.branches.get(branch, ""), {}))
-        tree |= {path: File(path, content) for path, content in files.items()}
-        commit = hashlib.sha1(repr([(f.path, f.etag) for f in tree.values()]).encode()).hexdigest()
+        for path, content in files.items():
+            tree[path] = File(path, content, repository.object_format, repository.storage)
+        etags = repr([(each.path, each.etag) for each in tree.values()])
+        commit = hashlib.new(repository.object_format, etags.encode()).hexdigest()
         repository.commits[commit] = tree
         self._by_etag |= {each.etag: each for each in tree.values()}
         repository.branches[branch] = commit
@@ -189,6 +218,10 @@ class Hub:
             return await self._resolve(request, found, is_cache=is_cache)
         if found := _API.fullmatch(path):
             return await self._api(request, found)
+        if found := _ORGANIZATION.fullmatch(path):
+            return web.json_response({"name": found[1], "trustedKernelPublisher": True})
+        if found := _XET.fullmatch(path):
+            return self._xet(request, found[1], found[2])
         return web.Response(status=404)
 
     async def serve_storage(self, request: web.Request) -> web.StreamResponse:
@@ -197,6 +230,34 @@ class Hub:
         await asyncio.sleep(self.latency_s)
         file = self._by_etag[request.match_info["etag"]]
         return await self._send(request, file, {"ETag": '"of-the-storage"'})
+
+    def _xet(self, request: web.Request, route: str, xet_hash: str) -> web.Response:
+        """The Xet server. A file is one xorb of uncompressed chunks, so it has at most 64 MiB."""
+        (file,) = (each for each in self._by_etag.values() if each.xet_hash == xet_hash)
+        size = len(file.content)
+        chunks = [file.content[start : start + _XET_CHUNK] for start in range(0, size, _XET_CHUNK)]
+        xorb = b"".join(2 * (len(each) << 8).to_bytes(4, "little") + each for each in chunks)
+        if route == "xorbs":
+            self.sent += size
+            return web.Response(status=206, body=xorb)
+        if request.http_range.start:
+            return web.Response(status=416)
+        run = {"start": 0, "end": len(chunks)}
+        ranges = [{"chunks": run, "bytes": {"start": 0, "end": len(xorb) - 1}}]
+        reconstruction = {
+            "offset_into_first_range": 0,
+            "terms": [{"hash": xet_hash, "unpacked_length": size, "range": run}],
+            "xorbs": {xet_hash: [{"url": f"{self.url}/cas/xorbs/{xet_hash}", "ranges": ranges}]},
+        }
+        return web.json_response(reconstruction)
+
+    def _xet_token(self) -> web.Response:
+        url = f"{self.url}/cas"
+        expires = int(time.time()) + 3600
+        headers = {"X-Xet-Cas-Url": url, "X-Xet-Access-Token": "xet"}
+        headers["X-Xet-Token-Expiration"] = str(expires)
+        document = {"casUrl": url, "accessToken": "xet", "exp": expires}
+        return web.json_response(document, headers=headers)
 
     def _use_quota(self, method: str) -> None:
         if self.quota <= 0:
@@ -222,7 +283,7 @@ class Hub:
         return repository.access == "gated" and token not in self.readers
 
     async def _api(self, request: web.Request, found: re.Match[str]) -> web.StreamResponse:
-        name = found["name"] if found["kind"] == "models" else f"datasets/{found['name']}"
+        name = found["name"] if found["kind"] == "models" else f"{found['kind']}/{found['name']}"
         if (status := self.refusals.get(found["what"] or "revision")) is not None:
             await asyncio.sleep(0 if status else 3600)
             return web.Response(
@@ -254,6 +315,8 @@ class Hub:
                     paths = (await request.post()).getall("paths")
                 entries = self._entries(request, repository, commit)
                 return web.json_response([each for each in entries if each["path"] in paths])
+            case "xet-read-token":
+                return self._xet_token()
             case "preupload":
                 named = (await request.json())["files"]
                 modes = [{**each, "uploadMode": "regular", "shouldIgnore": False} for each in named]
@@ -332,9 +395,9 @@ class Hub:
         headers["Location"] = f"{self.storage_url}/{file.etag}?signature=1"
         if self.has_xet:
             headers["X-Xet-Hash"] = file.xet_hash
-            headers["Link"] = (
-                f'<{self.url}/api/models/{name}/xet-read-token/{commit}>; rel="xet-auth"'
-            )
+            with_kind = name if name.count("/") == 2 else f"models/{name}"
+            token_url = f"{self.url}/api/{with_kind}/xet-read-token/{commit}"
+            headers["Link"] = f'<{token_url}>; rel="xet-auth"'
         return web.Response(status=302, headers=headers)
 
     async def _send(
