@@ -482,7 +482,7 @@ class ImageStatus(Struct, frozen=True, kw_only=True):
             "`registry/repository:tag`, `registry/repository@digest`, or `hf://ORG/NAME[@REVISION]`."
         ),
     ]
-    digest: Annotated[str, about("Of its manifest or index; of a model, `sha1:` and its commit.")]
+    digest: Annotated[str, about("Of its manifest or index; of a model, `ALGORITHM:COMMIT`.")]
     layers: Annotated[int, about("Layers of the requested platforms.")]
     have_layers: Annotated[int, about("Completely cached layers.")]
     size: Annotated[int, about("Bytes of its layers and configs.")]
@@ -511,7 +511,7 @@ class ImportStatus(Struct, frozen=True, kw_only=True):
     """A name whose content the cluster holds itself."""
 
     image: Annotated[str, about("The full name of the image or the model.")]
-    digest: Annotated[str, about("Of its manifest or index; of a model, `sha1:` and its commit.")]
+    digest: Annotated[str, about("Of its manifest or index; of a model, `ALGORITHM:COMMIT`.")]
     size: Annotated[int, about("Bytes of one replica.")]
     replicas: Annotated[int, about("The stated number.")]
     holders: Annotated[tuple[str, ...], about("The live nodes that have a whole replica.")]

@@ -34,6 +34,7 @@ from eagle_node.hub.names import (
     full_name,
     is_model,
     model_digest,
+    name_by_digest,
     repository_of_file,
     split_image,
 )
@@ -81,9 +82,7 @@ class KnownImage(Struct, frozen=True, kw_only=True):
     @property
     def name_by_digest(self) -> str:
         """``registry/repository@digest``, or a model at its commit."""
-        repository, _ = split_image(self.name)
-        digest = self.manifests[0]
-        return f"{repository}@{digest.partition(':')[2] if is_model(self.name) else digest}"
+        return name_by_digest(self.name, self.manifests[0])
 
 
 class KnownImages:

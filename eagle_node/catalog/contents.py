@@ -176,7 +176,7 @@ def check_content(name: str, content: Content) -> None:
 
 def _check_model(name: str, content: Content) -> None:
     model = parse_model(name)
-    if not content.files or content.digest == content.commit:
+    if not content.files or content.manifests:
         raise EagleError(f"{name} is the name of a model, but the content is an image")
     if model.is_commit and model.revision != content.commit:
         raise EagleError(f"{name} cannot be the name of commit {content.commit}")

@@ -55,7 +55,7 @@ class Content(Struct, frozen=True, kw_only=True):
     @property
     def commit(self) -> str:
         """That of a model."""
-        return self.digest.removeprefix("sha1:")
+        return self.digest.partition(":")[2]
 
 
 class Entry(Struct, frozen=True, kw_only=True):

@@ -119,7 +119,7 @@ class Source(Struct, frozen=True):
     digest: Digest
     size: int | None
     git_blob: GitBlob | None = None
-    """If there is one, `digest` is ``sha1:`` and its id."""
+    """If there is one, `digest` is its hash function and its id."""
 
     def new_hash(self) -> hashlib._Hash:
         """The hash function of `digest`."""

@@ -23,9 +23,10 @@ from eagle_node.cli.download_image import (
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.values import Digest, digest_of
-from eagle_node.hub.documents import HubFile, parse_revision, parse_tree
+from eagle_node.hub.documents import HubFile, OnlyInXet, parse_revision, parse_tree
 from eagle_node.hub.names import HubReference, mirror_path
 from eagle_node.registry.endpoints import next_link
+from eagle_node.registry.files import git_algorithm
 
 NOT_OF_MODEL = (".git/", ".cache/huggingface/")
 """What git and huggingface_hub keep in a model's directory."""
@@ -102,9 +103,8 @@ class Model(Struct, frozen=True):
 
     def _source(self, file: HubFile) -> Source:
         path = mirror_path(self.commit.repository.hub) + self.commit.file_path(file.path)
-        return Source(
-            path, {}, file.digest or Digest(f"sha1:{file.etag}"), file.size, file.git_blob
-        )
+        digest = file.digest or Digest(f"{git_algorithm(file.etag)}:{file.etag}")
+        return Source(path, {}, digest, file.size, file.git_blob)
 
 
 def format_paths(paths: Iterable[str]) -> str:
@@ -138,6 +138,8 @@ async def resolve_model(
         tree = parse_tree(body)
         all_paths.update(tree.files)
         for path in tree.matching(patterns):
+            if path in tree.only_in_xet:
+                raise OnlyInXet(reference, path)
             if (file := tree.files[path]) is None:
                 remedy = "ask for access on its page, and set HF_TOKEN"
                 raise EagleError(f"the hub hides {path} of {reference}: {remedy}")

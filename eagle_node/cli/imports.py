@@ -39,7 +39,14 @@ from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest
-from eagle_node.hub.names import full_name, is_model, is_same_model, parse_model, split_image
+from eagle_node.hub.names import (
+    full_name,
+    is_model,
+    is_same_model,
+    name_by_digest,
+    parse_model,
+    split_image,
+)
 from eagle_node.registry.images import parse_image
 from eagle_node.registry.names import DOCKER_HUB, BadName
 
@@ -216,11 +223,11 @@ async def _import_behind(arguments: argparse.Namespace, name: str) -> schema.Imp
     async with api_client(arguments) as api:
         listed = await accepted(api.imports(split_image(name)[0]))
     is_same = is_same_model if is_model(name) else operator.eq
-    found = []
-    for each in listed.imports:
-        by_digest = f"{split_image(each.image)[0]}@{each.digest.removeprefix('sha1:')}"
-        if is_same(each.image, name) or is_same(by_digest, name):
-            found.append(each)
+    found = (
+        each
+        for each in listed.imports
+        if is_same(each.image, name) or is_same(name_by_digest(each.image, each.digest), name)
+    )
     return max(found, key=lambda each: each.size, default=None)
 
 

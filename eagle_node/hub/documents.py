@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, ClassVar, Self
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
-from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.errors import Denied, Unavailable, Unverifiable
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.names import (
+    GIT_ID,
     MAIN,
     ApiRoute,
     FileRoute,
@@ -28,7 +30,7 @@ from eagle_node.hub.names import (
     parse_hub_route,
 )
 from eagle_node.registry.documents import MAX_PATH, DocumentQuery, Page, Revocation
-from eagle_node.registry.files import GitBlob
+from eagle_node.registry.files import GitBlob, git_algorithm
 from eagle_node.registry.names import BadName, BlobRef, Repository, check_path
 from eagle_node.registry.responses import Manifest
 
@@ -44,7 +46,7 @@ _OF_COMMIT = ("revision", "tree", "treesize", "paths-info", "commits")
 """The routes whose answers depend on nothing but the commit."""
 JOINED = ("", "refs", "revision", "tree")
 """The routes that nodes also share as bare bodies, as release 0.2.0 does."""
-_Commit = Annotated[str, Meta(pattern=r"\A[0-9a-f]{40}\Z")]
+_Commit = Annotated[str, Meta(pattern=rf"\A{GIT_ID}\Z")]
 _Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 
 
@@ -140,24 +142,31 @@ class HubFile(Struct, frozen=True, kw_only=True):
     path: str
     size: _Size
     etag: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{40}|[0-9a-f]{64})\Z")]
-    """Its SHA-256 if it is in LFS, else git's SHA-1; in hex."""
+    """Its SHA-256 if it is in LFS, else its id in git; in hex."""
     xet_hash: str = ""
+    is_listed_in_git: bool = False
+    """Whether a tree has listed it outside of LFS. Nothing else tells that of git's SHA-256."""
+
+    @property
+    def is_in_git(self) -> bool:
+        """Whether its `etag` is an id of git."""
+        return self.is_listed_in_git or git_algorithm(self.etag) == "sha1"
 
     @property
     def digest(self) -> Digest | None:
         """None if only the content can tell."""
-        return None if is_commit(self.etag) else Digest(f"sha256:{self.etag}")
+        return None if self.is_in_git else Digest(f"sha256:{self.etag}")
 
     @property
     def git_blob(self) -> GitBlob | None:
         """None if it is in LFS."""
-        return GitBlob(self.etag, self.size) if is_commit(self.etag) else None
+        return GitBlob.of(self.etag, self.size) if self.is_in_git else None
 
 
 def parse_etag(header: str) -> str | None:
     """The `HubFile.etag` in a header; None if it has something else."""
     etag = header.strip().removeprefix("W/").strip('"')
-    return etag if is_commit(etag) or _SHA256.fullmatch(etag) else None
+    return etag if re.fullmatch(GIT_ID, etag) else None
 
 
 class FileInfo(Struct, frozen=True):
@@ -166,6 +175,32 @@ class FileInfo(Struct, frozen=True):
     commit: _Commit
     file: HubFile | None
     """None if the commit has no such file."""
+
+    @property
+    def is_verifiable(self) -> bool:
+        """Whether the file's ETag is known to be a hash of its bytes. If not, the tree may tell.
+
+        In a repository of SHA-256, ids of git and of LFS look the same. Xet V2 has no LFS, so its
+        large files are named by Xet, or by the pointer that git has for them.
+        """
+        if (file := self.file) is None or git_algorithm(self.commit) == "sha256":
+            return False
+        return not file.xet_hash or not (file.is_in_git or file.etag == file.xet_hash)
+
+    @property
+    def digest(self) -> Digest | None:
+        """That of the file, if the HEAD tells it."""
+        return self.file.digest if self.file and self.is_verifiable else None
+
+
+class OnlyInXet(Unverifiable):
+    """A large file of a repository of Xet V2. The hub knows no SHA-256 of it."""
+
+    def __init__(self, reference: HubReference, path: str) -> None:
+        super().__init__(
+            f"{path} of {reference} has only a Xet hash, which nodes cannot verify; to share it, "
+            "download the model with huggingface_hub, and import its directory"
+        )
 
 
 def parse_file_info(body: bytes) -> FileInfo:
@@ -214,6 +249,11 @@ class _Content(Struct, rename="camel"):
     lfs: _Lfs | None = None
     xet_hash: str | None = None
 
+    @property
+    def is_only_in_xet(self) -> bool:
+        """False if the hub hides the hash from this client."""
+        return self.lfs is None and _SHA256.fullmatch(self.xet_hash or "") is not None
+
 
 class Tree(Struct, frozen=True):
     """The files of a commit."""
@@ -224,11 +264,13 @@ class Tree(Struct, frozen=True):
     """The JSON of files and directories as the hub has listed them, by path."""
     is_understood: bool
     """Whether each entry has a path, and each directory its entries."""
+    only_in_xet: Set[str]
+    """The paths of the files that are `OnlyInXet`."""
 
     @property
     def has_all_hashes(self) -> bool:
         """If not, another client may get more."""
-        return all(self.files.values())
+        return all(file or path in self.only_in_xet for path, file in self.files.items())
 
     def matching(self, patterns: Sequence[str]) -> list[str]:
         """The paths that match one of ``patterns``, as in ``hf download --include``; else all."""
@@ -253,6 +295,7 @@ def parse_tree(body: bytes) -> Tree:
     files = {}
     entries = {}
     directories = set()
+    only_in_xet = set()
     for entry in listed:
         if (place := _place_of(entry)) is None:
             continue
@@ -260,9 +303,13 @@ def parse_tree(body: bytes) -> Tree:
         if place.type == "directory":
             directories.add(place.path)
         elif place.type == "file":
-            files[place.path] = _file_of(place.path, entry)
+            content = _content_of(entry)
+            files[place.path] = _file_of(place.path, content) if content else None
+            if content and content.is_only_in_xet:
+                only_in_xet.add(place.path)
     parents = {path.rpartition("/")[0] for path in entries}
-    return Tree(files, entries, len(entries) == len(listed) and directories <= parents)
+    is_understood = len(entries) == len(listed) and directories <= parents
+    return Tree(files, entries, is_understood, only_in_xet)
 
 
 def _place_of(entry: msgspec.Raw) -> _Place | None:
@@ -273,12 +320,17 @@ def _place_of(entry: msgspec.Raw) -> _Place | None:
     return place if is_relative_path(place.path) else None
 
 
-def _file_of(path: str, entry: msgspec.Raw) -> HubFile | None:
+def _content_of(entry: msgspec.Raw) -> _Content | None:
     try:
-        content = msgspec.json.decode(entry, type=_Content)
+        return msgspec.json.decode(entry, type=_Content)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return None
-    etag = content.lfs.oid if content.lfs else content.oid
-    if not (_SHA256.fullmatch(etag) if content.lfs else is_commit(etag)):
-        return None
-    return HubFile(path=path, size=content.size, etag=etag, xet_hash=content.xet_hash or "")
+
+
+def _file_of(path: str, content: _Content) -> HubFile | None:
+    file = partial(HubFile, path=path, size=content.size)
+    if content.lfs and _SHA256.fullmatch(content.lfs.oid):
+        return file(etag=content.lfs.oid, xet_hash=content.xet_hash or "")
+    if not content.lfs and not content.xet_hash and is_commit(content.oid):
+        return file(etag=content.oid, is_listed_in_git=True)
+    return None

@@ -126,7 +126,7 @@ class HubMirror:
                 return await self._file(request, route)
             case ApiRoute(what="xet-read-token") if method == hdrs.METH_GET:
                 snapshot = await self._models.snapshot(route.reference, request.client)
-                if snapshot is not None:
+                if snapshot is not None and not snapshot.tree.only_in_xet:
                     endpoint = str(request.endpoint)
                     return self._xet.token(request.http, endpoint, snapshot, request.client)
             case ApiRoute(what="tree") if method == hdrs.METH_GET and _is_plain(request):

@@ -39,6 +39,7 @@ from eagle_node.hub.documents import (
     STALE_AFTER_S,
     HubFile,
     HubQuery,
+    OnlyInXet,
     Tree,
     parse_file_info,
     parse_revision,
@@ -122,6 +123,10 @@ class EntryNotFound(Denied):
     def __init__(self, commit: HubReference, path: str) -> None:
         super().__init__(f"{commit} has no file {path}", status=404, code="EntryNotFound")
         self.commit = commit.revision
+
+
+class _UnknownHash(Unverifiable):
+    """The HEAD of a file does not tell what its ETag is. The tree may."""
 
 
 class _Listed(Struct, frozen=True):
@@ -257,7 +262,7 @@ class Models:
             background(listing.wait(_LISTING_S), name="listing") as waiting,
         ):
             await asyncio.wait([asking, waiting], return_when=asyncio.FIRST_COMPLETED)
-            if asking.done() and not is_outage(asking.exception()):
+            if asking.done() and not _may_listing_answer(asking.exception()):
                 return asking.result()
             found = await listed(_STALE_LISTING_S)
             return await asking if found is None else found
@@ -386,6 +391,9 @@ class Models:
         digest = found.digest or digest_of(found.body)
         if (tree := self._trees.get(digest)) is None:
             tree = self._trees[digest] = parse_tree(found.body)
+            if tree.only_in_xet:
+                example = OnlyInXet(reference, min(tree.only_in_xet))
+                log.warning("each host downloads large files from the hub: %s", example)
         files = filter(None, tree.files.values()) if revision.gated is False else ()
         sample = max(files, key=lambda each: each.size, default=None)
         is_complete = tree.is_understood and count in (None, len(tree.files))
@@ -401,6 +409,8 @@ class Models:
         self, snapshot: Snapshot, path: str, client: HubClient
     ) -> ModelFile | None:
         commit = snapshot.commit
+        if path in snapshot.tree.only_in_xet:
+            raise OnlyInXet(commit, path)
         if path not in snapshot.tree.files and snapshot.is_complete:
             return await self._find_unlisted(commit, path, client)
         if (file := snapshot.tree.files.get(path)) is None:
@@ -439,6 +449,8 @@ class Models:
         commit = self._note_name(reference, info.commit)
         if info.file is None:
             raise EntryNotFound(commit, path)
+        if not info.is_verifiable:
+            raise _UnknownHash(f"the hub does not tell which kind of hash {path} of {commit} has")
         return self._model_file(commit, info.file, client, BlobPermission(age_s=found.age_s))
 
     async def _check(
@@ -500,3 +512,8 @@ class Models:
     ) -> ModelFile:
         url = self.hub(commit.repository.hub).file(commit, file.path, client.named_by)
         return ModelFile(commit, file, replace(url, git_blob=file.git_blob), client, permission)
+
+
+def _may_listing_answer(error: BaseException | None) -> bool:
+    """Whether it is worth waiting for the listing after this error of the client's own question."""
+    return is_outage(error) or isinstance(error, _UnknownHash)

@@ -1,7 +1,8 @@
 """Names and URLs of Hugging Face hubs. No I/O.
 
 A repository is a git repository. Its large files are in LFS, and have a SHA-256. The others have
-only git's SHA-1. The paths are those that huggingface_hub 0.36 to 2.8 and llama.cpp request.
+only an id of git, which is made with SHA-1 or SHA-256. The paths are those that huggingface_hub
+0.36 to 2.9 and llama.cpp request.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import HUB_NAME
 from eagle_node.registry.endpoints import server_name, with_links
-from eagle_node.registry.files import FileRef
+from eagle_node.registry.files import FileRef, git_algorithm
 from eagle_node.registry.images import parse_image
 from eagle_node.registry.names import BadName, BlobRef
 
@@ -37,14 +38,16 @@ KINDS = f"models|{_OTHER_KINDS}"
 _PART = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,95}"
 _NAME = rf"(?P<name>{_PART}(?:/{_PART})?)"
 _KIND = rf"(?:(?P<kind>{_OTHER_KINDS})/)?"
-_COMMIT = re.compile(r"[0-9a-f]{40}")
+GIT_ID = r"(?:[0-9a-f]{40}|[0-9a-f]{64})"
+"""A pattern for the id of a commit or a file, in a repository of SHA-1 or of SHA-256."""
+_COMMIT = re.compile(GIT_ID)
 _HUB = rf"~(?P<hub>{HUB_NAME})"
 _MIRROR = re.compile(rf"{MIRROR_PATH}(?:/{_HUB})?(?=[/?]|\Z)")
 _REFERENCE = re.compile(rf"{SCHEME}(?:{_HUB}/)?(?:models/)?{_KIND}{_NAME}(?:@(?P<revision>.+))?")
 _REVISION = r"(?P<revision>refs/(?:pr|convert)/[^/]+|[^/]+)"
 """A hub takes these two kinds of names also with plain slashes."""
 _FILE_PATH = re.compile(rf"/{_KIND}{_NAME}/resolve/{_REVISION}/(?P<path>.+)")
-_PINNED_FILE = re.compile(rf"/{_KIND}{_NAME}/resolve/(?P<commit>{_COMMIT.pattern})/[^?]+\Z")
+_PINNED_FILE = re.compile(rf"/{_KIND}{_NAME}/resolve/(?P<commit>{GIT_ID})/[^?]+\Z")
 _API = rf"/api/(?P<kind>{KINDS})/"
 _API_PATH = re.compile(
     rf"{_API}{_NAME}(?:/(?P<what>refs\Z|revision|tree|treesize|paths-info|commits|compare"
@@ -146,7 +149,7 @@ def parse_model(text: str) -> HubReference:
 
 def model_digest(commit: str) -> Digest:
     """What stands for a commit wherever an image has the digest of its manifest."""
-    return Digest(f"sha1:{commit}")
+    return Digest(f"{git_algorithm(commit)}:{commit}")
 
 
 def _parse_revision(text: str) -> str:
@@ -279,6 +282,12 @@ def split_image(name: str) -> tuple[str, str]:
         return repository, f"@{digest.partition(':')[2][:12]}"
     repository, _, tag = name.rpartition(":")
     return repository, tag
+
+
+def name_by_digest(name: str, digest: str) -> str:
+    """``registry/repository@digest`` for an image's full name; a model at its commit."""
+    repository, _ = split_image(name)
+    return f"{repository}@{digest.partition(':')[2] if is_model(name) else digest}"
 
 
 def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMultiDict[str]:

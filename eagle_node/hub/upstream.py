@@ -13,7 +13,7 @@ from yarl import URL
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable, Unverifiable
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import printable
-from eagle_node.common.values import Origin, digest_of
+from eagle_node.common.values import Digest, Origin, digest_of
 from eagle_node.hub.documents import FileInfo, HubFile, HubQuery, parse_etag
 from eagle_node.hub.names import (
     ANY_DIGEST,
@@ -64,13 +64,13 @@ class HubUpstream(Struct, frozen=True):
 
     async def resolve(self, file: FileRef, credentials: Credentials) -> FileState:
         """The hub tells the digest of a file in LFS."""
-        found = await self._file(file, credentials)
-        return FileState(size=found.size, validator=found.etag, digest=found.digest)
+        found, digest = await self._file(file, credentials)
+        return FileState(size=found.size, validator=found.etag, digest=digest)
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Ask with a HEAD. Raises `DigestMismatch` if the hub names another hash for the file."""
-        found = await self._file(blob, credentials)
-        if _contradicts(found, blob):
+        found, digest = await self._file(blob, credentials)
+        if _contradicts(found.etag, digest, blob):
             raise DigestMismatch(f"the hub has another hash for {blob.repository}: {found.etag}")
         return BlobPermission(size=found.size)
 
@@ -110,14 +110,15 @@ class HubUpstream(Struct, frozen=True):
         body = await self._joined_pages(resource)
         return Manifest(digest=digest_of(body), size=len(body), body=body)
 
-    async def _file(self, name: Name, credentials: Credentials) -> HubFile:
+    async def _file(self, name: Name, credentials: Credentials) -> tuple[HubFile, Digest | None]:
+        """The file, and its `FileInfo.digest`."""
         try:
             info = await self._head(_resource(name, credentials), "")
         except Unverifiable as error:
             raise Unavailable(str(error)) from error
         if info.file is None:
             raise Denied(f"the hub has no file {name.url_path}", status=404, code="EntryNotFound")
-        return info.file
+        return info.file, info.digest
 
     async def _head(self, resource: Resource, path: str) -> FileInfo:
         """A redirect within the hub is followed. One to storage mostly tells all, and is not."""
@@ -184,10 +185,10 @@ def hub_origin(server: str, url_path: str) -> Origin:
     return Origin(f"hub:{hashlib.sha256(name.encode('utf-8', 'surrogateescape')).hexdigest()}")
 
 
-def _contradicts(found: HubFile, blob: BlobRef) -> bool:
+def _contradicts(etag: str, digest: Digest | None, blob: BlobRef) -> bool:
     if blob.hub_etag:
-        return found.etag != blob.hub_etag
-    return found.digest is not None and blob.digest not in (found.digest, ANY_DIGEST)
+        return etag != blob.hub_etag
+    return digest is not None and blob.digest not in (digest, ANY_DIGEST)
 
 
 def _resource(name: Name, credentials: Credentials) -> Resource:

@@ -50,6 +50,7 @@ from typing import Annotated, ClassVar, Self
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from eagle_node.common import json
 from eagle_node.common.buffers import MAX_BATCH
@@ -68,7 +69,7 @@ from eagle_node.common.values import Digest, NodeId, digest_hex
 from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.documents import MAX_QUESTION
-from eagle_node.registry.files import GitBlob
+from eagle_node.registry.files import FileRef, GitBlob, Sha256GitBlob
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -242,6 +243,16 @@ class ResolveCall(Call, frozen=True, kw_only=True):
     url_path: UrlPath
     git_blob: GitBlob | None = None
     """What the content must be. The reply then says nothing about the client's permission."""
+    sha256_git_blob: Sha256GitBlob | None = None
+    """In place of `git_blob`, which release 0.3.0 refuses with such an id."""
+
+    @classmethod
+    def of(cls, file: FileRef) -> Self:
+        """The call for ``file``."""
+        call = cls(registry=file.registry, url_path=file.url_path)
+        if isinstance(file.git_blob, Sha256GitBlob):
+            return replace(call, sha256_git_blob=file.git_blob)
+        return replace(call, git_blob=file.git_blob)
 
 
 class SeedCall(Call, frozen=True, kw_only=True):

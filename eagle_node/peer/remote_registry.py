@@ -319,7 +319,7 @@ class FilesViaSeeder(Struct, frozen=True):
     async def _ask_seeder(
         self, file: FileRef, heartbeats: deque[Heartbeat], seeder: Address, sent: Credentials
     ) -> FileDigest:
-        call = ResolveCall(registry=file.registry, url_path=file.url_path, git_blob=file.git_blob)
+        call = ResolveCall.of(file)
         async with aclosing(self.seeder_client.stream(seeder, call, sent)) as replies:
             async for reply in replies:
                 if isinstance(reply, Resolved) and reply.body:

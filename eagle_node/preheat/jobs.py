@@ -28,7 +28,7 @@ from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
-from eagle_node.hub.models import HubClient, Models, Selected
+from eagle_node.hub.models import HubClient, Models, Selected, SelectedFile
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.preheat.worker import PreheatWorker
@@ -44,7 +44,7 @@ from eagle_node.registry.credentials import (
     forwarded_credentials,
 )
 from eagle_node.registry.endpoints import has_client_certificate
-from eagle_node.registry.files import FileRef
+from eagle_node.registry.files import FileRef, Sha256GitBlob
 from eagle_node.registry.images import (
     NotRunnable,
     parse_image,
@@ -495,21 +495,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         select = partial(self.models.select, parse_model(job.image), job.include, client, done)
         log_wait = partial(log.info, "preheat job %d waits %.0f s for the hub's quota", job.id)
         files = await retry_at_quota_reset(select, log_wait)
-        blobs = [
-            TaskBlob(
-                digest=each.blob.digest,
-                size=each.file.size,
-                url_path=each.blob.url_path,
-                git_oid=each.file.etag if each.file.git_blob else "",
-            )
-            for each in files
-        ]
         commit = files[0].commit.revision
         return PreheatTask(
             id=self._task_id(job, model_digest(commit)),
             registry=files[0].blob.registry,
             repository=job.image,
-            blobs=tuple(blobs),
+            blobs=tuple(map(_task_blob, files)),
             targets=(),
             reference=commit,
             manifest=model_digest(commit),
@@ -642,3 +633,11 @@ def _first_blob(task: PreheatTask) -> BlobRef:
     if blob.url_path:
         return FileRef(task.registry, blob.url_path).blob(blob.digest)
     return BlobRef(Repository(task.registry, task.repository), blob.digest)
+
+
+def _task_blob(selected: SelectedFile) -> TaskBlob:
+    file = selected.file
+    blob = TaskBlob(digest=selected.blob.digest, size=file.size, url_path=selected.blob.url_path)
+    if isinstance(file.git_blob, Sha256GitBlob):
+        return replace(blob, sha256_git_oid=file.etag)
+    return replace(blob, git_oid=file.etag) if file.is_in_git else blob

@@ -301,7 +301,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         client = HubClient(token, NamedBy.ANOTHER_HOST)
         if (snapshot := await self.models.snapshot(parse_model(task.repository), client)) is None:
             return
-        etags = {blob.git_oid or digest_hex(blob.digest) for blob in task.blobs}
+        etags = {blob.git_id or digest_hex(blob.digest) for blob in task.blobs}
         for file in filter(None, snapshot.tree.files.values()):
             if file.etag in etags and file.path not in resolved:
                 await self.models.blob(await self.models.find(snapshot.commit, file.path, client))
@@ -322,7 +322,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             is_path = blob.url_path.startswith("/") and blob.url_path.isascii()
             if not is_path or repository_of_file(blob.url_path) is None:
                 raise BadName(f"{blob.url_path[:200]!r} is not a file of a hub")
-            git_blob = GitBlob(blob.git_oid, blob.size) if blob.git_oid else None
+            git_blob = GitBlob.of(blob.git_id, blob.size) if blob.git_id else None
             file = FileRef(parse_registry(task.registry), blob.url_path, git_blob=git_blob)
             names.append(hub_blob(file, blob.digest))
         files = list(map(_descriptor, task.blobs))

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
@@ -34,19 +34,30 @@ _CREATE_WRONG = ("CREATE TABLE IF NOT EXISTS wrong (digest TEXT PRIMARY KEY)",)
 _CREATE_CHECKSUMS = ("CREATE TABLE checksum (seen_row INTEGER PRIMARY KEY, crc INTEGER)",)
 
 
+def git_algorithm(oid: str) -> str:
+    """The hash function of an id of git: ``sha1`` or ``sha256``."""
+    return "sha256" if len(oid) == 64 else "sha1"
+
+
 class GitBlob(Struct, frozen=True):
     """A file as git names it."""
 
+    algorithm: ClassVar[str] = "sha1"
     oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{40}\Z")]
     size: Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 
+    @staticmethod
+    def of(oid: str, size: int) -> GitBlob:
+        """The file with this id, in either of git's object formats."""
+        return Sha256GitBlob(oid, size) if git_algorithm(oid) == "sha256" else GitBlob(oid, size)
+
     def new_hash(self) -> hashlib._Hash:
         """A hash that has `oid` once it has taken in the file (gitformat-pack(5))."""
-        return hashlib.sha1(b"blob %d\0" % self.size, usedforsecurity=False)
+        return hashlib.new(self.algorithm, b"blob %d\0" % self.size, usedforsecurity=False)
 
     def new_hashes(self) -> tuple[hashlib._Hash, ...]:
-        """`new_hash`, and the plain SHA-1, by which a hub without git may name its files."""
-        return self.new_hash(), hashlib.sha1(usedforsecurity=False)
+        """`new_hash`, and the plain hash, by which a hub without git may name its files."""
+        return self.new_hash(), hashlib.new(self.algorithm, usedforsecurity=False)
 
     def matches(self, data: bytes) -> bool:
         """Whether ``data`` is this file, by one of `new_hashes`."""
@@ -54,6 +65,13 @@ class GitBlob(Struct, frozen=True):
         for each in hashes:
             each.update(data)
         return len(data) == self.size and any(each.hexdigest() == self.oid for each in hashes)
+
+
+class Sha256GitBlob(GitBlob, frozen=True):
+    """A file in a repository of SHA-256. Its id is not the SHA-256 of its content."""
+
+    algorithm: ClassVar[str] = "sha256"
+    oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,7 @@ from eagle_node.hub.names import (
     is_repository_name,
 )
 from eagle_node.hub.upstream import hub_origin
+from eagle_node.registry.files import git_algorithm
 from eagle_node.registry.images import manifest_content
 from eagle_node.runtimes.containerd_store import ContainerdStore
 from eagle_node.runtimes.external_files import (
@@ -107,7 +108,8 @@ class ModelCache:
             stamp = (top.stamp(_TOP), *map(top.stamp, places))
             if before is not None and before.is_current(stamp) and not full_scan:
                 return before
-            blobs = (blob for each in places for blob in _blobs(top, each, self.path))
+            usable = (each for each in places if not _has_sha256_commits(top, each.parent))
+            blobs = (blob for each in usable for blob in _blobs(top, each, self.path))
             files = {blob.digest: blob for blob in top.limited(blobs, _MAX_BLOBS, "blobs")}
             stated = chain(_ollama_origins(top), self._hub_origins(top, repositories))
             known = (each for each in stated if each[0] in files)
@@ -142,6 +144,11 @@ def _repositories(top: _Directory) -> Iterator[tuple[PurePosixPath, HubRepositor
                 yield PurePosixPath(entry), HubRepository(found[1], name)
             else:
                 top.skip(PurePosixPath(entry), "is not named as a repository of a hub")
+
+
+def _has_sha256_commits(top: _Directory, repository: PurePosixPath) -> bool:
+    """If so, the name of a blob may be an id of git, which looks like the SHA-256 of its bytes."""
+    return any(git_algorithm(name) == "sha256" for name, _ in top.entries(repository / "snapshots"))
 
 
 def _digest_of(name: str) -> Digest | None:

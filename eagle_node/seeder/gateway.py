@@ -2,7 +2,7 @@
 
 A file's digest is known only after the download. So the file is downloaded into temporary files,
 hashed, and added to the cache as a blob. It is not downloaded again while its `FileState.validator`
-is unchanged. A git blob never changes, and must have its SHA-1.
+is unchanged. A git blob never changes, and must have its id.
 """
 
 from __future__ import annotations
@@ -265,11 +265,11 @@ class FileResolver:
     ) -> Digest:
         """Download and hash the file. ``copy_from`` reads the next bytes, and keeps them."""
         hashed = hashlib.sha256()
-        sha1s = file.git_blob.new_hashes() if file.git_blob else ()
+        git_hashes = file.git_blob.new_hashes() if file.git_blob else ()
 
         def take_in(data: memoryview) -> None:
             hashed.update(data)
-            for each in sha1s:
+            for each in git_hashes:
                 each.update(data)
 
         source = self._upstreams.source(file, credentials)
@@ -288,10 +288,10 @@ class FileResolver:
                     self._received[file.name] = stream.offset
         finally:
             self._received.pop(file.name, None)
-        if file.git_blob and file.git_blob.oid not in [each.hexdigest() for each in sha1s]:
+        if file.git_blob and file.git_blob.oid not in [each.hexdigest() for each in git_hashes]:
             raise DigestMismatch(
                 f"file {file} should be git's {file.git_blob.oid}, but the bytes are "
-                f"{sha1s[0].hexdigest()}; discarded"
+                f"{git_hashes[0].hexdigest()}; discarded"
             )
         return Digest(f"sha256:{hashed.hexdigest()}")
 

@@ -133,7 +133,8 @@ class SeederService(Struct, frozen=True):
         )
 
     async def _resolve(self, call: ResolveCall, caller: Caller) -> Replies:
-        file = replace(caller.file(call.registry, call.url_path), git_blob=call.git_blob)
+        git_blob = call.git_blob or call.sha256_git_blob
+        file = replace(caller.file(call.registry, call.url_path), git_blob=git_blob)
         async with aclosing(self.files.resolve(file, caller.credentials)) as replies:
             async for reply in replies:
                 if isinstance(reply, Heartbeat):

@@ -307,6 +307,13 @@ class TaskBlob(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Of a model's file."""
     git_oid: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{40})?\Z")] = ""
     """Of such a file, if it is not in LFS."""
+    sha256_git_oid: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{64})?\Z")] = ""
+    """In place of `git_oid`, which release 0.3.0 refuses with such an id."""
+
+    @property
+    def git_id(self) -> str:
+        """The one of both ids that it has; empty if it is not in git."""
+        return self.git_oid or self.sha256_git_oid
 
 
 class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):

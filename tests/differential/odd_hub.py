@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from aiohttp import web
 
-from tests.support.hub import Access, File, Hub, Repository
+from tests.support.hub import Access, File, Hub, ObjectFormat, Repository
 
 FORMER_NAME = "Former/name"
 MODEL = "Team/Model_1.5-b"
@@ -64,6 +64,7 @@ class HubHabits:
     etag: str
     head: str
     has_empty_file: bool
+    object_format: ObjectFormat
 
     @classmethod
     def of(cls, seed: int) -> Self:
@@ -87,12 +88,20 @@ class HubHabits:
             etag=mostly("git", "git", "weak", "unquoted", "plain sha1", "opaque"),
             head=choices.choice(["answered"] * 9 + ["refused"]),
             has_empty_file=choices.random() < 0.25,
+            object_format=choices.choice(["sha1", "sha1", "sha256"]),
         )
 
     @property
     def is_understood(self) -> bool:
         """Whether nodes can verify the files, and so must share them."""
+        if self.object_format == "sha256" and not self._is_listed:
+            return False
         return self.etag != "opaque" and self.head == "answered"
+
+    @property
+    def _is_listed(self) -> bool:
+        statuses = {self.failures.get(route, _SLOW) for route in ("revision", "tree")}
+        return statuses == {_SLOW} and self.listing in ("whole", "no siblings")
 
 
 class OddHub(Hub):

@@ -23,7 +23,7 @@ from tests.differential.builders import (
 from tests.differential.clients import JAVASCRIPT, PYTHON, RUST
 from tests.differential.odd_hub import FORMER_NAME, MODEL, HubHabits, OddHub
 from tests.support import KIB, write
-from tests.support.hub import TOKEN, serving_hub
+from tests.support.hub import TOKEN, Repository, serving_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import PYTHONS, sha256_of
 from tests.support.process import run
@@ -88,6 +88,8 @@ async def site(
     files |= {"empty": b""} if habits.has_empty_file else {}
     lines = {f"data/train-{n}.jsonl": b'{"number": %d}\n' % n * (n + 1) for n in range(6)}
     async with serving_hub(OddHub(habits)) as hub:
+        for name in (MODEL, "datasets/Team/lines", "datasets/Team/table"):
+            hub.repositories[name] = Repository(object_format=habits.object_format)
         hub.commit(MODEL, {"README.md": b"An earlier commit"}, access=habits.access)
         hub.commit(MODEL, files, branch=habits.revision)
         hub.commit("datasets/Team/lines", lines, access=habits.access)

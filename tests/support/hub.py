@@ -233,7 +233,7 @@ class Hub:
 
     def _xet(self, request: web.Request, route: str, xet_hash: str) -> web.Response:
         """The Xet server. A file is one xorb of uncompressed chunks, so it has at most 64 MiB."""
-        (file,) = (each for each in self._by_etag.values() if each.xet_hash == xet_hash)
+        file = next(each for each in self._by_etag.values() if each.xet_hash == xet_hash)
         size = len(file.content)
         chunks = [file.content[start : start + _XET_CHUNK] for start in range(0, size, _XET_CHUNK)]
         xorb = b"".join(2 * (len(each) << 8).to_bytes(4, "little") + each for each in chunks)

@@ -30,7 +30,7 @@ from tests.support.clients.dockerd import dockerd
 from tests.support.clients.podman import podman
 from tests.support.clients.route import Route
 from tests.support.fleet import until_converged
-from tests.support.hub import running_hub
+from tests.support.hub import ObjectFormat, Repository, running_hub
 from tests.support.images import MANIFEST_TYPE, Image, copy_image, push, random_image
 from tests.support.model_clients import HuggingFace, files_in
 from tests.support.node import (
@@ -191,24 +191,27 @@ async def test_signatures_and_referrers_cross_the_air_gap(
     assert alone["image"] == sbom_name
 
 
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
 async def test_a_model_keeps_its_commit_and_opens_no_other_one(
-    tmp_path: Path, member: tuple[str, ...]
+    tmp_path: Path, member: tuple[str, ...], object_format: ObjectFormat
 ) -> None:
     files = {"config.json": b"{}", "empty": b"", "sub/model.bin": b"w" * MIB}
     async with (
         running_hub() as hub,
         eagle_node(tmp_path / "node", *member, *hub.flags) as node,
     ):
+        hub.repositories["acme/model"] = Repository(object_format=object_format)
         commit = hub.commit("acme/model", files)
+        digest = f"{object_format}:{commit}"
         other = hub.commit("acme/model", files | {"secret": b"s"}, branch="next")
-        assert (await imported(node, "hf://acme/model"))[0]["digest"] == f"sha1:{commit}"
+        assert (await imported(node, "hf://acme/model"))[0]["digest"] == digest
         hub.repositories.clear()
         client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
         snapshot = await client.snapshot("acme/model", revision=commit)
         assert files_in(snapshot) == files
         refused = await http.get(f"{node.proxy_url}/hf/acme/model/resolve/{other}/sub/model.bin")
         assert refused.status in (401, 404)
-        assert (await imported(node, snapshot, "hf://acme/copy"))[0]["digest"] == f"sha1:{commit}"
+        assert (await imported(node, snapshot, "hf://acme/copy"))[0]["digest"] == digest
         await imported(node, snapshot, "hf://Acme/Model")
         assert list(await holders(node)) == ["hf://acme/copy", "hf://acme/model"]
 
