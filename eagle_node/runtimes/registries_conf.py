@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from posixpath import basename
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -35,14 +36,24 @@ DIRECTORY = "/etc/containers/registries.conf.d"
 OURS = f"{DIRECTORY}/eagle-node.conf"
 WELL_KNOWN = ("docker.io", "ghcr.io", "quay.io", "registry.k8s.io")
 """Registries that get a mirror when none is named: these clients have no table for all others."""
-_VENDOR = (
-    "/usr/share/containers/registries.conf",
-    "/usr/share/containers/registries.conf.d/*.conf",
+_SYSTEM = "/etc/containers"
+_VENDOR = "/usr/share/containers"
+"""Packages own these files. One of `_SYSTEM` hides that with the same name."""
+_MAIN = "registries.conf"
+_DROP_INS = (
+    "registries.conf.d/*.conf",
+    "registries.rootful.conf.d/*.conf",
+    "registries.rootless.conf.d/*.conf",
+    "registries.rootless.conf.d/*/*.conf",
 )
-"""Read first by newer clients; packages own them."""
-_CERTIFICATES = ("/etc/containers/certs.d", "/etc/docker/certs.d")
-"""Directories with one per registry (containers-certs.d(5))."""
-_SYSTEM = ("/etc/containers/registries.conf", f"{DIRECTORY}/*.conf")
+"""containers/image 5.42 reads them all in the order of their names. Some are not for every user,
+but a table of ours would hide them too."""
+_CERTIFICATES = (
+    *(f"{_SYSTEM}/certs.rootful.d", f"{_SYSTEM}/certs.d"),
+    *(f"{_VENDOR}/certs.rootful.d", f"{_VENDOR}/certs.d"),
+    "/etc/docker/certs.d",
+)
+"""Directories with one per registry, as root's clients search them (containers-certs.d(5))."""
 _APPTAINER_CONFIG = "/etc/apptainer/apptainer.conf"
 _APPTAINER_NOTE = (
     "apptainer reads these files too, and cannot fall back from a mirror, so it does not use the "
@@ -83,7 +94,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     urls = {each.url for each in backup.values() if each.runtime in runtime.sharing_files}
     earlier = sorted(name for url in urls for name in mirrored(files, url, runtime))
     registries = list(dict.fromkeys([*mirror.names(WELL_KNOWN), *earlier]))
-    after = {path: toml_blocks.original(files, path) for path in files.glob(*_VENDOR, *_SYSTEM)}
+    after = {path: toml_blocks.original(files, path) for path in _in_order(files)}
     for path, content in after.items():
         if isinstance(toml_blocks.parse(content, path).get("registries"), dict):
             raise MirrorError(
@@ -124,7 +135,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             _adopt_mirrors(files, table, mirror.url, plan)
     if ours:
         after[OURS] = toml_blocks.appended(after.get(OURS), ours)
-    for path in sorted(path for path in after if not path.startswith("/usr/")):
+    for path in sorted(path for path in after if path.startswith(_SYSTEM)):
         plan.changes.append(toml_blocks.change(files, path, runtime, after[path]))
     # A table with a longer prefix overrides a mirrored registry.
     for prefix in sorted(tables.keys() - {*registries, *mirrored(files, mirror.url, runtime)}):
@@ -178,7 +189,17 @@ def _has_apptainer(files: HostFiles) -> bool:
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
     """The system's ``registries.conf`` and its drop-ins, as far as they exist."""
-    return files.glob(*_SYSTEM)
+    return files.glob(*(f"{_SYSTEM}/{each}" for each in (_MAIN, *_DROP_INS)))
+
+
+def _in_order(files: HostFiles) -> list[str]:
+    """The files that clients read. The last table of a prefix counts."""
+    main = files.glob(f"{_SYSTEM}/{_MAIN}", f"{_VENDOR}/{_MAIN}")[:1]
+    system = files.glob(*(f"{_SYSTEM}/{each}" for each in _DROP_INS))
+    vendor = files.glob(*(f"{_VENDOR}/{each}" for each in _DROP_INS))
+    hidden = set(map(basename, system))
+    drop_ins = [*system, *(path for path in vendor if basename(path) not in hidden)]
+    return [*main, *sorted(drop_ins, key=basename)]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
@@ -199,7 +220,7 @@ def locations(files: HostFiles, url: str) -> dict[str, str]:
 
 
 def _current_tables(files: HostFiles) -> dict[str, _RegistryTable]:
-    return _effective_tables({path: files.read(path) for path in files.glob(*_VENDOR, *_SYSTEM)})
+    return _effective_tables({path: files.read(path) for path in _in_order(files)})
 
 
 def _effective_tables(contents: Mapping[str, bytes | None]) -> dict[str, _RegistryTable]:
@@ -304,10 +325,10 @@ def _with_mirror(content: bytes, table: _RegistryTable, added: list[Document]) -
     """An existing file with ``added`` as the first mirrors of ``table``. The node is the last."""
     body = _mirror_lines(added)
     address = added[-1]["location"]
-    if table.path.startswith("/usr/"):
+    if table.path.startswith(_VENDOR):
         raise MirrorError(
-            f"{table.path} configures {table.prefix} and belongs to a package; copy that table "
-            f"to a file in {DIRECTORY} and run this again"
+            f"{table.path} configures {table.prefix} and belongs to a package; copy it to "
+            f"{table.path.replace(_VENDOR, _SYSTEM)}, and run this again"
         )
     expected = toml_blocks.parse(content, table.path)
     expected["registry"][table.number].setdefault("mirror", [])[:0] = added

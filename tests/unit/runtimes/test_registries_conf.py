@@ -52,6 +52,33 @@ def test_the_mirror_goes_into_the_last_table_of_a_registry() -> None:
     assert list(written(planned({MAIN: HUB, late: HUB}, "docker.io"))) == [late]
 
 
+@pytest.mark.parametrize("users", ["rootful.conf.d", "rootless.conf.d", "rootless.conf.d/1000"])
+def test_a_block_for_some_users_is_not_hidden(users: str) -> None:
+    path = f"/etc/containers/registries.{users}/10-site.conf"
+    plan = planned({path: HUB + "blocked = true\n"}, "docker.io")
+    assert not plan.needed
+    assert f"{path} blocks that registry" in plan.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later"),
+    [
+        ("/etc/containers/registries.conf.d/a", "/etc/containers/registries.rootful.conf.d/b"),
+        ("/etc/containers/registries.rootful.conf.d/a", "/etc/containers/registries.conf.d/b"),
+        ("/usr/share/containers/registries.conf.d/a", "/etc/containers/registries.conf.d/a"),
+        ("/usr/share/containers/registries", "/etc/containers/registries"),
+    ],
+)
+def test_drop_ins_count_by_name_and_hide_those_of_packages(earlier: str, later: str) -> None:
+    found = {f"{earlier}.conf": HUB, f"{later}.conf": HUB}
+    assert list(written(planned(found, "docker.io"))) == [f"{later}.conf"]
+
+
+def test_the_main_file_of_a_package_does_not_count_beside_that_of_the_system() -> None:
+    found = {"/usr/share/containers/registries.conf": HUB, MAIN: "# empty\n"}
+    assert list(written(planned(found, "docker.io"))) == [OURS]
+
+
 def test_a_copy_of_the_example_file_is_unchanged() -> None:
     text = f'{HUB}[[registry.mirror]]\nlocation = "{NODE}/docker.io"\ninsecure = true\n'
     assert not planned({OURS: text}, "docker.io").needed
@@ -79,7 +106,7 @@ def test_an_ipv6_registry_is_refused() -> None:
         (MAIN, f"{HUB}mirror = 1\n", "`mirror` is not a list of tables"),
         (MAIN, "[[registry]\n", "is not TOML"),
         (MAIN, HUB + 'mirror = [{location = "x"}]\n', "not written as [[registry.mirror]] tables"),
-        ("/usr/share/containers/registries.conf.d/a.conf", HUB, "belongs to a package"),
+        ("/usr/share/containers/registries.conf.d/a.conf", HUB, "to /etc/containers/registries."),
     ],
 )
 def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, expected: str) -> None:
