@@ -7,6 +7,7 @@ encrypt it. The other handlers share the functions that read a request.
 from __future__ import annotations
 
 import logging
+import re
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
@@ -43,6 +44,9 @@ LOGIN = web.RequestKey[Credentials]("login")
 """What the request's token stands for, if this node has issued it (`proxy.logins`)."""
 _TICKET = "ticket"
 _TICKET_S = 600.0
+_OLLAMA = re.compile(r"ollama/(?:v?([0-9]{1,9})\.([0-9]{1,9}))?")
+_LAST_OLLAMA_WITH_PROXY = (0, 34)
+"""ollama 0.40.3 ignores ``HTTPS_PROXY`` for the bytes of blobs. 0.34.4 does not."""
 Forward = Callable[[], Awaitable[web.StreamResponse]]
 """Forwards the current request to its server."""
 Body = Sequence[bytes | ByteRange]
@@ -123,7 +127,7 @@ class BlobHandler(Struct, frozen=True):
         except TooManyRanges:
             why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
             raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
-        if ranges is None and _is_ollama(request):
+        if ranges is None and _ollama_version(request):
             response.headers[hdrs.LOCATION] = self._location(request, blob, credentials)
         async with reader.fetching([each for each in body if isinstance(each, ByteRange)]):
             return await _send_blob(request, response, reader, body, progress)
@@ -143,8 +147,15 @@ def origin_to_ask(manager: DownloadManager, blob: BlobRef) -> str:
     return "" if manager.cache.is_whole(blob.digest) else blob.registry
 
 
-def _is_ollama(request: web.BaseRequest) -> bool:
-    return request.headers.get(hdrs.USER_AGENT, "").startswith("ollama/")
+def downloads_without_proxy(request: web.BaseRequest) -> bool:
+    """Whether a proxy's client only asks where a blob is, and gets the bytes there directly."""
+    return _ollama_version(request) > _LAST_OLLAMA_WITH_PROXY
+
+
+def _ollama_version(request: web.BaseRequest) -> tuple[int, ...]:
+    """Major and minor version; empty for other clients."""
+    found = _OLLAMA.match(request.headers.get(hdrs.USER_AGENT, ""))
+    return (int(found[1] or 0), int(found[2] or 0)) if found else ()
 
 
 async def _send_blob(

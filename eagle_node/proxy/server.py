@@ -54,6 +54,7 @@ from eagle_node.proxy.blobs import (
     Forward,
     client_location,
     credentials_of,
+    downloads_without_proxy,
     head_response,
     may_push,
 )
@@ -361,6 +362,8 @@ class Proxy:
                     return await forward()
                 except Unavailable:
                     return await self._blobs.head(request, blob)
+            case BlobRef() as blob if downloads_without_proxy(request):
+                log.info("%s is not shared: this ollama downloads it without its proxy", blob)
             case BlobRef() as blob:
                 return await self._blobs.get(request, blob, forward)
             case ImageReference() as manifest:

@@ -19,7 +19,7 @@ from tests.support.images import random_image
 from tests.support.layers import random_bytes
 from tests.support.model_clients import conda_program, sha256_of
 from tests.support.node import EAGLE_NODE, Node
-from tests.support.origin import NAME, Origin
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import blob_url
 from tests.support.registry import Credentials
@@ -79,6 +79,21 @@ async def test_the_location_of_a_private_blob_opens_that_blob_alone(tmp_path: Pa
         assert (await http.get(location, headers={"Range": "bytes=1-9"})).body == first.body[1:10]
         assert (await http.get(URL(blob_url(node, other)).with_query(location.query))).status == 401
         assert (await http.get(url.update_query(ticket="0" * 32))).status == 401
+
+
+@pytest.mark.parametrize(("version", "status"), [("0.34.4", 200), ("0.40.4", 307), ("1.0.0", 307)])
+async def test_an_ollama_that_ignores_its_proxy_gets_the_redirect_of_the_registry(
+    tmp_path: Path, version: str, status: int
+) -> None:
+    """It would ask the registry itself for the node's location, and the node fetch in vain."""
+    async with scripted_site(tmp_path) as here, scripted_origin() as storage:
+        layer = storage.add_random(MIB)
+        here.registry.always(layer, Behaviour(redirect=storage.url))
+        node = await here.node("a")
+        url = f"{here.registry.url}/v2/team/model/blobs/{layer}"
+        agent = {"User-Agent": f"ollama/{version} (amd64 linux) Go/go1.26.8"}
+        found = await http.get(url, proxy=node.proxy_url, headers=agent, allow_redirects=False)
+        assert (found.status, storage.sent(layer)) == (status, MIB if status == 200 else 0)
 
 
 @pytest.mark.slow
