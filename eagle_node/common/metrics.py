@@ -154,7 +154,7 @@ class Metrics:
     )
     prefetches = _counter(
         "eagle_seeder_prefetches",
-        "Layers prefetched after a manifest was pulled, by outcome",
+        "Layers prefetched above one that a client asked for, by outcome",
         outcome=("started", "no_space"),
     )
     tracker_announces = _counter(
