@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import PurePosixPath
 from typing import Any
@@ -23,7 +23,7 @@ from eagle_node.catalog.messages import Content
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
 from eagle_node.common.values import IMPORTED, Digest, Origin, digest_hex, digest_of
-from eagle_node.hub.documents import FileInfo, HubFile, HubQuery
+from eagle_node.hub.documents import FileInfo, HubFile, HubQuery, paths_in
 from eagle_node.hub.names import (
     ApiRoute,
     FileRoute,
@@ -262,7 +262,7 @@ async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None
         case ApiRoute(what="tree"):
             document = _tree(content, route.path, query.path.partition("?")[2])
         case ApiRoute(what="paths-info"):
-            paths = _paths_in(query.body)
+            paths = paths_in(query.body)
             document = [entry for path, entry in _entries(content).items() if path in paths]
         case _:
             return None
@@ -327,19 +327,6 @@ def _entries(content: Content) -> dict[str, dict[str, Any]]:
         oid = git_hash.hexdigest()
         entries[path] = {"type": "file", "oid": oid, "size": size, "lfs": lfs, "path": path}
     return entries
-
-
-class _Paths(Struct):
-    paths: list[str] | str
-
-
-def _paths_in(body: bytes) -> Sequence[str]:
-    """Clients send them as JSON or as a form."""
-    try:
-        paths = msgspec.json.decode(body, type=_Paths).paths
-    except (ValueError, RecursionError):
-        return parse_qs(body.decode(errors="replace")).get("paths", [])
-    return [paths] if isinstance(paths, str) else paths
 
 
 class ImportedUpstream(Struct, frozen=True):

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, ClassVar, Self
+from urllib.parse import parse_qs
 
 import msgspec
 from msgspec import Meta, Struct
@@ -232,6 +233,19 @@ def parse_revision(body: bytes) -> Revision:
         return msgspec.json.decode(body, type=Revision)
     except (msgspec.DecodeError, RecursionError) as error:
         raise Unavailable(f"the hub's answer names no commit: {error}") from error
+
+
+class _Paths(Struct):
+    paths: list[str] | str
+
+
+def paths_in(body: bytes) -> Sequence[str]:
+    """The paths that a call of ``paths-info`` names, as JSON or as a form."""
+    try:
+        paths = msgspec.json.decode(body, type=_Paths).paths
+    except (ValueError, RecursionError):
+        return parse_qs(body.decode(errors="replace")).get("paths", [])
+    return [paths] if isinstance(paths, str) else paths
 
 
 class _Place(Struct):

@@ -8,6 +8,7 @@ No answer of the node leads to the hub's storage, or clients would go there past
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -19,7 +20,7 @@ from yarl import URL
 
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable, Unverifiable
 from eagle_node.hub import xet
-from eagle_node.hub.documents import Tree, parse_tree
+from eagle_node.hub.documents import Tree, parse_tree, paths_in
 from eagle_node.hub.files import FileSender
 from eagle_node.hub.models import EntryNotFound, HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import (
@@ -27,6 +28,7 @@ from eagle_node.hub.names import (
     ApiRoute,
     FileRoute,
     Hub,
+    is_relative_path,
     mirror_path,
     parse_hub_route,
     repository_of_write,
@@ -48,6 +50,7 @@ log = logging.getLogger(__name__)
 _TRUE = ("true", "True", "1")
 _PLAIN_TREE_QUERY = {"recursive", "expand", "limit"}
 _XET_PATHS = (f"{xet.PATH}/v1/", f"{xet.PATH}/v2/", f"{xet.PATH}/terms/")
+_FromListing = Callable[[Snapshot], Awaitable[Page | None]]
 
 
 class _Request(Struct, frozen=True):
@@ -129,14 +132,34 @@ class HubMirror:
                 if snapshot is not None and not snapshot.tree.only_in_xet:
                     endpoint = str(request.endpoint)
                     return self._xet.token(request.http, endpoint, snapshot, request.client)
-            case ApiRoute(what="tree") if method == hdrs.METH_GET and _is_plain(request):
+            case ApiRoute(what="tree") if method == hdrs.METH_GET and _is_first_page(request):
                 listed = partial(_listed_page, route, request.http.query.get("recursive") in _TRUE)
+                if request.http.query.get("expand") in _TRUE:
+                    return _response(request, await self._page_or_listed(request, route, listed))
                 ask = partial(self._page, request, route)
                 page = await self._models.from_listing(route.reference, request.client, listed, ask)
                 return _response(request, page)
-            case ApiRoute() if method == hdrs.METH_GET or _has_plain_body(request):
+            case ApiRoute(what="paths-info") if _has_plain_body(request):
+                listed = partial(_listed_paths, request.body or b"")
+                return _response(request, await self._page_or_listed(request, route, listed))
+            case ApiRoute() if method == hdrs.METH_GET:
                 return _response(request, await self._page(request, route))
         return None
+
+    async def _page_or_listed(
+        self, request: _Request, route: ApiRoute, listed: _FromListing
+    ) -> Page:
+        """In an outage the listing answers, though it lacks each file's last commit and scan.
+
+        A 429 is passed on: the client gets the whole answer if it waits.
+        """
+        try:
+            return await self._page(request, route)
+        except Unavailable:
+            snapshot = await self._models.snapshot(route.reference, request.client)
+            if snapshot is None or (page := await listed(snapshot)) is None:
+                raise
+            return page
 
     async def _page(self, request: _Request, route: ApiRoute) -> Page:
         page = await self._models.read(route, request.path, request.client, request.body or b"")
@@ -195,10 +218,9 @@ def _has_plain_body(request: _Request) -> bool:
     return http.content_type == media_type_of(request.body)
 
 
-def _is_plain(request: _Request) -> bool:
-    """Whether a request for a tree asks for nothing that a listing lacks."""
-    query = request.http.query
-    return query.get("expand") not in _TRUE and query.keys() <= _PLAIN_TREE_QUERY
+def _is_first_page(request: _Request) -> bool:
+    """Whether a request for a tree has no cursor, and no unknown parameter."""
+    return request.http.query.keys() <= _PLAIN_TREE_QUERY
 
 
 def _has_code_of_hub(denial: Denied) -> bool:
@@ -255,6 +277,14 @@ async def _listed_page(route: ApiRoute, is_recursive: bool, snapshot: Snapshot) 
     if route.path and not paths:
         raise EntryNotFound(snapshot.commit, route.path)
     return Page(_list_of(snapshot.tree, paths))
+
+
+async def _listed_paths(body: bytes, snapshot: Snapshot) -> Page | None:
+    """The answer to ``paths-info``, which omits absent paths. None: only the hub knows it."""
+    paths = dict.fromkeys(paths_in(body))
+    if not (snapshot.is_complete and paths and all(map(is_relative_path, paths))):
+        return None
+    return Page(_list_of(snapshot.tree, [path for path in paths if path in snapshot.tree.entries]))
 
 
 def _list_of(tree: Tree, paths: list[str]) -> bytes:

@@ -84,7 +84,8 @@ CLIENTS = (
     Client(
         "ollama",
         [conda_program("ollama"), "--version"],
-        "`ollama pull --insecure 127.0.0.1:32/library/NAME`, or up to 0.34 [a proxy](models.md#ollama)",
+        "`ollama pull --insecure 127.0.0.1:32/library/NAME`, "
+        "or up to 0.34 [a proxy](models.md#ollama)",
         _HOST_NETWORK,
     ),
     Client("containerd", ["ctr", "--version"], "`eagle-node mirror install`", _OF_HOST),

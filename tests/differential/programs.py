@@ -55,7 +55,7 @@ def _huggingface_hub(task: Task) -> Steps:
     yield "tree", partial(tree, recursive=True)
     yield "expanded tree", partial(tree, "onnx", expand=True)
     yield "absent directory", partial(tree, "absent")
-    yield "paths", lambda: [e.path for e in hub.get_paths_info(name, task["paths"], **at)]
+    yield "paths", lambda: sorted(e.path for e in hub.get_paths_info(name, task["paths"], **at))
     yield "branches", lambda: sorted(each.name for each in hub.list_repo_refs(name).branches)
     yield "ls", lambda: sorted(files.ls(root, detail=False))
     yield "range", lambda: files.cat_file(f"{root}/model.safetensors", 300_000, 300_032).hex()

@@ -65,7 +65,8 @@ class Site:
     def right(self) -> Outcomes:
         """The results that are known without a client."""
         hashes = {path: hashlib.sha256(content).hexdigest() for path, content in self.files.items()}
-        return {f"download {path}": each for path, each in hashes.items()} | {"snapshot": hashes}
+        downloads = {f"download {path}": each for path, each in hashes.items()}
+        return downloads | {"snapshot": hashes, "paths": sorted(self.files)}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

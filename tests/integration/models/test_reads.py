@@ -13,10 +13,10 @@ from yarl import URL
 from eagle_node.registry.endpoints import next_link
 from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
 from tests.support import http
-from tests.support.hub import Hub, running_hub
+from tests.support.hub import TOKEN, Hub, running_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import HuggingFace, files_in
-from tests.support.node import EAGLE_NODE, Node, eagle_node
+from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.process import run
 from tests.support.pulls import traffic
 
@@ -130,6 +130,25 @@ async def test_reads_of_the_api_are_served_in_an_outage_to_those_who_may_read(
         assert await pages(second, f"{API}/tree/main?expand=true&recursive=true") == expanded
         assert (await post(headers=READER)).json() == entries
         assert (await post()).status == 502
+
+
+async def test_in_an_outage_the_listing_answers_for_paths_and_an_expanded_tree(
+    tmp_path: Path,
+) -> None:
+    """OpenDAL, and so Lance, list only in these ways. Nobody has asked for them before."""
+    async with mirrors(tmp_path, 2, *BRIEF, *cluster_key(tmp_path / "key")) as here:
+        hub, (first, second) = here.hub, here.nodes
+        hub.repositories[MODEL].access = "private"
+        await ask(first, f"main/{WEIGHTS}", headers=READER)
+        await begin_outage(hub)
+        client = here.client(second, HF_TOKEN=TOKEN)
+        tree = f"hub.list_repo_tree('{MODEL}', 'onnx', recursive=True, expand=True)"
+        assert await client.call(f"[e.path for e in {tree}]") == ["onnx/small model+é.bin"]
+        found = f"hub.get_paths_info('{MODEL}', ['absent', '{WEIGHTS}'])"
+        assert await client.call(f"[e.size for e in {found}]") == [len(FILES[WEIGHTS])]
+        url = f"{second.proxy_url}{API}/tree/main?expand=true"
+        assert (await http.get(url)).status == 502
+        assert (await http.get(f"{url}&cursor=5", headers=READER)).status == 502
 
 
 @pytest.mark.parametrize(
