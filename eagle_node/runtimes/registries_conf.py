@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from posixpath import basename
+from posixpath import basename, dirname
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -40,14 +40,10 @@ _SYSTEM = "/etc/containers"
 _VENDOR = "/usr/share/containers"
 """Packages own these files. One of `_SYSTEM` hides that with the same name."""
 _MAIN = "registries.conf"
-_DROP_INS = (
-    "registries.conf.d/*.conf",
-    "registries.rootful.conf.d/*.conf",
-    "registries.rootless.conf.d/*.conf",
-    "registries.rootless.conf.d/*/*.conf",
-)
-"""containers/image 5.42 reads them all in the order of their names. Some are not for every user,
-but a table of ours would hide them too."""
+_SHARED = "registries.conf.d/*.conf"
+_ROOTFUL = "registries.rootful.conf.d/*.conf"
+_ROOTLESS = ("registries.rootless.conf.d/*.conf", "registries.rootless.conf.d/*/*.conf")
+"""The drop-ins of all users, of root, and of other users, as containers/image 5.42 reads them."""
 _CERTIFICATES = (
     *(f"{_SYSTEM}/certs.rootful.d", f"{_SYSTEM}/certs.d"),
     *(f"{_VENDOR}/certs.rootful.d", f"{_VENDOR}/certs.d"),
@@ -102,13 +98,14 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 "write it as [[registry]] tables (containers-registries.conf(5)) first"
             )
     tables = _effective_tables(after)
+    others = _tables_of_other_users(files)
     ours = []
     plan = InstallPlan()
     spares_apptainer = _has_apptainer(files)
     if spares_apptainer:
         plan.notes.append(_APPTAINER_NOTE)
     for name in registries:
-        if why := _why_no_mirror(name, tables, mirror.url):
+        if why := _why_no_mirror(name, tables, others, mirror.url):
             plan.notes.append(f"pulls from {name} do not use the node: {why}")
             continue
         table = tables.get(name)
@@ -148,11 +145,19 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return plan
 
 
-def _why_no_mirror(name: str, tables: Mapping[str, _RegistryTable], url: str) -> str:
+def _why_no_mirror(
+    name: str, tables: Mapping[str, _RegistryTable], others: Sequence[_RegistryTable], url: str
+) -> str:
     """The setting that a mirror for ``name`` would defeat; empty if there is none.
 
-    Clients use only the table with the longest matching prefix.
+    Clients use only the table with the longest matching prefix. ``others`` are not for root.
     """
+    hidden = next((each for each in others if _matches(each.prefix, name)), None)
+    if hidden is not None and name not in tables:
+        return (
+            f"a table for it would hide that for other users in {hidden.path}; to change that, "
+            f"give {name} a table in {_SYSTEM}/{dirname(_ROOTFUL)}, and run this again"
+        )
     if not (prefixes := [each for each in tables if _matches(each, name)]):
         return ""
     table = tables.get(name) or tables[max(prefixes, key=len)]
@@ -189,17 +194,27 @@ def _has_apptainer(files: HostFiles) -> bool:
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
     """The system's ``registries.conf`` and its drop-ins, as far as they exist."""
-    return files.glob(*(f"{_SYSTEM}/{each}" for each in (_MAIN, *_DROP_INS)))
+    return files.glob(*(f"{_SYSTEM}/{each}" for each in (_MAIN, _SHARED, _ROOTFUL)))
 
 
 def _in_order(files: HostFiles) -> list[str]:
-    """The files that clients read. The last table of a prefix counts."""
+    """The files that root's clients read. Drop-ins of all directories are sorted by name."""
     main = files.glob(f"{_SYSTEM}/{_MAIN}", f"{_VENDOR}/{_MAIN}")[:1]
-    system = files.glob(*(f"{_SYSTEM}/{each}" for each in _DROP_INS))
-    vendor = files.glob(*(f"{_VENDOR}/{each}" for each in _DROP_INS))
-    hidden = set(map(basename, system))
-    drop_ins = [*system, *(path for path in vendor if basename(path) not in hidden)]
-    return [*main, *sorted(drop_ins, key=basename)]
+    by_name: dict[str, str] = {}
+    for top in (_SYSTEM, _VENDOR):
+        for path in files.glob(f"{top}/{_ROOTFUL}", f"{top}/{_SHARED}"):
+            by_name.setdefault(basename(path), path)
+    return [*main, *(by_name[name] for name in sorted(by_name))]
+
+
+def _tables_of_other_users(files: HostFiles) -> list[_RegistryTable]:
+    """Those that root's clients do not read. A table in `OURS` may hide them."""
+    paths = files.glob(*(f"{top}/{each}" for top in (_SYSTEM, _VENDOR) for each in _ROOTLESS))
+    for_root = files.glob(f"{_SYSTEM}/{_ROOTFUL}", f"{_VENDOR}/{_ROOTFUL}")
+    replaced = set(map(basename, for_root))
+    shared = files.glob(f"{_SYSTEM}/{_SHARED}", f"{_VENDOR}/{_SHARED}")
+    paths += [path for path in shared if basename(path) in replaced]
+    return [each for path in paths for each in _effective_tables({path: files.read(path)}).values()]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:

@@ -12,7 +12,9 @@ from eagle_node.runtimes.registries_conf import OURS
 from eagle_node.runtimes.system_files import MirrorError, Runtime
 from tests.unit.runtimes.files import plan_for, written
 
-MAIN = "/etc/containers/registries.conf"
+ETC = "/etc/containers/registries"
+VENDOR = "/usr/share/containers/registries"
+MAIN = f"{ETC}.conf"
 NODE = "127.0.0.1:32"
 HUB = '[[registry]]\nlocation = "docker.io"\n'
 planned = partial(plan_for, Runtime.PODMAN)
@@ -52,21 +54,34 @@ def test_the_mirror_goes_into_the_last_table_of_a_registry() -> None:
     assert list(written(planned({MAIN: HUB, late: HUB}, "docker.io"))) == [late]
 
 
-@pytest.mark.parametrize("users", ["rootful.conf.d", "rootless.conf.d", "rootless.conf.d/1000"])
-def test_a_block_for_some_users_is_not_hidden(users: str) -> None:
-    path = f"/etc/containers/registries.{users}/10-site.conf"
-    plan = planned({path: HUB + "blocked = true\n"}, "docker.io")
+@pytest.mark.parametrize(
+    ("path", "empty"),
+    [
+        (f"{ETC}.rootful.conf.d/10.conf", f"{ETC}.rootless.conf.d/10.conf"),
+        (f"{ETC}.rootless.conf.d/10.conf", f"{ETC}.rootful.conf.d/10.conf"),
+        (f"{ETC}.rootless.conf.d/1000/10.conf", MAIN),
+        (f"{ETC}.conf.d/10.conf", f"{ETC}.rootful.conf.d/10.conf"),
+        (f"{VENDOR}.conf.d/10.conf", f"{ETC}.rootless.conf.d/10.conf"),
+    ],
+)
+def test_a_block_for_some_users_is_not_hidden(path: str, empty: str) -> None:
+    plan = planned({path: HUB + "blocked = true\n", empty: "# nothing\n"}, "docker.io")
     assert not plan.needed
-    assert f"{path} blocks that registry" in plan.notes[0]
+    assert path in plan.notes[0]
+
+
+def test_root_gets_its_mirror_beside_a_table_for_other_users() -> None:
+    found = {MAIN: HUB, f"{ETC}.rootless.conf.d/10.conf": HUB}
+    assert list(written(planned(found, "docker.io"))) == [MAIN]
 
 
 @pytest.mark.parametrize(
     ("earlier", "later"),
     [
-        ("/etc/containers/registries.conf.d/a", "/etc/containers/registries.rootful.conf.d/b"),
-        ("/etc/containers/registries.rootful.conf.d/a", "/etc/containers/registries.conf.d/b"),
-        ("/usr/share/containers/registries.conf.d/a", "/etc/containers/registries.conf.d/a"),
-        ("/usr/share/containers/registries", "/etc/containers/registries"),
+        (f"{ETC}.conf.d/a", f"{ETC}.rootful.conf.d/b"),
+        (f"{ETC}.rootful.conf.d/a", f"{ETC}.conf.d/b"),
+        (f"{VENDOR}.conf.d/a", f"{ETC}.conf.d/a"),
+        (VENDOR, ETC),
     ],
 )
 def test_drop_ins_count_by_name_and_hide_those_of_packages(earlier: str, later: str) -> None:
@@ -75,7 +90,7 @@ def test_drop_ins_count_by_name_and_hide_those_of_packages(earlier: str, later: 
 
 
 def test_the_main_file_of_a_package_does_not_count_beside_that_of_the_system() -> None:
-    found = {"/usr/share/containers/registries.conf": HUB, MAIN: "# empty\n"}
+    found = {f"{VENDOR}.conf": HUB, MAIN: "# empty\n"}
     assert list(written(planned(found, "docker.io"))) == [OURS]
 
 
