@@ -34,8 +34,6 @@ DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 MANIFESTS = (OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST)
 """The media types of current manifests and indexes."""
-OLLAMA_LIST = "application/vnd.ollama.manifest.list.v2+json"
-"""It names a manifest for each of ollama's runners. ollama 0.40 accepts it."""
 INDEXES = frozenset({OCI_INDEX, DOCKER_LIST})
 OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
 IMAGE_CONFIGS = (OCI_CONFIG, "application/vnd.docker.container.image.v1+json")
@@ -69,8 +67,6 @@ def is_same_response(accepts: Set[str], media_type: str, accepted_then: Set[str]
     if accepts == accepted_then:
         return True
     if media_type not in accepts and ANY not in accepts:
-        return False
-    if OLLAMA_LIST in accepts and OLLAMA_LIST not in accepted_then:
         return False
     indexes = INDEXES if ANY in accepts else INDEXES & accepts
     return media_type in INDEXES or indexes <= accepted_then

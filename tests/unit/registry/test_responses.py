@@ -16,7 +16,6 @@ from eagle_node.registry.responses import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
     OCI_INDEX,
-    OLLAMA_LIST,
     Manifest,
     RequestedRange,
     accepted,
@@ -139,8 +138,6 @@ def test_accepted_media_types_are_bounded() -> None:
         ({DOCKER_MANIFEST}, DOCKER_LIST, {DOCKER_MANIFEST}, True),
         ({DOCKER_MANIFEST}, DOCKER_MANIFEST, {DOCKER_LIST, DOCKER_MANIFEST}, True),
         ({ANY, DOCKER_MANIFEST}, DOCKER_MANIFEST, {OCI_INDEX, DOCKER_LIST, "a/b"}, True),
-        ({OLLAMA_LIST, DOCKER_MANIFEST}, DOCKER_MANIFEST, {DOCKER_MANIFEST}, False),
-        ({DOCKER_MANIFEST}, DOCKER_MANIFEST, {OLLAMA_LIST, DOCKER_MANIFEST}, True),
     ],
 )
 def test_a_manifest_is_reused_only_if_its_client_accepted_the_same_indexes(
