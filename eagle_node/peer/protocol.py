@@ -14,7 +14,7 @@ last line. Unknown fields and unknown replies are skipped.
     HubCall          ManifestReply
     PageCall         ManifestReply
     CheckCall        Permission
-    ResolveCall      Resolved
+    ResolveCall      Resolved; so has a ResolveSha256Call
     SeedCall         nothing, once the torrent runs
     ProbeCall        a Timing for each range
     NearestZoneCall  NearestZone; it asks a tracker
@@ -50,7 +50,6 @@ from typing import Annotated, ClassVar, Self
 
 import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from eagle_node.common import json
 from eagle_node.common.buffers import MAX_BATCH
@@ -69,7 +68,7 @@ from eagle_node.common.values import Digest, NodeId, digest_hex
 from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.documents import MAX_QUESTION
-from eagle_node.registry.files import FileRef, GitBlob, Sha256GitBlob
+from eagle_node.registry.files import GitBlob, Sha256GitBlob
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -243,16 +242,13 @@ class ResolveCall(Call, frozen=True, kw_only=True):
     url_path: UrlPath
     git_blob: GitBlob | None = None
     """What the content must be. The reply then says nothing about the client's permission."""
-    sha256_git_blob: Sha256GitBlob | None = None
-    """In place of `git_blob`, which release 0.3.0 refuses with such an id."""
 
-    @classmethod
-    def of(cls, file: FileRef) -> Self:
-        """The call for ``file``."""
-        call = cls(registry=file.registry, url_path=file.url_path)
-        if isinstance(file.git_blob, Sha256GitBlob):
-            return replace(call, sha256_git_blob=file.git_blob)
-        return replace(call, git_blob=file.git_blob)
+
+class ResolveSha256Call(ResolveCall, frozen=True, kw_only=True):
+    """The same for a repository of SHA-256. Release 0.3.0 cannot verify that, and answers 404."""
+
+    PATH = "/v1/seeder/resolve-sha256"
+    git_blob: Sha256GitBlob | None = None
 
 
 class SeedCall(Call, frozen=True, kw_only=True):

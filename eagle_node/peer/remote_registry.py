@@ -28,7 +28,13 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
-from eagle_node.peer.protocol import HEARTBEAT_S, Heartbeat, ResolveCall, Resolved
+from eagle_node.peer.protocol import (
+    HEARTBEAT_S,
+    Heartbeat,
+    ResolveCall,
+    Resolved,
+    ResolveSha256Call,
+)
 from eagle_node.peer.seeder_calls import Inquiry, Question, SeederCalls
 from eagle_node.peer.traffic import PeerTraffic
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
@@ -38,7 +44,7 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.documents import DocumentQuery
-from eagle_node.registry.files import FileDigest, FileRef, SmallFile
+from eagle_node.registry.files import FileDigest, FileRef, Sha256GitBlob, SmallFile
 from eagle_node.registry.manifests import verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
@@ -319,7 +325,7 @@ class FilesViaSeeder(Struct, frozen=True):
     async def _ask_seeder(
         self, file: FileRef, heartbeats: deque[Heartbeat], seeder: Address, sent: Credentials
     ) -> FileDigest:
-        call = ResolveCall.of(file)
+        call = _resolve_call(file)
         async with aclosing(self.seeder_client.stream(seeder, call, sent)) as replies:
             async for reply in replies:
                 if isinstance(reply, Resolved) and reply.body:
@@ -342,3 +348,10 @@ class FilesViaSeeder(Struct, frozen=True):
         """Those that rank before this node."""
         seeders = self.order(file.name) if self.seeder_client.trust.believes_nodes else ()
         return takewhile(lambda each: not self.calls.forwarding.is_own(each), seeders[:MAX_SEEDERS])
+
+
+def _resolve_call(file: FileRef) -> ResolveCall:
+    git_blob = file.git_blob
+    if isinstance(git_blob, Sha256GitBlob):
+        return ResolveSha256Call(registry=file.registry, url_path=file.url_path, git_blob=git_blob)
+    return ResolveCall(registry=file.registry, url_path=file.url_path, git_blob=git_blob)

@@ -52,6 +52,7 @@ from eagle_node.peer.protocol import (
     Reply,
     ResolveCall,
     Resolved,
+    ResolveSha256Call,
     Root,
     Roots,
     Verdict,
@@ -95,6 +96,7 @@ class SeederService(Struct, frozen=True):
         server.add(PageCall, self._document)
         server.add(CheckCall, self._check)
         server.add(ResolveCall, self._resolve)
+        server.add(ResolveSha256Call, self._resolve)
 
     async def _prefetch(self, call: PrefetchCall, caller: Caller) -> Replies:
         repository = caller.repository(call.registry, call.repository)
@@ -133,8 +135,7 @@ class SeederService(Struct, frozen=True):
         )
 
     async def _resolve(self, call: ResolveCall, caller: Caller) -> Replies:
-        git_blob = call.git_blob or call.sha256_git_blob
-        file = replace(caller.file(call.registry, call.url_path), git_blob=git_blob)
+        file = replace(caller.file(call.registry, call.url_path), git_blob=call.git_blob)
         async with aclosing(self.files.resolve(file, caller.credentials)) as replies:
             async for reply in replies:
                 if isinstance(reply, Heartbeat):

@@ -83,6 +83,22 @@ async def test_a_file_of_sha256_waits_for_a_slow_listing_and_needs_none(tmp_path
         assert await here.client(late).content(OTHER, "config.json") == FILES["config.json"]
 
 
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+async def test_a_model_is_listed_again_after_many_others(
+    tmp_path: Path, object_format: ObjectFormat
+) -> None:
+    """A node keeps only some trees in memory."""
+    async with mirrors(tmp_path, 1, "--tag-ttl=3600") as here:
+        (node,) = here.nodes
+        add_model(here.hub, Repository(object_format=object_format))
+        await ask(node, f"main/{WEIGHTS}", name=OTHER)
+        for number in range(12):
+            here.hub.commit(f"Team/m{number}", {"number": b"%d" % number})
+            await ask(node, "main/number", name=f"Team/m{number}")
+        here.hub.status = 503
+        assert (await ask(node, f"main/{WEIGHTS}", name=OTHER)).body == FILES[WEIGHTS]
+
+
 @pytest.mark.parametrize("path", ["config.json", "tokenizer.json"])
 async def test_a_file_with_another_sha256_of_git_is_refused(tmp_path: Path, path: str) -> None:
     async with mirrors(tmp_path, 2, *cluster_key(tmp_path / "key")) as here:
