@@ -161,7 +161,8 @@ def check_content(name: str, content: Content) -> None:
         return
     reference = parse_image(name, default_registry=DOCKER_HUB).reference
     if looks_like_digest(reference) and reference != content.digest:
-        raise EagleError(f"{name} cannot be the name of an image with digest {content.digest}")
+        what = f"{name} cannot be the name of an image with digest {content.digest}"
+        raise EagleError(f"{what}; name it by that digest, or by a tag")
     if not {content.digest, *content.tags.values()} <= content.manifests.keys():
         raise EagleError(f"{name} lacks a manifest")
     for tag in content.tags:  # any other would be served, but not listed

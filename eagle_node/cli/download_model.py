@@ -135,7 +135,7 @@ async def resolve_model(
     page: str | None = mirror + commit.tree_path
     while page is not None:
         body, links = await fetcher.document(URL(page, encoded=True).raw_path_qs)
-        tree = parse_tree(body)
+        tree = parse_tree(body, commit.revision)
         all_paths.update(tree.files)
         for path in tree.matching(patterns):
             if path in tree.only_in_xet:

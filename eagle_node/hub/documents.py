@@ -123,7 +123,8 @@ class HubQuery(DocumentQuery, frozen=True):
             if route.reference.revision == MAIN and not found.stale:
                 paths.add(repository.api_path)
         elif route.what == "tree" and not self.is_page:
-            return [self.reference] if parse_tree(found.body).has_all_hashes else []
+            tree = parse_tree(found.body, route.reference.revision)
+            return [self.reference] if tree.has_all_hashes else []
         return [msgspec.structs.replace(self, path=path).reference for path in paths]
 
     def revocation(self, denial: Denied) -> Revocation:
@@ -297,8 +298,8 @@ def matches(path: str, patterns: Sequence[str]) -> bool:
     return any(fnmatch.fnmatchcase(path, each) for each in globs)
 
 
-def parse_tree(body: bytes) -> Tree:
-    """A recursive ``tree`` document. An odd entry costs only itself.
+def parse_tree(body: bytes, commit: str = "") -> Tree:
+    """A recursive ``tree`` document of ``commit``. An odd entry costs only itself.
 
     Raises `Unavailable` if the document is no list.
     """
@@ -318,7 +319,7 @@ def parse_tree(body: bytes) -> Tree:
             directories.add(place.path)
         elif place.type == "file":
             content = _content_of(entry)
-            files[place.path] = _file_of(place.path, content) if content else None
+            files[place.path] = _file_of(place.path, content, commit) if content else None
             if content and content.is_only_in_xet:
                 only_in_xet.add(place.path)
     parents = {path.rpartition("/")[0] for path in entries}
@@ -341,10 +342,13 @@ def _content_of(entry: msgspec.Raw) -> _Content | None:
         return None
 
 
-def _file_of(path: str, content: _Content) -> HubFile | None:
+def _file_of(path: str, content: _Content, commit: str) -> HubFile | None:
+    """Beside a commit of SHA-1, an id of 64 digits is not one of git."""
     file = partial(HubFile, path=path, size=content.size)
     if content.lfs and _SHA256.fullmatch(content.lfs.oid):
         return file(etag=content.lfs.oid, xet_hash=content.xet_hash or "")
-    if not content.lfs and not content.xet_hash and is_commit(content.oid):
+    algorithms = ("sha1", git_algorithm(commit))
+    is_of_git = is_commit(content.oid) and git_algorithm(content.oid) in algorithms
+    if is_of_git and not content.lfs and not content.xet_hash:
         return file(etag=content.oid, is_listed_in_git=True)
     return None

@@ -391,7 +391,7 @@ class Models:
         found = await self._documents.get(query(commit.tree_path))
         digest = found.digest or digest_of(found.body)
         if (tree := self._trees.get(digest)) is None:
-            tree = self._trees[digest] = parse_tree(found.body)
+            tree = self._trees[digest] = parse_tree(found.body, commit.revision)
             if tree.only_in_xet:
                 example = OnlyInXet(reference, min(tree.only_in_xet))
                 log.warning("each host downloads large files from the hub: %s", example)

@@ -52,9 +52,9 @@ def _wire() -> Iterator[tuple[str, str]]:
         yield f"preface {preface.name}", preface.value.decode()
     for frame in protocol.Frame:
         yield f"frame {frame.name}", protocol.FRAME_HEAD.pack(frame, 1).hex()
-    for call in protocol.Call.__subclasses__():
-        if call.__module__ == protocol.__name__:
-            yield f"path of {call.__name__}", call.PATH
+    for call in vars(protocol).values():
+        if isinstance(call, type) and protocol.Call in call.__mro__[1:]:
+            yield f"path of {call.__name__}", vars(call)["PATH"]
     yield "header of the versions", VERSIONS_HEADER
     yield "transfer request", _TRANSFER.encode().hex()
     yield "ALPN of calls", yamux.ALPN

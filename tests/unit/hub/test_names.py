@@ -100,6 +100,15 @@ def test_an_odd_entry_costs_only_itself(odd: object) -> None:
     assert not tree.is_understood
 
 
+def test_an_id_of_64_digits_is_one_of_git_only_in_a_repository_of_sha256() -> None:
+    """Another hub may name a large file so, which a seeder must not fetch before it sends it."""
+    body = json.dumps([{"type": "file", "oid": "a" * 64, "size": 1, "path": "a"}]).encode()
+    assert parse_tree(body, COMMIT).files["a"] is None
+    file = parse_tree(body, "c" * 64).files["a"]
+    assert file is not None
+    assert (file.is_in_git, file.digest) == (True, None)
+
+
 @pytest.mark.parametrize("body", [b"<html>", b"{}"])
 def test_a_malformed_tree_is_an_outage(body: bytes) -> None:
     with pytest.raises(Unavailable, match="malformed"):
