@@ -356,9 +356,10 @@ class Models:
     def _listing(self, reference: HubReference, client: HubClient) -> _Listing:
         """The current listing. It is started if there is none, or if its tree was evicted."""
         last = self._listings.get((reference, client))
-        is_evicted = last and last.result and last.result.tree not in self._trees
-        if last is not None and monotonic() < last.expires_at and not is_evicted:
-            return last
+        if last is not None and monotonic() < last.expires_at:
+            is_evicted = last.result is not None and last.result.tree not in self._trees
+            if not is_evicted:
+                return last
         listing = _Listing(0.0 if last and last.is_slow else _HEAD_START_S, clock.Stopwatch())
         if len(self._tasks) < _MAX_LISTINGS:
             listing.task = self._tasks.spawn(self._run(listing, reference, client), name="listing")
