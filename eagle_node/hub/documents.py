@@ -143,11 +143,11 @@ class HubFile(Struct, frozen=True, kw_only=True):
 
     path: str
     size: _Size
-    etag: Annotated[str, Meta(pattern=r"\A(?:[0-9a-f]{40}|[0-9a-f]{64})\Z")]
+    etag: Annotated[str, Meta(pattern=rf"\A{GIT_ID}\Z")]
     """Its SHA-256 if it is in LFS, else its id in git; in hex."""
     xet_hash: str = ""
     is_listed_in_git: bool = False
-    """Whether a tree has listed it outside of LFS. Nothing else tells that of git's SHA-256."""
+    """Whether a tree lists it as not in LFS. An ETag of 64 digits alone does not tell that."""
 
     @property
     def is_in_git(self) -> bool:
@@ -343,7 +343,7 @@ def _content_of(entry: msgspec.Raw) -> _Content | None:
 
 
 def _file_of(path: str, content: _Content, commit: str) -> HubFile | None:
-    """Beside a commit of SHA-1, an id of 64 digits is not one of git."""
+    """An ``oid`` of 64 digits counts as an id of git only if the commit has 64 digits too."""
     file = partial(HubFile, path=path, size=content.size)
     if content.lfs and _SHA256.fullmatch(content.lfs.oid):
         return file(etag=content.lfs.oid, xet_hash=content.xet_hash or "")

@@ -22,7 +22,7 @@ from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
 from eagle_node.hub import xet
 from eagle_node.hub.documents import Tree, parse_tree, paths_in
 from eagle_node.hub.files import FileSender
-from eagle_node.hub.models import EntryNotFound, HubClient, ModelFile, Snapshot
+from eagle_node.hub.models import STALE_LISTING_S, EntryNotFound, HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import (
     MIRROR_PATH,
     ApiRoute,
@@ -149,14 +149,14 @@ class HubMirror:
     async def _page_or_listed(
         self, request: _Request, route: ApiRoute, listed: _FromListing
     ) -> Page:
-        """In an outage the listing answers, though it lacks each file's last commit and scan.
+        """In an outage the listing answers, without the files' last commits and security scans.
 
         A 429 is passed on: the client gets the whole answer if it waits.
         """
         try:
             return await self._page(request, route)
         except Unavailable:
-            snapshot = await self._models.snapshot(route.reference, request.client)
+            snapshot = await self._models.snapshot(route.reference, request.client, STALE_LISTING_S)
             if snapshot is None or (page := await listed(snapshot)) is None:
                 raise
             return page

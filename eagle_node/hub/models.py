@@ -68,7 +68,7 @@ refusing hub gets one such request a minute from each host."""
 _COMMIT_S = 60.0
 """Files are found in the listing of a commit for this time longer. Only whether the repository is
 gated can change, and a load of many files does not wait for that again and again."""
-_STALE_LISTING_S = 4 * STALE_AFTER_S
+STALE_LISTING_S = 4 * STALE_AFTER_S
 """In an outage a listing is made of three stale answers. Clients wait 10 s."""
 _PARALLEL_FILES = 8
 """Files of a model that are checked or downloaded at a time, as huggingface_hub does."""
@@ -232,10 +232,12 @@ class Models:
                 self._note_name(reference, parse_revision(page.body).sha)
         return page
 
-    async def snapshot(self, reference: HubReference, client: HubClient) -> Snapshot | None:
-        """The listing, however long it takes. None if the repository cannot be listed."""
+    async def snapshot(
+        self, reference: HubReference, client: HubClient, limit_s: float = _LISTING_S
+    ) -> Snapshot | None:
+        """The listing. None if it fails, or has not ended ``limit_s`` after its start."""
         listing = self._listing(reference, client)
-        await listing.wait(_LISTING_S)
+        await listing.wait(limit_s)
         return self._snapshot_of(listing)
 
     async def from_listing(
@@ -264,7 +266,7 @@ class Models:
             await asyncio.wait([asking, waiting], return_when=asyncio.FIRST_COMPLETED)
             if asking.done() and not _may_listing_answer(asking.exception()):
                 return asking.result()
-            found = await listed(_STALE_LISTING_S)
+            found = await listed(STALE_LISTING_S)
             return await asking if found is None else found
 
     async def find(self, reference: HubReference, path: str, client: HubClient) -> ModelFile:

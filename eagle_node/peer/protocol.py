@@ -14,7 +14,7 @@ last line. Unknown fields and unknown replies are skipped.
     HubCall          ManifestReply
     PageCall         ManifestReply
     CheckCall        Permission
-    ResolveCall      Resolved; so has a ResolveSha256Call
+    ResolveCall      Resolved (also for a ResolveSha256Call)
     SeedCall         nothing, once the torrent runs
     ProbeCall        a Timing for each range
     NearestZoneCall  NearestZone; it asks a tracker

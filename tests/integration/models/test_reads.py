@@ -137,7 +137,8 @@ async def test_in_an_outage_the_listing_answers_for_paths_and_an_expanded_tree(
 ) -> None:
     """OpenDAL, and so Lance, list only in these ways. Nobody has asked for them before."""
     async with mirrors(tmp_path, 2, *BRIEF, *cluster_key(tmp_path / "key")) as here:
-        hub, (first, second) = here.hub, here.nodes
+        hub = here.hub
+        first, second = here.nodes
         hub.repositories[MODEL].access = "private"
         await ask(first, f"main/{WEIGHTS}", headers=READER)
         await begin_outage(hub)
@@ -149,6 +150,14 @@ async def test_in_an_outage_the_listing_answers_for_paths_and_an_expanded_tree(
         url = f"{second.proxy_url}{API}/tree/main?expand=true"
         assert (await http.get(url)).status == 502
         assert (await http.get(f"{url}&cursor=5", headers=READER)).status == 502
+
+
+async def test_a_listing_that_hangs_does_not_keep_an_error_from_the_client(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.refusals = {"paths-info": 500, "tree": 0}
+        url = f"{here.nodes[0].proxy_url}{API}/paths-info/main"
+        async with asyncio.timeout(30):  # a listing may take a minute
+            assert (await http.request("POST", url, json={"paths": [WEIGHTS]})).status == 502
 
 
 @pytest.mark.parametrize(
