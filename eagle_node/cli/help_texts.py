@@ -213,9 +213,9 @@ If a runtime reaches a registry by another address, with a private CA or through
 a mirror, the node's configuration gets the same settings.
 Copies of changed files are kept in /etc/eagle-node/mirror.
 
-Docker has mirrors for docker.io only. For each other --registry, --https-proxy
-makes the running node its HTTPS proxy, with a local CA. Docker then cannot
-reach these registries while the node is down.
+Docker gets a mirror for docker.io only. For each other --registry,
+--https-proxy makes the running node its HTTPS proxy, with a local CA. Docker
+then cannot reach these registries while the node is down.
 """,
     "mirror uninstall": """Restore the runtimes' configuration
 Restore the configuration files. If others have changed a file since, only the

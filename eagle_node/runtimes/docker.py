@@ -1,6 +1,6 @@
 """Docker: ``registry-mirrors`` in ``daemon.json``, and the settings of the HTTPS proxy.
 
-dockerd asks its mirrors in their order, then Docker Hub; it has mirrors for docker.io only. Other
+dockerd asks these mirrors in their order, then Docker Hub; they serve docker.io only. Private
 registries reach the node only if it is dockerd's HTTPS proxy. That setting is for all hosts, and
 ``no-proxy`` lists the exceptions: there is no list of the hosts that use the proxy.
 """
@@ -82,7 +82,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     proxy = mirror.https_proxy or installed_proxy(files)
     if proxy is None and HUB not in mirror.names([HUB]) and CONFIG not in backup:
         others = ", ".join(mirror.registries)
-        note = f"docker has mirrors for {HUB} only: nothing to do for {others}"
+        note = f"docker gets a mirror for {HUB} only: nothing to do for {others}"
         return InstallPlan(notes=[f"{note}; to change that, add --https-proxy"])
     _check_flag(files, "--registry-mirror")
     plan = InstallPlan()
