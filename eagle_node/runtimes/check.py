@@ -140,23 +140,29 @@ class _RuntimeCheck:
         self._mirror = mirror
         self._environment = environment
         self._socket = clients.socket_of(runtime, environment)
-        self._mirrored = show(files, runtime, mirror).registries
+        self._installed = show(files, runtime, mirror).registries
+        self._mirrored = dict(self._installed)
+        """Also those of Docker's ``hosts.toml`` files, which people write themselves."""
         self._plan = install(files, [runtime], mirror, read_backup(files)[0])
         self._install = f"eagle-node mirror install --runtime {runtime}"
         self._containerd = ContainerdConfig(files) if runtime is Runtime.CONTAINERD else None
         self._roots = self._containerd.roots if self._containerd else []
 
     async def run(self, *, has_node: bool) -> list[Finding]:
+        info = await self._docker_info()
+        if self._runtime is Runtime.DOCKER and (not info or clients.has_containerd_store(info)):
+            self._roots = [docker.CERTS]
+            self._mirrored |= containerd.mirrored_below(self._files, self._mirror.url, docker.CERTS)
         findings = list(self._check_files())
         images = await self._image_per_registry() if self._files.is_this_host else {}
-        bypasses = list(self._check_bypasses(images, findings))
+        bypasses = list(self._check_bypasses(images, findings, info))
         if not self._mirrored:
             return [*findings, *bypasses]
         if not self._files.is_this_host:
             text = "not tested with a pull: the system below --root does not run here"
             remedy = "run eagle-node mirror check on that host"
             return [*findings, *bypasses, warning(self._runtime, text, remedy)]
-        daemon = await self._check_daemon()
+        daemon = await self._check_daemon(info)
         findings += daemon
         can_pull = self._runtime is not Runtime.BUILDKIT or self._files.has_program("buildkitd")
         if has_node and can_pull and not any(each.level is Level.ERROR for each in daemon):
@@ -170,6 +176,11 @@ class _RuntimeCheck:
             findings += [await self._check_pull(registry) for registry in tested]
             findings += await self._check_upstreams(tested, images)
         return [*findings, *bypasses]
+
+    async def _docker_info(self) -> Mapping[str, Any]:
+        """Empty for other runtimes, and if dockerd cannot be asked."""
+        is_here = self._runtime is Runtime.DOCKER and self._files.is_this_host
+        return await clients.docker_info(self._environment) if is_here else {}
 
     def _check_files(self) -> Iterator[Finding]:
         runtime = self._runtime
@@ -200,7 +211,7 @@ class _RuntimeCheck:
             yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
 
     def _check_bypasses(
-        self, images: Mapping[str, str], findings: Sequence[Finding]
+        self, images: Mapping[str, str], findings: Sequence[Finding], docker_info: Mapping[str, Any]
     ) -> Iterator[Finding]:
         """The registries that this host uses without the node, unless ``findings`` name them."""
         runtime = self._runtime
@@ -219,13 +230,16 @@ class _RuntimeCheck:
                     "if you accept that Docker cannot pull while the node is down: "
                     f"{self._install} --https-proxy --registry {name} --restart"
                 )
+                if clients.has_containerd_store(docker_info):
+                    public = "for public images, write a hosts.toml (docs/runtimes.md)"
+                    remedy = f"{public}; for private ones, {remedy}"
             yield warning(runtime, f"images of {name} bypass the node", remedy)
 
-    async def _check_daemon(self) -> list[Finding]:
+    async def _check_daemon(self, docker_info: Mapping[str, Any]) -> list[Finding]:
         """Whether the running daemon has read its files."""
         runtime = self._runtime
         if runtime is Runtime.DOCKER:
-            return self._check_dockerd(await clients.docker_info(self._environment))
+            return self._check_dockerd(docker_info)
         if runtime is Runtime.BUILDKIT:
             return await _check_builders(self._mirror.url, self._environment)
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
@@ -241,12 +255,12 @@ class _RuntimeCheck:
         url = self._mirror.url
         if not info:
             return []
-        proxied = [name for name in self._mirrored if name != docker.HUB]
+        proxied = list(filter(self._is_proxied, self._installed))
         if proxied and not proxy_variables.is_node(info.get("HttpsProxy"), [url]):
-            text = f"dockerd was started without the HTTPS proxy of {self._mirrored[proxied[0]]}"
+            text = f"dockerd was started without the HTTPS proxy of {self._installed[proxied[0]]}"
             return [error(runtime, text, str(RESTARTS[runtime]))]
         mirrors = table(info, "RegistryConfig").get("Mirrors")
-        if docker.HUB in self._mirrored and not docker.has_mirror(mirrors, url):
+        if docker.HUB in self._installed and not docker.has_mirror(mirrors, url):
             text = f"dockerd has not read {docker.CONFIG} since it was changed"
             return [error(runtime, text, str(ACTIVATIONS[runtime]))]
         proxy = docker.installed_proxy(self._files)
@@ -264,7 +278,7 @@ class _RuntimeCheck:
         url = self._mirror.url
         tag = f"check-{secrets.token_hex(8)}"
         images = f"images of {'any registry' if registry == PLACEHOLDER_REGISTRY else registry}"
-        is_proxied = runtime is Runtime.DOCKER and registry != docker.HUB
+        is_proxied = self._is_proxied(registry)
         try:
             tool = await self._pull(f"{registry}/{REPOSITORY}:{tag}")
             if tag in await _served_tags(url):
@@ -290,6 +304,8 @@ class _RuntimeCheck:
             remedy = str(ACTIVATIONS[runtime])
         if self._containerd and runtime in self._plan.activations:
             remedy = self._install  # a restart alone does not help
+        if runtime is Runtime.DOCKER and registry not in self._installed:
+            remedy = "put the node first in its hosts.toml; Docker before 28 ignores that file"
         text = f"{images} are pulled from {source}, not from the node at {url}: {why}"
         return error(runtime, text, remedy)
 
@@ -309,8 +325,22 @@ class _RuntimeCheck:
         for name in asked:
             image = images.get(name, NO_IMAGE)
             registry, _, path = f"{locations.get(name, name)}/{image}".partition("/")
-            checks.append(check_upstream(runtime, url, registry, path, self._plan.upstreams))
+            checks.append(
+                check_upstream(
+                    runtime,
+                    url,
+                    registry,
+                    path,
+                    self._plan.upstreams,
+                    is_proxied=self._is_proxied(name),
+                )
+            )
         return await asyncio.gather(*checks)
+
+    def _is_proxied(self, registry: str) -> bool:
+        """Whether the node is Docker's HTTPS proxy for it, and not its mirror."""
+        is_docker = self._runtime is Runtime.DOCKER
+        return is_docker and registry != docker.HUB and registry in self._installed
 
     def _is_mirrored(self, registry: str) -> bool:
         """containerd does not look at ``_default`` for a registry that has a directory."""
@@ -401,11 +431,18 @@ def image_per_registry(names: Iterable[str]) -> dict[str, str]:
 
 
 async def check_upstream(
-    runtime: Runtime, url: str, registry: str, image: str, upstreams: Iterable[RuntimeRegistry]
+    runtime: Runtime,
+    url: str,
+    registry: str,
+    image: str,
+    upstreams: Iterable[RuntimeRegistry],
+    *,
+    is_proxied: bool = False,
 ) -> Finding:
     """Whether the node at ``url`` gets an image's manifest from its registry.
 
-    ``upstreams`` are the runtime's registry settings, for the remedy.
+    ``upstreams`` are the runtime's registry settings, for the remedy. ``is_proxied`` says that the
+    node is its HTTPS proxy, so it has no fallback.
     """
     from eagle_node.registry.responses import MANIFESTS
 
@@ -434,7 +471,7 @@ async def check_upstream(
         return ok(runtime, f"the node reaches {registry}{login}")
     settings = next((settings_of(each) for each in upstreams if each.name == registry), [])
     effect = f"{runtime} pulls directly"
-    if runtime is Runtime.DOCKER and registry != docker.HUB:
+    if is_proxied:
         effect = "pulls through it as HTTPS proxy fail"
     text = f"the node cannot pull from {registry}, so {effect}: {message}"
     return error(runtime, text, _remedy(registry, status, message, settings))

@@ -148,7 +148,7 @@ class Installation:
                 continue
             found = asyncio.run(
                 check.check_upstream(
-                    Runtime.DOCKER, self._url, name, check.NO_IMAGE, plan.upstreams
+                    Runtime.DOCKER, self._url, name, check.NO_IMAGE, plan.upstreams, is_proxied=True
                 )
             )
             if found.remedy:

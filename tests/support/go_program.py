@@ -1,7 +1,8 @@
 """Programs built from Go modules: releases that the distribution does not have.
 
 Tests have no network (`tests.support.isolation`), so ``python -m tests.support.go_program`` builds
-containerd and BuildKit beforehand into the user's cache directory. It reports unavailable releases.
+containerd, BuildKit and dockerd beforehand into the user's cache directory. It reports unavailable
+releases.
 """
 
 from __future__ import annotations
@@ -37,6 +38,14 @@ class GoProgram:
         """The path of the built program."""
         name = self.package.rpartition("/")[2]
         return _CACHE / f"{name}-{self.version}" / name
+
+    def directory(self) -> Path:
+        """The directory of the built program; `FileNotFoundError` says how to get it."""
+        if not self.path.exists():
+            raise FileNotFoundError(
+                f"there is no {self.path.parent.name}; build it: python -m tests.support.go_program"
+            )
+        return self.path.parent
 
     def build(self) -> Path:
         """The program, built if it is not there yet; `OSError` or `CalledProcessError`.
@@ -78,21 +87,22 @@ BUILDKIT = {
     name: GoProgram(package=f"github.com/moby/buildkit/cmd/{name}", version="v0.35.1")
     for name in ("buildkitd", "buildctl")
 }
+DOCKERD = GoProgram(
+    package="github.com/moby/moby/v2/cmd/dockerd",
+    version="v2.0.0-beta.23",
+    tags="exclude_graphdriver_btrfs no_libnftables",
+)
+"""Docker 29, whose Go module has versions of its own."""
 
 
 def containerd(version: str) -> Path:
     """The directory of that containerd's program; `FileNotFoundError` says how to get it."""
-    path = CONTAINERDS[version].path
-    if not path.exists():
-        raise FileNotFoundError(
-            f"there is no containerd {version}; build it: python -m tests.support.go_program"
-        )
-    return path.parent
+    return CONTAINERDS[version].directory()
 
 
 def main() -> None:
     """Build missing programs and report failures. Tests that need a missing program fail."""
-    for program in (*CONTAINERDS.values(), *BUILDKIT.values()):
+    for program in (*CONTAINERDS.values(), *BUILDKIT.values(), DOCKERD):
         try:
             program.build()
         except (OSError, subprocess.CalledProcessError) as error:

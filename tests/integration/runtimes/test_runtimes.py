@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -13,7 +14,7 @@ import pytest
 
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support.certificates import issue
-from tests.support.go_program import CONTAINERDS, containerd
+from tests.support.go_program import CONTAINERDS, DOCKERD, containerd
 from tests.support.images import Image, files_image, push
 from tests.support.netns import network
 from tests.support.node import EAGLE_NODE, Node, eagle_node
@@ -270,6 +271,33 @@ async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[
         assert after == before
         os.kill(process.pid, signal.SIGHUP)
         assert await docker.pull("library/app:2") == images[2].digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_containerd_store", [True, False])
+async def test_check_knows_whether_docker_reads_a_hosts_file(
+    here: Site[Registry], machine: Host, images: list[Image], has_containerd_store: bool
+) -> None:
+    """With Docker 29, built from its Go module. The file is that of docs/runtimes.md."""
+    programs = f"{DOCKERD.directory()}:{containerd(max(CONTAINERDS))}"
+    machine.env["PATH"] = f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin"
+    features = {"containerd-snapshotter": has_containerd_store}
+    machine.write("docker/daemon.json", json.dumps({"features": features, "userland-proxy": False}))
+    node = await here.node("a")
+    flags = ("--runtime", "docker", "--proxy", node.proxy_url)
+    await machine.mirror("install", *flags)
+    async with machine.dockerd({}) as (_, docker):
+        output = await machine.mirror("check", *flags, "--registry", NAME)
+        assert f"images of {NAME} bypass the node" in output
+        assert ("write a hosts.toml" in output) == has_containerd_store
+        hosts = f'[host."{node.proxy_url}"]\ncapabilities = ["pull", "resolve"]\n'
+        machine.write(f"docker/certs.d/{NAME}/hosts.toml", hosts)
+        output = await machine.mirror("check", *flags, "--registry", NAME)
+        assert ("bypass the node" not in output) == has_containerd_store
+        if has_containerd_store:
+            assert f"images of {NAME} are pulled through the node (dockerd)" in output
+            assert await docker.pull(f"{APP}:0") == images[0].digest
+            await assert_mirrored(images[0], node, here.registry)
 
 
 async def test_a_read_only_etc_is_left_alone(machine: Host) -> None:
