@@ -152,7 +152,7 @@ class _RuntimeCheck:
         info = await self._docker_info()
         if self._runtime is Runtime.DOCKER and (not info or clients.has_containerd_store(info)):
             self._roots = [docker.CERTS]
-            self._mirrored |= containerd.mirrored_below(self._files, self._mirror.url, docker.CERTS)
+            self._mirrored |= docker.mirrored_by_hand(self._files, self._mirror.url)
         findings = list(self._check_files())
         images = await self._image_per_registry() if self._files.is_this_host else {}
         bypasses = list(self._check_bypasses(images, findings, info))
@@ -220,6 +220,8 @@ class _RuntimeCheck:
             used += _logins(runtime, self._environment)
         if runtime is Runtime.DOCKER:
             used += filter(containerd.is_registry, self._files.directories(docker.CERTS))
+            if self._mirrored and not self._installed:
+                used.append(docker.HUB)
         named = {each.remedy.rpartition("--registry ")[2] for each in findings}
         for name in dict.fromkeys(used):
             if name in named or is_host_local(name) or self._is_mirrored(name):

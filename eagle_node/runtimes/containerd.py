@@ -299,9 +299,14 @@ def mirrored_below(files: HostFiles, url: str, *roots: str) -> dict[str, str]:
     """The first ``hosts.toml`` of each registry that is pulled from ``url``."""
     found: dict[str, str] = {}
     for registry, path in hosts_files(files, *roots):
-        if _has_host(toml_blocks.parse(files.read(path), path), url):
+        if names_mirror(files, path, url):
             found.setdefault(registry, path)
     return found
+
+
+def names_mirror(files: HostFiles, path: str, url: str) -> bool:
+    """Whether the ``hosts.toml`` at ``path`` pulls from ``url``. Raises `MirrorError`."""
+    return _has_host(toml_blocks.parse(files.read(path), path), url)
 
 
 def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes:

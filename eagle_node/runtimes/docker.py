@@ -134,6 +134,19 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     return found
 
 
+def mirrored_by_hand(files: HostFiles, url: str) -> dict[str, str]:
+    """The ``hosts.toml`` of each registry that names ``url``; `install` writes none.
+
+    Only the containerd image store pulls by them. A file that cannot be read names nothing.
+    """
+    found = {}
+    for registry, path in containerd.hosts_files(files, CERTS):
+        with suppress(MirrorError):
+            if containerd.names_mirror(files, path, url):
+                found[registry] = path
+    return found
+
+
 def installed_proxy(files: HostFiles) -> HttpsProxy | None:
     """The HTTPS proxy of an earlier install, if any. Raises `MirrorError`."""
     if (content := files.read(PROXY_RECORD)) is None:

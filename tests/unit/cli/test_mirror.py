@@ -201,9 +201,10 @@ def test_check_names_a_registry_that_docker_pulls_past_the_node(cli: Cli) -> Non
 def test_check_counts_a_hosts_file_of_docker_only_if_it_names_the_node(cli: Cli) -> None:
     for name, port in (("ours.test", 9), ("theirs.test", 10)):
         write(Path(f"etc/docker/certs.d/{name}/hosts.toml"), f'[host."http://127.0.0.1:{port}"]')
-    cli("mirror install --root . --runtime docker --proxy http://127.0.0.1:9")
-    out = cli("mirror check --root . --runtime docker", status=1)
-    assert "images of theirs.test bypass the node" in out
+    write(Path("etc/docker/certs.d/broken.test/hosts.toml"), "[")
+    out = cli("mirror check --root . --runtime docker --proxy http://127.0.0.1:9", status=1)
+    for name in ("theirs.test", "broken.test", "docker.io"):
+        assert f"images of {name} bypass the node" in out
     assert "ours.test" not in out
 
 
