@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import chain
 from operator import sub
@@ -19,6 +20,7 @@ from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJo
 from eagle_node.app.images import KnownImages, traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.common import ticks
+from eagle_node.common.errors import Finding
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
@@ -30,6 +32,8 @@ from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
 from eagle_node.rollouts.progress import Subject
 from eagle_node.rollouts.service import RolloutService
 from eagle_node.rollouts.waits import Observer
+
+log = logging.getLogger(__name__)
 
 _TICK_S = 1.0
 """Sampling interval."""
@@ -347,11 +351,12 @@ class JobEvents:
 
 
 class PullReports:
-    """Publishes the pulls of clients, and knows which images cannot be pulled."""
+    """Publishes the pulls of clients, and knows which images fail or are not shared."""
 
     def __init__(self, events: EventLog, clock: Clock = monotonic) -> None:
         self._events = events
         self._failed = ExpiringDict[str, str](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
+        self._unshared = ExpiringDict[str, Finding](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
 
     def publish(self, pull: ImagePull) -> None:
         """A client's pull has ended."""
@@ -370,3 +375,16 @@ class PullReports:
     def failed(self) -> Mapping[str, str]:
         """Why the last pull of an image failed, for `_FAILURE_TTL_S` seconds; latest first."""
         return dict(reversed(list(self._failed.items())))
+
+    def note_not_shared(self, problem: Finding) -> None:
+        """A request went past the node. Only the first one for an image is logged."""
+        if problem.subject not in self._unshared:
+            log.warning("%s; %s", problem.text, problem.remedy)
+        self._unshared[problem.subject] = problem
+
+    def not_shared(self) -> Iterable[Finding]:
+        """Those of the last `_FAILURE_TTL_S` seconds.
+
+        A later pull ends none of them: it may be for other files of the same model.
+        """
+        return self._unshared.values()

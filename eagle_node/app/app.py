@@ -221,6 +221,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.idle_checks.append(imports.is_idle)
         parts.problem_checks.append(imports.replicas.problems)
     reports = PullReports(parts.events)
+    parts.problem_checks.append(reports.not_shared)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts)
     keeper = start_keeper(parts)
@@ -438,6 +439,7 @@ async def start_proxy(
     pulls = Pulls(parts.metrics, reports.publish)
     pulls.on_begin.append(rollouts.follow_pull)
     pulls.on_available.append(reports.forget_failure)
+    pulls.on_not_shared.append(reports.note_not_shared)
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)
     on_file = partial(parts.images.record_model, is_pull=True)

@@ -37,6 +37,8 @@ from eagle_node.registry.responses import Manifest
 
 STALE_AFTER_S = 2.0
 """A stale answer replaces one that takes longer. Clients wait 10 s for three of them."""
+SHARE_BY_IMPORT = "download the model with huggingface_hub, and import its directory"
+"""The remedy for files that nodes cannot verify."""
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _URL_TEXT = re.compile(r"[!-~]+")
 _PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=,-]+)*")
@@ -199,10 +201,8 @@ class OnlyInXet(Unverifiable):
     """A large file of a repository of Xet V2. The hub knows no SHA-256 of it."""
 
     def __init__(self, reference: HubReference, path: str) -> None:
-        super().__init__(
-            f"{path} of {reference} has only a Xet hash, which nodes cannot verify; to share it, "
-            "download the model with huggingface_hub, and import its directory"
-        )
+        self.reason = f"{path} has only a Xet hash, which nodes cannot verify"
+        super().__init__(f"{reference}: {self.reason}; to share it, {SHARE_BY_IMPORT}")
 
 
 def parse_file_info(body: bytes) -> FileInfo:

@@ -20,7 +20,7 @@ from yarl import URL
 
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable, Unverifiable
 from eagle_node.hub import xet
-from eagle_node.hub.documents import Tree, parse_tree, paths_in
+from eagle_node.hub.documents import SHARE_BY_IMPORT, OnlyInXet, Tree, parse_tree, paths_in
 from eagle_node.hub.files import FileSender
 from eagle_node.hub.models import STALE_LISTING_S, EntryNotFound, HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import (
@@ -102,6 +102,8 @@ class HubMirror:
             if not _may_hub_answer(error, request, route):
                 raise
             log.debug("%s; forwarding the request to the hub", error)
+            if isinstance(error, Unverifiable) and route is not None and _leads_to_bytes(route):
+                return await self._forward_download(request, route, error)
             return await self._forward(request, error)
         return await self._forward(request) if response is None else response
 
@@ -128,10 +130,7 @@ class HubMirror:
             case FileRoute() if method in READ_METHODS:
                 return await self._file(request, route)
             case ApiRoute(what="xet-read-token") if method == hdrs.METH_GET:
-                snapshot = await self._models.snapshot(route.reference, request.client)
-                if snapshot is not None and not snapshot.tree.only_in_xet:
-                    endpoint = str(request.endpoint)
-                    return self._xet.token(request.http, endpoint, snapshot, request.client)
+                return await self._xet_token(request, route)
             case ApiRoute(what="tree") if method == hdrs.METH_GET and _is_first_page(request):
                 listed = partial(_listed_page, route, request.http.query.get("recursive") in _TRUE)
                 if request.http.query.get("expand") in _TRUE:
@@ -145,6 +144,15 @@ class HubMirror:
             case ApiRoute() if method == hdrs.METH_GET:
                 return _response(request, await self._page(request, route))
         return None
+
+    async def _xet_token(self, request: _Request, route: ApiRoute) -> web.StreamResponse:
+        """Raises `Unverifiable` if the client needs the hub's own Xet server."""
+        snapshot = await self._models.snapshot(route.reference, request.client)
+        if snapshot is None:
+            raise Unverifiable("a download by Xet needs a listing of the repository")
+        if snapshot.tree.only_in_xet:
+            raise OnlyInXet(snapshot.commit, min(snapshot.tree.only_in_xet))
+        return self._xet.token(request.http, str(request.endpoint), snapshot, request.client)
 
     async def _page_or_listed(
         self, request: _Request, route: ApiRoute, listed: _FromListing
@@ -182,6 +190,21 @@ class HubMirror:
             return _head(request, route, found, headers)
         return await self._files.get(request.http, found, headers)
 
+    async def _forward_download(
+        self, request: _Request, route: ApiRoute | FileRoute, failure: Unverifiable
+    ) -> web.StreamResponse:
+        """Let the hub answer, and report the model as not shared unless the hub refuses."""
+        response = await self._forward(request)
+        if response.status >= 400:
+            return response
+        why = failure.reason if isinstance(failure, OnlyInXet) else str(failure)
+        remedy = SHARE_BY_IMPORT
+        if error := self._models.listing_error(route.reference, request.client):
+            why = f"{why}, and the listing has failed: {error}"
+            remedy = f"if the listing keeps failing, {remedy}"
+        self._files.pulls.not_shared(str(self._models.name_of(route.reference)), why, remedy)
+        return response
+
     async def _forward(
         self, request: _Request, failure: EagleError | None = None
     ) -> web.StreamResponse:
@@ -208,6 +231,11 @@ def _is_read_by_post(http: web.BaseRequest, route: ApiRoute | FileRoute | None) 
     is_small = 0 < (http.content_length or 0) <= MAX_QUESTION and hdrs.EXPECT not in http.headers
     is_read = isinstance(route, ApiRoute) and route.what == "paths-info"
     return http.method == hdrs.METH_POST and is_read and is_small
+
+
+def _leads_to_bytes(route: ApiRoute | FileRoute) -> bool:
+    """Whether the hub's answer has a file, or sends the client to the hub's storage."""
+    return isinstance(route, FileRoute) or route.what == "xet-read-token"
 
 
 def _has_plain_body(request: _Request) -> bool:

@@ -148,6 +148,7 @@ class _Listing(Struct):
     stopwatch: clock.Stopwatch
     task: asyncio.Task[None] | None = None
     result: _Listed | None = None
+    error: str = ""
     is_slow: bool = False
     expires_at: float = math.inf
 
@@ -239,6 +240,11 @@ class Models:
         listing = self._listing(reference, client)
         await listing.wait(limit_s)
         return self._snapshot_of(listing)
+
+    def listing_error(self, reference: HubReference, client: HubClient) -> str:
+        """Why the latest listing has failed; empty if it has not. This starts none."""
+        last = self._listings.get((reference, client))
+        return "" if last is None else last.error
 
     async def from_listing(
         self,
@@ -378,6 +384,7 @@ class Models:
             listing.result = listed
             ttl_s = listed.ttl_s
         except (EagleError, TimeoutError) as error:
+            listing.error = str(error) or f"it takes over {_LISTING_S:g} s"
             log.debug("%s: not listed: %s; the hub is asked about each file", reference, error)
         finally:
             listing.is_slow = listing.stopwatch.elapsed_s > _HEAD_START_S
@@ -395,9 +402,6 @@ class Models:
         digest = found.digest or digest_of(found.body)
         if (tree := self._trees.get(digest)) is None:
             tree = self._trees[digest] = parse_tree(found.body, commit.revision)
-            if tree.only_in_xet:
-                example = OnlyInXet(reference, min(tree.only_in_xet))
-                log.warning("each host downloads large files from the hub: %s", example)
         files = filter(None, tree.files.values()) if revision.gated is False else ()
         sample = max(files, key=lambda each: each.size, default=None)
         is_complete = tree.is_understood and count in (None, len(tree.files))
@@ -454,7 +458,7 @@ class Models:
         if info.file is None:
             raise EntryNotFound(commit, path)
         if not info.is_verifiable:
-            raise _UnknownHash(f"the hub does not tell which kind of hash {path} of {commit} has")
+            raise _UnknownHash(f"the hub does not tell which kind of hash {path} has")
         return self._model_file(commit, info.file, client, BlobPermission(age_s=found.age_s))
 
     async def _check(

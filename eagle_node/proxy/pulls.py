@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from eagle_node.api.schema import ImagePull, ServedFrom
 from eagle_node.common.check_image import CHECK_AGENT
-from eagle_node.common.errors import Denied, EagleError
+from eagle_node.common.errors import Denied, EagleError, Finding, warning
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
@@ -144,6 +144,7 @@ class Pulls:
         """Called with each pull at its first request."""
         self.on_available: list[Callable[[str], None]] = []
         """Called with the name of an image that was pushed, or resolved without a later error."""
+        self.on_not_shared: list[Callable[[Finding], None]] = []
         self._pulls: list[Pull] = []
         """Oldest first."""
         self._abort_reason = CLIENT_GONE
@@ -169,6 +170,11 @@ class Pulls:
             if pull.repository == image.repository:
                 pull.errors.pop(image.reference, None)
         self._note_available(str(image))
+
+    def not_shared(self, name: str, why: str, remedy: str) -> None:
+        """A client has to download an image or a model from the origin itself."""
+        for listener in self.on_not_shared:
+            listener(warning(f"image {name}", f"{name} is not shared: {why}", remedy))
 
     def _note_available(self, image: str) -> None:
         for listener in self.on_available:

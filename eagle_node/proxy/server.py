@@ -363,7 +363,12 @@ class Proxy:
                 except Unavailable:
                     return await self._blobs.head(request, blob)
             case BlobRef() as blob if downloads_without_proxy(request):
-                log.info("%s is not shared: this ollama downloads it without its proxy", blob)
+                response = await forward()
+                if response.status < 400:
+                    why = "this version of ollama downloads layers without its proxy"
+                    remedy = "name the node as its registry: ollama pull --insecure NODE/NAME"
+                    self._pulls.not_shared(str(blob.repository), why, remedy)
+                return response
             case BlobRef() as blob:
                 return await self._blobs.get(request, blob, forward)
             case ImageReference() as manifest:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from tests.integration.models.builders import FILES, SIZE, WEIGHTS, ask, command
 from tests.support import MIB
 from tests.support.hub import TOKEN, Access, Hub, ObjectFormat, Repository, Storage
 from tests.support.model_clients import HuggingFace, files_in
-from tests.support.node import ELECTED, cluster_key
+from tests.support.node import ELECTED, Node, cluster_key
 from tests.support.process import CommandFailed
 from tests.support.waiting import until_value
 
@@ -26,6 +27,15 @@ def add_model(hub: Hub, repository: Repository) -> str:
     """Add `FILES` as `OTHER`, and return the commit."""
     hub.repositories[OTHER] = repository
     return hub.commit(OTHER, FILES)
+
+
+async def why_not_shared(node: Node) -> str:
+    """The text of the node's only problem with a model, which is `OTHER`."""
+    status = await node.until_status(lambda now: "hf://" in str(now["problems"]))
+    (problem,) = (each for each in status["problems"] if "hf://" in each["subject"])
+    assert problem["subject"] == f"image hf://{OTHER}"
+    assert "import its directory" in problem["remedy"]
+    return str(problem["text"])
 
 
 async def load_kernel(client: HuggingFace) -> dict[str, bytes]:
@@ -70,17 +80,22 @@ async def test_a_repository_of_sha256_is_sent_once_and_served_in_an_outage(
         assert (snapshot.name, files_in(snapshot)) == (commit, FILES)
 
 
-async def test_a_file_of_sha256_waits_for_a_slow_listing_and_needs_none(tmp_path: Path) -> None:
-    """Only the tree tells whether an ETag is an id of git. Without one the hub sends the file."""
+async def test_a_file_of_sha256_waits_for_a_slow_listing(tmp_path: Path) -> None:
+    """Only the tree tells whether an ETag is an id of git."""
     async with mirrors(tmp_path, 2) as here:
         add_model(here.hub, Repository(object_format="sha256"))
         here.hub.latency_s = 0.5
         for node in here.nodes:
             assert (await ask(node, f"main/{WEIGHTS}", "HEAD", OTHER)).status == 200
-        here.hub.latency_s = 0
+
+
+async def test_a_file_of_sha256_comes_from_the_hub_without_a_listing(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2) as here:
+        host = here.nodes[1]
+        add_model(here.hub, Repository(object_format="sha256"))
         here.hub.refusals["tree"] = 403
-        late = await here.add("late")
-        assert await here.client(late).content(OTHER, "config.json") == FILES["config.json"]
+        assert await here.client(host).content(OTHER, "config.json") == FILES["config.json"]
+        assert re.search("which kind of hash.*listing has failed.*403", await why_not_shared(host))
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
@@ -148,9 +163,11 @@ async def test_large_files_of_xet_v2_come_from_the_hub_and_small_ones_are_shared
         for node, is_off in zip(here.nodes, "01", strict=True):
             client = here.client(node, HF_HUB_DISABLE_XET=is_off)
             assert files_in(await client.snapshot(OTHER)) == FILES
-            assert node.log().count("each host downloads large files from the hub") == 1
         assert here.hub.sent == SIZE + LARGE_FILES
         assert any("/cas/xorbs/" in each for each in here.hub.requests)
+        for node in here.nodes:
+            assert "has only a Xet hash" in await why_not_shared(node)
+            assert node.log().count("is not shared") == 1
 
 
 @pytest.mark.parametrize("storage", XET_V2)

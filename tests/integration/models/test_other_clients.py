@@ -94,6 +94,8 @@ async def test_an_ollama_that_ignores_its_proxy_gets_the_redirect_of_the_registr
         agent = {"User-Agent": f"ollama/{version} (amd64 linux) Go/go1.26.8"}
         found = await http.get(url, proxy=node.proxy_url, headers=agent, allow_redirects=False)
         assert (found.status, storage.sent(layer)) == (status, MIB if status == 200 else 0)
+        if status == 307:
+            await node.until_status(lambda now: "team/model is not shared" in str(now["problems"]))
 
 
 @pytest.mark.slow

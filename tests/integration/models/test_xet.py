@@ -47,6 +47,20 @@ async def test_a_host_that_has_used_the_hub_directly_shares_too(tmp_path: Path, 
             ).status == 401
 
 
+async def test_status_names_a_model_whose_xet_download_goes_past_the_node(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        (node,) = here.nodes
+        client = await with_tree_of_the_hub(here.client(node), here.hub.url)
+        absent = await http.get(f"{node.proxy_url}/hf/api/models/No/Such/xet-read-token/main")
+        assert absent.status == 401
+        here.hub.refusals["tree"] = 403
+        assert files_in(await client.snapshot(MODEL)) == FILES
+        status = await node.until_status(lambda now: "is not shared" in str(now["problems"]))
+        assert "by Xet needs a listing" in str(status["problems"])
+        assert "answered 403" in str(status["problems"])
+        assert "No/Such" not in str(status["problems"])
+
+
 @pytest.mark.slow
 async def test_wrong_bytes_in_an_early_term_leave_no_file(tmp_path: Path) -> None:
     async with mirrors(tmp_path, 2) as here:

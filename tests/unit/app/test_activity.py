@@ -7,6 +7,7 @@ import pytest
 from eagle_node.api.events import EventLog
 from eagle_node.api.schema import ImagePull, ServedFrom
 from eagle_node.app.activity import PEER_TTL_S, PeerRates, PullReports
+from eagle_node.common.errors import warning
 from eagle_node.common.values import Digest
 from eagle_node.proxy.pulls import CLIENT_GONE
 
@@ -60,6 +61,21 @@ def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
     assert reports.failed() == {"r/a:1": "404"}
     now[0] = 601.0
     assert reports.failed() == {}
+
+
+def test_an_image_that_is_not_shared_is_logged_once_and_reported_until_that_expires(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    now = [0.0]
+    reports = PullReports(EventLog(), clock=lambda: now[0])
+    problem = warning("image hf://a/b", "hf://a/b is not shared", "import it")
+    for _ in range(2):
+        reports.note_not_shared(problem)
+    reports.publish(pull("hf://a/b"))
+    assert list(reports.not_shared()) == [problem]
+    assert caplog.messages == ["hf://a/b is not shared; import it"]
+    now[0] = 601.0
+    assert not reports.not_shared()
 
 
 @pytest.mark.parametrize(
