@@ -45,7 +45,7 @@ _SMOOTH_S = 3.0
 PEER_TTL_S = 2.5
 """How long a peer is listed after its last byte."""
 _FAILURE_TTL_S = 600.0
-"""How long a failed pull is reported: twice the kubelet's longest backoff."""
+"""How long a failed or unshared pull is reported: twice the kubelet's longest backoff."""
 _REFERRERS = ":sha256-"
 """Marks signature tags, which often do not exist (OCI distribution-spec, referrers tag schema)."""
 _MAX_FAILED_PULLS = 5
@@ -377,14 +377,14 @@ class PullReports:
         return dict(reversed(list(self._failed.items())))
 
     def note_not_shared(self, problem: Finding) -> None:
-        """A request went past the node. Only the first one for an image is logged."""
+        """A client had to download from the origin. It is logged once for each image."""
         if problem.subject not in self._unshared:
             log.warning("%s; %s", problem.text, problem.remedy)
         self._unshared[problem.subject] = problem
 
     def not_shared(self) -> Iterable[Finding]:
-        """Those of the last `_FAILURE_TTL_S` seconds.
+        """The images that were not shared in the last `_FAILURE_TTL_S` seconds.
 
-        A later pull ends none of them: it may be for other files of the same model.
+        A later pull removes none: it may be for other files of the same model.
         """
         return self._unshared.values()

@@ -366,7 +366,7 @@ class Proxy:
                 response = await forward()
                 if response.status < 400:
                     why = "this version of ollama downloads layers without its proxy"
-                    remedy = "name the node as its registry: ollama pull --insecure NODE/NAME"
+                    remedy = "name the node as its registry: see ollama in docs/models.md"
                     self._pulls.not_shared(str(blob.repository), why, remedy)
                 return response
             case BlobRef() as blob:
