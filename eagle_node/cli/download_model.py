@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import configparser
 import io
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -31,18 +32,26 @@ from eagle_node.registry.files import git_algorithm
 NOT_OF_MODEL = (".git/", ".cache/huggingface/")
 """What git and huggingface_hub keep in a model's directory."""
 _MAX_LISTED = 5
+_TOKEN_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
 
 
-def hub_token(environment: Mapping[str, str] = os.environ) -> str:
-    """The token that huggingface_hub would send; empty if there is none.
+def hub_token() -> str:
+    """The token that huggingface_hub 2.9 finds on this host; empty if there is none.
 
-    Raises `UsageError` if no header can carry it.
+    Raises `UsageError` if no header can carry it, or if ``HF_PROFILE`` names no login.
     """
-    source = "HF_TOKEN"
-    if not (token := environment.get(source, "").strip()):
-        source = environment.get("HF_TOKEN_PATH") or str(hub_home(environment) / "token")
+    file = _expanded(os.environ.get("HF_TOKEN_PATH") or str(hub_home() / "token"))
+    variable = next(filter(os.environ.get, _TOKEN_VARIABLES), _TOKEN_VARIABLES[0])
+    if profile := os.environ.get("HF_PROFILE"):
+        logins = file.parent / "stored_tokens"
+        source = str(logins)
+        token = _token_of_profile(logins, profile)
+    elif token := os.environ.get(variable, "").strip():
+        source = variable
+    else:
+        source = str(file)
         with suppress(OSError):
-            token = Path(source).read_text(errors="replace").strip()
+            token = file.read_text(errors="replace").strip()
     if not (token.isascii() and token.isprintable()):
         raise UsageError(f"{source} holds no token: write one line of printable ASCII")
     return token
@@ -51,7 +60,23 @@ def hub_token(environment: Mapping[str, str] = os.environ) -> str:
 def hub_home(environment: Mapping[str, str] = os.environ) -> Path:
     """The directory of huggingface_hub's token and cache."""
     caches = environment.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return Path(environment.get("HF_HOME") or Path(caches, "huggingface"))
+    return _expanded(environment.get("HF_HOME") or os.path.join(caches, "huggingface"))
+
+
+def _expanded(path: str) -> Path:
+    """huggingface_hub expands ``~`` and variables itself. No shell does so in a unit or a pod."""
+    return Path(os.path.expandvars(os.path.expanduser(path)))
+
+
+def _token_of_profile(logins: Path, profile: str) -> str:
+    """``hf auth login`` writes ``logins``, an INI file with a section for each token."""
+    stored = configparser.ConfigParser(interpolation=None)
+    with suppress(configparser.Error, UnicodeError):  # their texts may quote a token
+        stored.read(logins, encoding="utf-8")
+        if token := stored.get(f"oauth-{profile}", "hf_token").strip():
+            return token
+    remedy = "unset it, or run hf auth login"
+    raise UsageError(f"HF_PROFILE={profile[:80]!r} names no login in {logins}: {remedy}")
 
 
 class Model(Struct, frozen=True):
