@@ -3,6 +3,8 @@
 The node answers the reads of a repository (``docs/models.md`` lists them), and forwards all other
 requests. It also forwards a read that it cannot answer, so the client gets the hub's own answer.
 No answer of the node leads to the hub's storage, or clients would go there past the node.
+
+Clients without a setting for the endpoint get the same answers if the node is their HTTPS proxy.
 """
 
 from __future__ import annotations
@@ -63,11 +65,20 @@ class _Request(Struct, frozen=True):
     client: HubClient
     body: bytes | None
     """That of a read by POST."""
+    proxied_endpoint: URL | None
+    """The client's URL of the hub, if the node is its proxy."""
 
     @property
     def endpoint(self) -> URL:
         """The client's ``HF_ENDPOINT``. Raises `BadName`."""
+        if self.proxied_endpoint is not None:
+            return self.proxied_endpoint
         return URL(base_url(self.http) + mirror_path(self.hub.name), encoded=True)
+
+    @property
+    def is_endpoint_certain(self) -> bool:
+        """Whether no front end can have hidden a part of `endpoint`."""
+        return self.proxied_endpoint is not None or is_direct(self.http)
 
 
 class HubMirror:
@@ -88,24 +99,26 @@ class HubMirror:
     async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
         """Raises `EagleError`."""
         name, target = split_mirror_path(http.raw_path.removesuffix("?"))
-        path = target.partition("?")[0]
-        route = parse_hub_route(path, name)
-        credentials = forwarded_credentials(http.headers.get(hdrs.AUTHORIZATION, ""))
-        client = HubClient(credentials, client_location(http))
-        body = await http.read() if _is_read_by_post(http, route) else None
-        request = _Request(http, self._models.hub(name), target, client, body)
-        if path.startswith(_XET_PATHS):
-            return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
-        try:
-            response = await self._read(request, route)
-        except EagleError as error:
-            if not _may_hub_answer(error, request, route):
-                raise
-            log.debug("%s; forwarding the request to the hub", error)
-            if isinstance(error, Unverifiable) and route is not None and _leads_to_bytes(route):
-                return await self._forward_download(request, route, error)
-            return await self._forward(request, error)
-        return await self._forward(request) if response is None else response
+        return await self._answer(http, self._models.hub(name), target, proxied_endpoint=None)
+
+    def handle_proxied(
+        self, http: web.BaseRequest, url: URL, destination: URL
+    ) -> Awaitable[web.StreamResponse] | None:
+        """As `handle`, for a request for ``url`` that a proxy would send to ``destination``.
+
+        None: it concerns no repository of a hub, or it is from a browser. A browser needs the hub's
+        own media types and CORS headers.
+        """
+        hub = self._models.hub_at(destination)
+        if hub is None or "Sec-Fetch-Site" in http.headers:
+            return None
+        path = destination.raw_path.removeprefix(hub.prefix)
+        is_known = parse_hub_route(path) or repository_of_write(path) or path.startswith(_XET_PATHS)
+        if not is_known or not url.raw_path.endswith(path):
+            return None
+        target = destination.raw_path_qs.removeprefix(hub.prefix)
+        endpoint = URL(f"{url.origin()}{url.raw_path.removesuffix(path)}", encoded=True)
+        return self._answer(http, hub, target, proxied_endpoint=endpoint)
 
     def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
         """An error as a hub sends it. An outage is never a 4xx."""
@@ -120,6 +133,29 @@ class HubMirror:
         if isinstance(error, EntryNotFound):
             headers["X-Repo-Commit"] = error.commit
         return status, headers, msgspec.json.encode({"error": str(error)})
+
+    async def _answer(
+        self, http: web.BaseRequest, hub: Hub, target: str, *, proxied_endpoint: URL | None
+    ) -> web.StreamResponse:
+        """``target`` is the path and query at ``hub``."""
+        path = target.partition("?")[0]
+        route = parse_hub_route(path, hub.name)
+        credentials = forwarded_credentials(http.headers.get(hdrs.AUTHORIZATION, ""))
+        client = HubClient(credentials, client_location(http))
+        body = await http.read() if _is_read_by_post(http, route) else None
+        request = _Request(http, hub, target, client, body, proxied_endpoint)
+        if path.startswith(_XET_PATHS):
+            return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
+        try:
+            response = await self._read(request, route)
+        except EagleError as error:
+            if not _may_hub_answer(error, request, route):
+                raise
+            log.debug("%s; forwarding the request to the hub", error)
+            if isinstance(error, Unverifiable) and route is not None and _leads_to_bytes(route):
+                return await self._forward_download(request, route, error)
+            return await self._forward(request, error)
+        return await self._forward(request) if response is None else response
 
     async def _read(
         self, request: _Request, route: ApiRoute | FileRoute | None
@@ -264,6 +300,8 @@ def _may_hub_answer(
         return False
     if not isinstance(error, Denied):
         return isinstance(error, Unverifiable | Unavailable) and not isinstance(error, NoResponse)
+    if request.proxied_endpoint is not None and error.status in (401, 403):
+        return True  # the client may have a login that the node does not send, such as a cookie
     if _has_code_of_hub(error) or error.status in (416, 429):
         return False
     is_same_request = isinstance(route, ApiRoute) or request.http.method == hdrs.METH_HEAD
@@ -282,7 +320,7 @@ def _head(
     commit = found.commit
     endpoint = request.endpoint
     if route.reference != commit:
-        if not is_direct(request.http):
+        if not request.is_endpoint_certain:
             headers[hdrs.LOCATION] = endpoint.raw_path + commit.file_path(file.path)
             return web.Response(status=307, headers=headers)
         headers[hdrs.LOCATION] = f"{endpoint}{commit.file_path(file.path)}"

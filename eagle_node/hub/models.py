@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from msgspec import Struct
+from yarl import URL
 
 from eagle_node.common import clock
 from eagle_node.common.budget import DocumentCache
@@ -202,6 +203,11 @@ class Models:
             why = f"this node mirrors no hub {name} (--hub-url {name}=URL)"
             raise Denied(why, status=404, code="NAME_UNKNOWN")
         return self._hubs[name]
+
+    def hub_at(self, url: URL) -> Hub | None:
+        """The hub that has this URL. Of several on one server, the one with the longest path."""
+        hubs = (hub for hub in self._hubs.values() if hub.has_url(url))
+        return max(hubs, key=lambda hub: len(hub.prefix), default=None)
 
     def name_of(self, commit: HubReference) -> HubReference:
         """What people call a commit: a branch or tag that still leads to it, if there is one."""

@@ -21,7 +21,7 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import HUB_NAME
-from eagle_node.registry.endpoints import server_name, with_links
+from eagle_node.registry.endpoints import same_origin, server_name, with_links
 from eagle_node.registry.files import FileRef, git_algorithm
 from eagle_node.registry.images import parse_image
 from eagle_node.registry.names import BadName, BlobRef
@@ -236,6 +236,10 @@ class Hub(Struct, frozen=True):
         """The path of its URL, without a last slash."""
         return self.url.raw_path.rstrip("/")
 
+    def has_url(self, url: URL) -> bool:
+        """Whether ``url`` is below the hub's."""
+        return same_origin(url, self.url) and url.raw_path.startswith(f"{self.prefix}/")
+
     def file(self, reference: HubReference, path: str, named_by: NamedBy) -> FileRef:
         """The URL of a file."""
         return FileRef(self.registry, self.prefix + reference.file_path(path), named_by)
@@ -298,6 +302,7 @@ def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMu
         path = target.removeprefix(str(hub.origin()))
         if not path.startswith(f"{prefix}/") or path.startswith("//"):
             return target
-        return (mirror.raw_path if path == target else str(mirror)) + path.removeprefix(prefix)
+        endpoint = mirror.raw_path if path == target else str(mirror)
+        return endpoint.rstrip("/") + path.removeprefix(prefix)
 
     return with_links(CIMultiDict(headers), rewrite)

@@ -3,7 +3,8 @@
 Reads of blobs, manifests and lists are served from the cluster if the server is intercepted, or a
 plain HTTP registry of ``--registry``. ``--p2p-url-pattern`` (regular expressions over the whole
 URL) adds other GETs. Their URL must contain the SHA-256 of the content in hex, so that it can be
-verified: in the pattern's group ``digest``, or else as the first 64 hex digits.
+verified: in the pattern's group ``digest``, or else as the first 64 hex digits. The reads of an
+intercepted hub go to the hub's mirror instead.
 """
 
 from __future__ import annotations

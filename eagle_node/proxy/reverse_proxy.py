@@ -23,7 +23,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.proxy.blobs import API_VERSION, client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
+from eagle_node.registry.endpoints import with_mount_source, with_moved_links
 from eagle_node.registry.names import READ_METHODS, Route, authority_of, repository_of
 from eagle_node.registry.transport import Reply
 
@@ -101,9 +101,8 @@ class ReverseProxy(Struct, frozen=True):
         self, request: web.BaseRequest, url: URL, host: InterceptedHost
     ) -> web.StreamResponse:
         """Forward a request for ``url`` to the base URL of its intercepted host."""
-        moved = URL(to_registry(host.base, url.raw_path_qs), encoded=True)
         rewrite = partial(with_moved_links, base=host.base, to=host.origin)
-        return await self.to_url(request, moved, rewrite)
+        return await self.to_url(request, host.destination(url), rewrite)
 
     async def _send(self, request: web.BaseRequest, received: Reply) -> web.StreamResponse:
         """Pass a response on. If it breaks off, the client's connection is closed."""

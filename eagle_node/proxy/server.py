@@ -104,6 +104,11 @@ class Mirror(Protocol):
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request below `path`. Raises `EagleError`."""
 
+    def handle_proxied(
+        self, request: web.BaseRequest, url: URL, destination: URL
+    ) -> Awaitable[web.StreamResponse] | None:
+        """As `handle`, for a proxy request. None: it is to be forwarded to ``destination``."""
+
     def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
         """Status, headers and body of an error, as these clients expect them."""
 
@@ -227,9 +232,8 @@ class Proxy:
             status = response.status
             return response
         except EagleError as error:
-            is_hub_client = _is_below(request.path, self._hub.path) or _lacks_hub_path(
-                request.raw_path
-            )
+            has_hub_path = _is_below(request.path, self._hub.path)
+            is_hub_client = kind == "hub" or has_hub_path or _lacks_hub_path(request.raw_path)
             render = self._hub.render if is_hub_client else oci_error
             response = _error_response(request, render(error), request_id.get())
             status = response.status
@@ -253,7 +257,8 @@ class Proxy:
         path = request.raw_path.partition("?")[0]
         is_models_only = cast(_Protocol, request.protocol).is_models_only
         is_for_hub = _is_below(path, self._hub.path)
-        if cast(_Protocol, request.protocol).intercepted is None and _lacks_hub_path(path):
+        intercepted = cast(_Protocol, request.protocol).intercepted
+        if intercepted is None and _lacks_hub_path(path):
             right = f"{request.scheme}://{request.host[:200]}{self._hub.path}"
             why = f"the hub's URL lacks {self._hub.path}: write HF_ENDPOINT={right}"
             raise BadName(why, code="UNSUPPORTED", status=400)
@@ -262,10 +267,8 @@ class Proxy:
         if method == hdrs.METH_CONNECT:
             why = "a CONNECT must come first on a connection; make another one for it"
             raise BadName(why, code="UNSUPPORTED", status=501)
-        if (intercepted := cast(_Protocol, request.protocol).intercepted) is not None:
-            return "intercepted", self._forward_proxy(request, intercepted)
-        if not path.startswith("/"):
-            return "forward", self._forward_proxy(request, None)
+        if intercepted is not None or not path.startswith("/"):
+            return self._dispatch_proxied(request, intercepted)
         if not path.startswith("/v2/"):  # the grammar of a registry's paths is stricter
             check_path(path)
         names = None if is_models_only else self._names
@@ -288,6 +291,23 @@ class Proxy:
             named_by=client_location(request),
         )
         return route.kind, self._mirror(request, route)
+
+    def _dispatch_proxied(
+        self, request: web.BaseRequest, intercepted: InterceptedHost | None
+    ) -> tuple[str, Awaitable[web.StreamResponse]]:
+        """As `_dispatch`, for a client that uses the node as its proxy."""
+        url = requested_url(request, intercepted)
+        if intercepted is None:
+            forward = partial(self._reverse_proxy.to_url, request, url)
+            return "forward", self._forward_proxy(
+                request, url, self._rules.registry_at(url), forward
+            )
+        if intercepted.registry is not None and not url.raw_path.startswith("/v2/"):
+            handling = self._hub.handle_proxied(request, url, intercepted.destination(url))
+            if handling is not None:
+                return "hub", handling
+        forward = partial(self._reverse_proxy.to_intercepted, request, url, intercepted)
+        return "intercepted", self._forward_proxy(request, url, intercepted.registry, forward)
 
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         if (response := self._check_image.handle(request, route)) is not None:
@@ -324,14 +344,9 @@ class Proxy:
             registry.endpoints.require_served(route.repository)
 
     async def _forward_proxy(
-        self, request: web.BaseRequest, intercepted: InterceptedHost | None
+        self, request: web.BaseRequest, url: URL, registry: str | None, forward: Forward
     ) -> web.StreamResponse:
         """Serve blobs and manifests like the mirror, and forward all other requests unchanged."""
-        url = requested_url(request, intercepted)
-        forward = partial(self._reverse_proxy.to_url, request, url)
-        if intercepted is not None:
-            forward = partial(self._reverse_proxy.to_intercepted, request, url, intercepted)
-        registry = self._rules.registry_at(url) if intercepted is None else intercepted.registry
         if registry is None:
             return await forward()
         if url.path.startswith(f"{TOKEN_PATH}{registry}/"):

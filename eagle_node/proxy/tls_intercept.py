@@ -37,7 +37,12 @@ from eagle_node.config.values import (
     parse_target,
 )
 from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
-from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
+from eagle_node.registry.endpoints import (
+    OutboundProxy,
+    connect_through,
+    registries_by_origin,
+    to_registry,
+)
 from eagle_node.registry.names import BadName, oci_error, parse_registry
 from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
 
@@ -74,6 +79,10 @@ class InterceptedHost(Struct, frozen=True, kw_only=True):
     def origin(self) -> URL:
         """``https://host:port`` as the client sees it. `base` may be another URL."""
         return URL.build(scheme="https", host=self.target.host, port=self.target.port)
+
+    def destination(self, url: URL) -> URL:
+        """Where a request for ``url`` is forwarded. Raises `BadName` if it could leave `base`."""
+        return URL(to_registry(self.base, url.raw_path_qs), encoded=True)
 
     def is_host(self, named: str) -> bool:
         """Whether a ``Host`` field means this server."""

@@ -268,7 +268,7 @@ class Hub:
 
     def _open(self, request: web.Request, name: str, revision: str) -> tuple[Repository, str]:
         repository = self.repositories.get(name)
-        token = request.headers.get("Authorization")
+        token = _login_of(request)
         if repository is None or (repository.access == "private" and token not in self.readers):
             if token in self.readers:
                 raise _error(web.HTTPNotFound, "RepoNotFound", "Repository not found")
@@ -279,8 +279,7 @@ class Hub:
         return repository, commit
 
     def _is_gated(self, request: web.Request, repository: Repository) -> bool:
-        token = request.headers.get("Authorization")
-        return repository.access == "gated" and token not in self.readers
+        return repository.access == "gated" and _login_of(request) not in self.readers
 
     async def _api(self, request: web.Request, found: re.Match[str]) -> web.StreamResponse:
         name = found["name"] if found["kind"] == "models" else f"{found['kind']}/{found['name']}"
@@ -436,6 +435,10 @@ class Hub:
                 chunk = bytes([chunk[0] ^ 1]) + chunk[1:]
             await response.write(chunk)
             self.sent += len(chunk)
+
+
+def _login_of(request: web.Request) -> str | None:
+    return request.headers.get("Authorization") or request.headers.get("Cookie")
 
 
 def _error(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +75,13 @@ async def ask(
 ) -> http.Response:
     """A request for ``REVISION/PATH`` of a model."""
     return await http.request(method, f"{node.proxy_url}/hf/{name}/resolve/{path}", **options)
+
+
+async def with_tree_of_the_hub(client: HuggingFace, hub_url: str) -> HuggingFace:
+    """The client after a direct download of one small file. It keeps the tree, with Xet hashes."""
+    await replace(client, endpoint=hub_url).snapshot(MODEL, allow_patterns="config.json")
+    assert any("xet" in each.read_text() for each in client.home.glob("hub/*/trees/*.json"))
+    return client
 
 
 async def command(node: Node, *arguments: str, token: str = TOKEN) -> str:

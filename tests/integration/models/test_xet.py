@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from eagle_node.common.tasks import background
-from tests.integration.models.builders import FILES, MODEL, OLD, WEIGHTS, mirrors
+from tests.integration.models.builders import (
+    FILES,
+    MODEL,
+    OLD,
+    WEIGHTS,
+    mirrors,
+    with_tree_of_the_hub,
+)
 from tests.support import MIB, http
 from tests.support.hub import TOKEN, Repeated
 from tests.support.layers import random_bytes
-from tests.support.model_clients import HubError, HuggingFace, files_in
+from tests.support.model_clients import HubError, files_in
 from tests.support.pulls import traffic
 from tests.support.waiting import until
 
 LARGE = random_bytes(44 * MIB + 12_345, "large")
 WHOLE = FILES | {WEIGHTS: LARGE}
-
-
-async def with_tree_of_the_hub(client: HuggingFace, hub_url: str) -> HuggingFace:
-    """The client after a direct download of one small file. It keeps the tree, with Xet hashes."""
-    await replace(client, endpoint=hub_url).snapshot(MODEL, allow_patterns="config.json")
-    assert any("xet" in each.read_text() for each in client.home.glob("hub/*/trees/*.json"))
-    return client
 
 
 @pytest.mark.parametrize("cache", ["1GiB", pytest.param("16MiB", marks=pytest.mark.slow)])
