@@ -46,6 +46,7 @@ from eagle_node.hub.names import (
     is_repository_name,
 )
 from eagle_node.hub.upstream import hub_origin
+from eagle_node.hub.xet import MAX_PLAIN_SIZE
 from eagle_node.registry.files import git_algorithm
 from eagle_node.registry.images import manifest_content
 from eagle_node.runtimes.containerd_store import ContainerdStore
@@ -164,7 +165,17 @@ def _blobs(top: _Directory, directory: PurePosixPath, root: Path) -> Iterator[Ex
         if path is None:
             top.skip(directory / name, "is a link that leads out of the cache")
         elif (identity := top.identity(path)) is not None:
+            if kind is _Kind.LINK and _is_named_by_xet_hash(name, path, identity.size):
+                continue
             yield ExternalBlob(digest=digest, path=top.path / path, identity=identity, root=root)
+
+
+def _is_named_by_xet_hash(link: str, target: PurePosixPath, size: int) -> bool:
+    """A file of Xet V2 has no SHA-256, so its link has the name of ``blobs/XX/XETHASH``.
+
+    A larger file may have a SHA-256 as its Xet hash: see `hub.xet.xet_hash_of`.
+    """
+    return target == _BLOBS / link[:2] / link and size <= MAX_PLAIN_SIZE
 
 
 def _ollama_origins(top: _Directory) -> Iterator[tuple[Digest, Origin]]:

@@ -138,9 +138,12 @@ async def test_a_repository_of_sha256_is_preheated_and_written(tmp_path: Path) -
         assert here.hub.sent == SIZE
 
 
-async def test_a_model_cache_takes_no_id_of_git_for_a_digest(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("object_format", "storage"), [("sha256", "LFS"), ("sha1", "Xet V2")])
+async def test_a_model_cache_takes_no_other_hash_for_a_digest(
+    tmp_path: Path, object_format: ObjectFormat, storage: Storage
+) -> None:
     async with mirrors(tmp_path, 1) as here:
-        add_model(here.hub, Repository(object_format="sha256"))
+        add_model(here.hub, Repository(object_format=object_format, storage=storage))
         here.hub.commit("Team/plain", {WEIGHTS: bytes(MIB)})
         client = HuggingFace(tmp_path / "hf", here.hub.url)
         for name in (OTHER, "Team/plain"):
