@@ -32,16 +32,15 @@ from eagle_node.registry.files import git_algorithm
 NOT_OF_MODEL = (".git/", ".cache/huggingface/")
 """What git and huggingface_hub keep in a model's directory."""
 _MAX_LISTED = 5
-_TOKEN_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
 
 
 def hub_token() -> str:
-    """The token that huggingface_hub 2.9 finds on this host; empty if there is none.
+    """The token that huggingface_hub 2.9 finds in variables and files; empty if there is none.
 
     Raises `UsageError` if no header can carry it, or if ``HF_PROFILE`` names no login.
     """
     file = _expanded(os.environ.get("HF_TOKEN_PATH") or str(hub_home() / "token"))
-    variable = next(filter(os.environ.get, _TOKEN_VARIABLES), _TOKEN_VARIABLES[0])
+    variable = "HF_TOKEN" if os.environ.get("HF_TOKEN") else "HUGGING_FACE_HUB_TOKEN"
     if profile := os.environ.get("HF_PROFILE"):
         logins = file.parent / "stored_tokens"
         source = str(logins)

@@ -33,7 +33,7 @@ from eagle_node.download.reader import FIRST_BYTES, BlobReader
 from eagle_node.hub.models import ModelFile, Models
 from eagle_node.hub.names import HubReference, repository_of_file
 from eagle_node.hub.ranges import RangeResponse, SentRanges, VerifiedFile, Write
-from eagle_node.proxy.blobs import break_off, origin_to_ask
+from eagle_node.proxy.blobs import break_off, origin_to_ask, range_header
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.registry.files import FetchedFile, FileStore, SmallFile
 from eagle_node.registry.images import BlobDescriptor
@@ -149,7 +149,7 @@ class FileSender(Struct, frozen=True):
             blob, fetched = await self._resolve(found)
             progress.fetched_from = fetched.source if fetched else None
             progress.note_blob(blob.digest)
-            header = request.headers.get(hdrs.RANGE)
+            header = range_header(request, found.file.etag)
             if isinstance(fetched, SmallFile) and header is None:
                 progress.note_ready()
                 progress.served(fetched.source, size)

@@ -39,14 +39,14 @@ from eagle_node.hub.names import (
 )
 from eagle_node.hub.upstream import media_type_of
 from eagle_node.hub.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
-from eagle_node.proxy.blobs import client_location, head_response
+from eagle_node.proxy.blobs import client_location, head_response, match_fails, none_match_fails
 from eagle_node.proxy.front_ends import base_url, is_direct
 from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.registry.authorization import DENIAL_STATUSES
 from eagle_node.registry.credentials import forwarded_credentials
 from eagle_node.registry.documents import MAX_QUESTION, Page
 from eagle_node.registry.health import retry_after_s
-from eagle_node.registry.names import READ_METHODS, oci_error
+from eagle_node.registry.names import READ_METHODS, Repository, oci_error
 
 log = logging.getLogger(__name__)
 _TRUE = ("true", "True", "1")
@@ -76,9 +76,9 @@ class _Request(Struct, frozen=True):
         return URL(base_url(self.http) + mirror_path(self.hub.name), encoded=True)
 
     @property
-    def is_endpoint_certain(self) -> bool:
-        """Whether no front end can have hidden a part of `endpoint`."""
-        return self.proxied_endpoint is not None or is_direct(self.http)
+    def is_proxied(self) -> bool:
+        """Whether the client takes the node for the hub itself."""
+        return self.proxied_endpoint is not None
 
 
 class HubMirror:
@@ -101,24 +101,34 @@ class HubMirror:
         name, target = split_mirror_path(http.raw_path.removesuffix("?"))
         return await self._answer(http, self._models.hub(name), target, proxied_endpoint=None)
 
-    def handle_proxied(
-        self, http: web.BaseRequest, url: URL, destination: URL
-    ) -> Awaitable[web.StreamResponse] | None:
-        """As `handle`, for a request for ``url`` that a proxy would send to ``destination``.
+    def serves(self, http: web.BaseRequest, url: URL, destination: URL) -> bool:
+        """Whether a proxy request for ``url`` is a read or a write of a repository that is shared.
 
-        None: it concerns no repository of a hub, or it is from a browser. A browser needs the hub's
-        own media types and CORS headers.
+        The proxy would send it to ``destination``.
         """
-        hub = self._models.hub_at(destination)
-        if hub is None or "Sec-Fetch-Site" in http.headers:
-            return None
+        if (hub := self._models.hub_at(destination)) is None or _needs_hub_itself(http):
+            return False
         path = destination.raw_path.removeprefix(hub.prefix)
-        is_known = parse_hub_route(path) or repository_of_write(path) or path.startswith(_XET_PATHS)
-        if not is_known or not url.raw_path.endswith(path):
-            return None
+        if not url.raw_path.endswith(path):  # the client has no URL for the hub's root
+            return False
+        route = parse_hub_route(path)
+        repository = route.reference.repository if route else repository_of_write(path)
+        if repository is None:
+            return path.startswith(_XET_PATHS)
+        endpoints = self._reverse_proxy.registry_client.endpoints
+        is_included = endpoints.serves(Repository(hub.registry, repository.path))
+        return endpoints.allows(hub.registry) and is_included
+
+    async def handle_proxied(
+        self, http: web.BaseRequest, url: URL, destination: URL
+    ) -> web.StreamResponse:
+        """As `handle`, for a request that the mirror `serves`."""
+        hub = self._models.hub_at(destination)
+        assert hub is not None
+        root = url.raw_path.removesuffix(destination.raw_path.removeprefix(hub.prefix))
+        endpoint = URL(f"{url.origin()}{root}", encoded=True)
         target = destination.raw_path_qs.removeprefix(hub.prefix)
-        endpoint = URL(f"{url.origin()}{url.raw_path.removesuffix(path)}", encoded=True)
-        return self._answer(http, hub, target, proxied_endpoint=endpoint)
+        return await self._answer(http, hub, target, proxied_endpoint=endpoint)
 
     def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
         """An error as a hub sends it. An outage is never a 4xx."""
@@ -144,7 +154,7 @@ class HubMirror:
         client = HubClient(credentials, client_location(http))
         body = await http.read() if _is_read_by_post(http, route) else None
         request = _Request(http, hub, target, client, body, proxied_endpoint)
-        if path.startswith(_XET_PATHS):
+        if route is None and path.startswith(_XET_PATHS):
             return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
         try:
             response = await self._read(request, route)
@@ -222,6 +232,10 @@ class HubMirror:
             hdrs.ACCEPT_RANGES: "bytes",
             "X-Repo-Commit": found.commit.revision,
         }
+        if match_fails(request.http, found.file.etag):
+            return web.Response(status=412)
+        if none_match_fails(request.http, found.file.etag):
+            return web.Response(status=304, headers=headers)
         if request.http.method == hdrs.METH_HEAD:
             return _head(request, route, found, headers)
         return await self._files.get(request.http, found, headers)
@@ -263,6 +277,12 @@ class HubMirror:
         )
 
 
+def _needs_hub_itself(http: web.BaseRequest) -> bool:
+    """A browser needs the hub's media types and CORS headers. No seeder sends a client's cookie."""
+    has_only_cookie = hdrs.COOKIE in http.headers and hdrs.AUTHORIZATION not in http.headers
+    return "Sec-Fetch-Site" in http.headers or has_only_cookie
+
+
 def _is_read_by_post(http: web.BaseRequest, route: ApiRoute | FileRoute | None) -> bool:
     is_small = 0 < (http.content_length or 0) <= MAX_QUESTION and hdrs.EXPECT not in http.headers
     is_read = isinstance(route, ApiRoute) and route.what == "paths-info"
@@ -300,8 +320,8 @@ def _may_hub_answer(
         return False
     if not isinstance(error, Denied):
         return isinstance(error, Unverifiable | Unavailable) and not isinstance(error, NoResponse)
-    if request.proxied_endpoint is not None and error.status in (401, 403):
-        return True  # the client may have a login that the node does not send, such as a cookie
+    if request.is_proxied and (error.status in (401, 403) or error.code == "RepoNotFound"):
+        return True  # the client may log in by another header, or have just made the repository
     if _has_code_of_hub(error) or error.status in (416, 429):
         return False
     is_same_request = isinstance(route, ApiRoute) or request.http.method == hdrs.METH_HEAD
@@ -320,7 +340,7 @@ def _head(
     commit = found.commit
     endpoint = request.endpoint
     if route.reference != commit:
-        if not request.is_endpoint_certain:
+        if not (request.is_proxied or is_direct(request.http)):
             headers[hdrs.LOCATION] = endpoint.raw_path + commit.file_path(file.path)
             return web.Response(status=307, headers=headers)
         headers[hdrs.LOCATION] = f"{endpoint}{commit.file_path(file.path)}"

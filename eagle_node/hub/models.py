@@ -206,7 +206,7 @@ class Models:
 
     def hub_at(self, url: URL) -> Hub | None:
         """The hub that has this URL. Of several on one server, the one with the longest path."""
-        hubs = (hub for hub in self._hubs.values() if hub.has_url(url))
+        hubs = (hub for hub in self._hubs.values() if hub.contains(url))
         return max(hubs, key=lambda hub: len(hub.prefix), default=None)
 
     def name_of(self, commit: HubReference) -> HubReference:

@@ -56,6 +56,7 @@ _API_PATH = re.compile(
 _WRITE_PATH = re.compile(
     rf"{_API}{_NAME}/(?:commit|branch|tag|super-squash|settings|discussions)(?:/|\Z)"
 )
+_PUSH_PATH = re.compile(rf"/{_KIND}{_NAME}/git-receive-pack")
 _MAX_REVISION = 255
 """Git keeps a branch in a file of its name."""
 
@@ -198,8 +199,9 @@ def parse_hub_route(raw_path: str, hub: str = "") -> FileRoute | ApiRoute | None
 
 
 def repository_of_write(raw_path: str, hub: str = "") -> HubRepository | None:
-    """The repository, if a call of the API with this path may change its files or branches."""
-    found = _WRITE_PATH.match(raw_path)
+    """The repository, if an API call or a push with this path may change its files or branches."""
+    pushed = raw_path.replace(".git/git-receive-pack", "/git-receive-pack")
+    found = _WRITE_PATH.match(raw_path) or _PUSH_PATH.fullmatch(pushed)
     return found and HubRepository.of(found, hub)
 
 
@@ -236,7 +238,7 @@ class Hub(Struct, frozen=True):
         """The path of its URL, without a last slash."""
         return self.url.raw_path.rstrip("/")
 
-    def has_url(self, url: URL) -> bool:
+    def contains(self, url: URL) -> bool:
         """Whether ``url`` is below the hub's."""
         return same_origin(url, self.url) and url.raw_path.startswith(f"{self.prefix}/")
 

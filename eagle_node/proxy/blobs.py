@@ -28,7 +28,6 @@ from eagle_node.common.ranges import (
 )
 from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import note
-from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.reader import BlobReader
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
@@ -98,7 +97,7 @@ class BlobHandler(Struct, frozen=True):
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
                 return web.Response(status=304, headers=_headers(blob))
-            ranges = _range_header(request, blob)
+            ranges = range_header(request, blob.digest)
             # containerd 2.1 sends "bytes=0-" with every request.
             is_whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
             self.on_request(blob, credentials, is_whole)
@@ -119,7 +118,7 @@ class BlobHandler(Struct, frozen=True):
         reader: BlobReader,
         progress: ResponseProgress,
     ) -> web.StreamResponse:
-        ranges = _range_header(request, blob)
+        ranges = range_header(request, blob.digest)
         try:
             response, body = _response(blob, reader.size, resolve_ranges(ranges, reader.size))
         except Unsatisfiable:
@@ -229,13 +228,21 @@ def may_push(request: web.BaseRequest) -> bool:
     return request.method == hdrs.METH_HEAD and "ns" not in request.query
 
 
-def none_match_fails(request: web.BaseRequest, digest: Digest) -> bool:
-    """Whether ``If-None-Match`` names ``digest``, so that the answer is a 304 (RFC 9110 13.1.2).
+def match_fails(request: web.BaseRequest, etag: str) -> bool:
+    """Whether ``If-Match`` names only other content, so the answer is a 412 (RFC 9110 13.1.1)."""
+    named = _etags(request, hdrs.IF_MATCH)
+    return bool(named) and named.isdisjoint(("*", f'"{etag}"'))
 
-    A list of tags, ``*`` and the weak form of a tag match as well; our tags hold no comma.
-    """
-    etags = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, ())).split(",")
-    return any(each.strip().removeprefix("W/") in ("*", f'"{digest}"') for each in etags)
+
+def none_match_fails(request: web.BaseRequest, etag: str) -> bool:
+    """Whether ``If-None-Match`` names ``etag``, so that the answer is a 304 (RFC 9110 13.1.2)."""
+    return not _etags(request, hdrs.IF_NONE_MATCH).isdisjoint(("*", f'"{etag}"', f'W/"{etag}"'))
+
+
+def _etags(request: web.BaseRequest, header: str) -> set[str]:
+    """The entries of a header's list. The node's own tags hold no comma."""
+    entries = ",".join(request.headers.getall(header, ())).split(",")
+    return {each.strip() for each in entries} - {""}
 
 
 def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamResponse:
@@ -245,9 +252,9 @@ def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamRes
     return response
 
 
-def _range_header(request: web.BaseRequest, blob: BlobRef) -> str | None:
+def range_header(request: web.BaseRequest, etag: str) -> str | None:
     """``Range``, unless ``If-Range`` names other content (RFC 9110 13.1.5)."""
-    is_same = request.headers.get(hdrs.IF_RANGE) in (None, f'"{blob.digest}"')
+    is_same = request.headers.get(hdrs.IF_RANGE) in (None, f'"{etag}"')
     return request.headers.get(hdrs.RANGE) if is_same else None
 
 

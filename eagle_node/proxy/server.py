@@ -64,8 +64,9 @@ from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
 from eagle_node.proxy.tls_intercept import INTERCEPTED_BYTES, ConnectHandler, InterceptedHost
-from eagle_node.registry.client import LOOP_HEADER, RegistryClient
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.connections import MAX_FIELD
+from eagle_node.registry.endpoints import LOOP_HEADER
 from eagle_node.registry.names import (
     READ_METHODS,
     BadName,
@@ -104,10 +105,13 @@ class Mirror(Protocol):
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request below `path`. Raises `EagleError`."""
 
-    def handle_proxied(
+    def serves(self, request: web.BaseRequest, url: URL, destination: URL) -> bool:
+        """Whether it answers a proxy request for ``url``, which would go to ``destination``."""
+
+    async def handle_proxied(
         self, request: web.BaseRequest, url: URL, destination: URL
-    ) -> Awaitable[web.StreamResponse] | None:
-        """As `handle`, for a proxy request. None: it is to be forwarded to ``destination``."""
+    ) -> web.StreamResponse:
+        """As `handle`, for a request that it `serves`."""
 
     def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
         """Status, headers and body of an error, as these clients expect them."""
@@ -295,19 +299,27 @@ class Proxy:
     def _dispatch_proxied(
         self, request: web.BaseRequest, intercepted: InterceptedHost | None
     ) -> tuple[str, Awaitable[web.StreamResponse]]:
-        """As `_dispatch`, for a client that uses the node as its proxy."""
+        """As `_dispatch`, for a client that uses the node as its proxy.
+
+        A node of this cluster is only forwarded: it may be the seeder that this node would ask.
+        """
         url = requested_url(request, intercepted)
         if intercepted is None:
+            registry = None if self._is_loop(request) else self._rules.registry_at(url)
             forward = partial(self._reverse_proxy.to_url, request, url)
-            return "forward", self._forward_proxy(
-                request, url, self._rules.registry_at(url), forward
-            )
-        if intercepted.registry is not None and not url.raw_path.startswith("/v2/"):
-            handling = self._hub.handle_proxied(request, url, intercepted.destination(url))
-            if handling is not None:
-                return "hub", handling
+            return "forward", self._forward_proxy(request, url, registry, forward)
         forward = partial(self._reverse_proxy.to_intercepted, request, url, intercepted)
+        if intercepted.is_loop:
+            return "intercepted", forward()
+        if not url.raw_path.startswith("/v2/"):
+            destination = intercepted.destination(url)
+            if self._hub.serves(request, url, destination):
+                return "hub", self._hub.handle_proxied(request, url, destination)
         return "intercepted", self._forward_proxy(request, url, intercepted.registry, forward)
+
+    def _is_loop(self, request: web.BaseRequest) -> bool:
+        """Whether the request is from a node of this cluster."""
+        return self._registry_client.endpoints.loop_token in request.headers.get(LOOP_HEADER, "")
 
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         if (response := self._check_image.handle(request, route)) is not None:
@@ -335,13 +347,12 @@ class Proxy:
 
     def _require_served(self, request: web.BaseRequest, route: Route) -> None:
         """Raise `Denied` for a request that the client is to send to its next host."""
-        registry = self._registry_client
-        if registry.loop_token in request.headers.get(LOOP_HEADER, ""):
+        if self._is_loop(request):
             why = f"this node is a mirror of its own cluster, {self._config.cluster}"
             way_out = "remove that [[registry.mirror]], or give each cluster its own --cluster"
             raise Denied(f"{why}; {way_out}", status=508, code="UNSUPPORTED")
         if route.repository is not None:
-            registry.endpoints.require_served(route.repository)
+            self._registry_client.endpoints.require_served(route.repository)
 
     async def _forward_proxy(
         self, request: web.BaseRequest, url: URL, registry: str | None, forward: Forward

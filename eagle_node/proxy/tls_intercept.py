@@ -40,6 +40,7 @@ from eagle_node.proxy.tunnel import ConnectClient, run_tunnel
 from eagle_node.registry.endpoints import (
     OutboundProxy,
     connect_through,
+    loop_token,
     registries_by_origin,
     to_registry,
 )
@@ -74,6 +75,8 @@ class InterceptedHost(Struct, frozen=True, kw_only=True):
     """Its name in image references. None: it is not treated as a registry."""
     base: URL
     """Its base URL; see `registry.endpoints`."""
+    is_loop: bool = False
+    """Whether the client is a node of this cluster, which has this node as its own proxy."""
 
     @property
     def origin(self) -> URL:
@@ -133,7 +136,7 @@ class InterceptPolicy:
         """Whether ``--intercept-host`` or a registry's URL has exactly this host and port."""
         return (target.host, target.port) in self._configured_hosts
 
-    def intercepted_host(self, target: Address) -> InterceptedHost:
+    def intercepted_host(self, target: Address, *, is_loop: bool = False) -> InterceptedHost:
         """The registry, if any, that ``target`` stands for, and the URL at which to reach it.
 
         A configured registry matches by its name, or else by the origin of its URL.
@@ -141,9 +144,10 @@ class InterceptPolicy:
         origin = URL.build(scheme="https", host=target.host, port=target.port)
         name = _registry_name(target)
         if name is not None and name in self._registries:
-            return InterceptedHost(target=target, registry=name, base=self._registries[name])
+            base = self._registries[name]
+            return InterceptedHost(target=target, registry=name, base=base, is_loop=is_loop)
         registry = self._by_origin.get(origin, None if self._only_configured else name)
-        return InterceptedHost(target=target, registry=registry, base=origin)
+        return InterceptedHost(target=target, registry=registry, base=origin, is_loop=is_loop)
 
 
 def _registry_name(target: Address) -> str | None:
@@ -181,6 +185,7 @@ class ConnectHandler:
     ) -> None:
         self._policy = InterceptPolicy(config)
         self._ca = LocalCaFile(config.data_dir / FILE_NAME)
+        self._loop_token = loop_token(config).encode()
         self._metrics = metrics
         self._make_http = make_http
         self._targets = targets
@@ -219,7 +224,7 @@ class ConnectHandler:
             with client.claim:
                 async with client.claim.cancelling():
                     client.charge()
-                    await self._connect(client, parse_head(head))
+                    await self._connect(client, head)
         except Overloaded:
             client.transport.abort()
         except EagleError as error:
@@ -230,7 +235,8 @@ class ConnectHandler:
         finally:
             self._clients.remove(client)
 
-    async def _connect(self, client: ConnectClient, target: Address) -> None:
+    async def _connect(self, client: ConnectClient, head: bytes) -> None:
+        target = parse_head(head)
         is_listed = self._policy.is_listed(target) or await self._ca.is_marked(target)
         if not (is_listed or self._policy.may_tunnel_others):
             raise _denied(
@@ -248,7 +254,8 @@ class ConnectHandler:
         if client.is_lost:
             return
         if first.startswith(_TLS_HANDSHAKE):
-            await self._intercept(client, target, certificates.context(target.host), first)
+            host = self._policy.intercepted_host(target, is_loop=self._loop_token in head)
+            await self._intercept(client, host, certificates.context(target.host), first)
         else:
             await self._tunnel_non_tls(client, target, first)
 
@@ -269,12 +276,13 @@ class ConnectHandler:
             return None
 
     async def _intercept(
-        self, client: ConnectClient, target: Address, context: ssl.SSLContext, first: bytes
+        self, client: ConnectClient, host: InterceptedHost, context: ssl.SSLContext, first: bytes
     ) -> None:
+        target = host.target
         client.charge(HANDSHAKE_BYTES)
         if (hello := await self._read_hello(client, target, context, first)) is None:
             return
-        http = self._make_http(self._policy.intercepted_host(target))
+        http = self._make_http(host)
         try:
             await _accept_tls(client.transport, context, hello, http)
         except OSError as error:

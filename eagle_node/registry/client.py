@@ -14,7 +14,7 @@ from contextlib import (
 )
 from functools import partial
 from typing import Literal, NoReturn, Self
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,7 +39,12 @@ from eagle_node.registry.credentials import (
     DockerCredentials,
     forwarded_credentials,
 )
-from eagle_node.registry.endpoints import RegistryEndpoint, with_mirror_links, without_ns
+from eagle_node.registry.endpoints import (
+    LOOP_HEADER,
+    RegistryEndpoint,
+    with_mirror_links,
+    without_ns,
+)
 from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
@@ -79,8 +84,6 @@ _MAX_REDIRECTS_KEPT = 256
 _REDIRECT_TTL_S = 240.0
 """Registries sign the URLs of their storage for five minutes or more."""
 _NOT_FORWARDED = ("host", "expect")
-LOOP_HEADER = "CDN-Loop"
-"""Names the cluster in its requests to mirrors, since one may be a node of it (RFC 8586)."""
 
 
 class Resource(Struct, frozen=True):
@@ -144,8 +147,6 @@ class RegistryClient(RegistryApi):
     ) -> None:
         self._transport = Transport(config, metrics, download, targets)
         self.endpoints = self._transport.endpoints
-        self.loop_token = f'eagle-node; cluster="{quote(config.cluster, safe="")}"'
-        """This cluster's value of `LOOP_HEADER`."""
         self._has_key = config.cluster_key_file is not None
         self.health = RegistryHealth(clock)
         self.pull_limits = PullLimits(metrics.pulls_remaining, clock)
@@ -516,7 +517,7 @@ class RegistryClient(RegistryApi):
         """
         registry = resource.repository.registry
         url = mirror.url(resource.path, urlencode({"ns": registry}))
-        headers = {**request.headers, LOOP_HEADER: self.loop_token}
+        headers = {**request.headers, LOOP_HEADER: self.endpoints.loop_token}
         request = replace(request, endpoint=mirror, url=url, headers=headers)
         may_log_in = self._has_key or resource.credentials == NODE_CREDENTIALS
         credentials = NODE_CREDENTIALS if may_log_in else ANONYMOUS

@@ -50,6 +50,8 @@ from eagle_node.registry.credentials import basic
 from eagle_node.registry.names import BadName, Repository, authority_of, check_path, parse_registry
 
 log = logging.getLogger(__name__)
+LOOP_HEADER = "CDN-Loop"
+"""Names the cluster to mirrors and proxies, since one may be a node of it (RFC 8586)."""
 REPOSITORY_RULES = "include and exclude in [[registry]]"
 """How messages name the settings that choose the served repositories."""
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
@@ -94,8 +96,14 @@ class OutboundProxy:
     """An HTTP proxy. Its string form is the URL without credentials."""
 
     url: URL
-    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    loop_token: str
+    login: Mapping[str, str] = field(default_factory=dict, repr=False)
     """``Proxy-Authorization``, if its URL holds a user."""
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """What the proxy gets with this node's own requests. A client's tunnel has only `login`."""
+        return {**self.login, LOOP_HEADER: self.loop_token}
 
     @property
     def address(self) -> Address:
@@ -111,6 +119,7 @@ class Endpoints:
 
     def __init__(self, config: Config) -> None:
         self._config = config
+        self.loop_token = loop_token(config)
         self.configured = {each.name: each for each in map(_endpoint, config.registry)}
         for url in (URL(each.url) for each in config.hub_url if each.url != PUBLIC_HUB):
             server = RegistryConfig(name=server_name(config, url), url=str(url.origin()))
@@ -130,11 +139,15 @@ class Endpoints:
         self.aliases = lru_cache(1024)(self._aliases)
         self._proxy = cache(self._parse_proxy)
 
+    def allows(self, registry: str) -> bool:
+        """Whether ``--only-configured-registries`` lets this node ask ``registry``."""
+        return registry in self.configured or not self._config.only_configured_registries
+
     def of(self, registry: str) -> RegistryEndpoint:
         """The endpoint of ``registry``. Raises `Denied` with 404 if it is not allowed."""
         if (known := self.configured.get(registry)) is not None:
             return known
-        if self._config.only_configured_registries:
+        if not self.allows(registry):
             message = f"registry {registry} is not configured on this node"
             raise Denied(f"{message} (--registry {registry}=URL)", status=404, code="NAME_UNKNOWN")
         return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
@@ -203,12 +216,12 @@ class Endpoints:
         if text in ("", NO_PROXY):
             return None
         url = parse_url(text)
-        headers = {}
+        login = {}
         own = filter(None, (self._config.proxy_listen, self._config.mirror_address))
         if url.user:
             register_secret(url.password or "")
-            headers["Proxy-Authorization"] = basic(url.user, url.password or "").authorization
-        proxy = OutboundProxy(url.origin(), headers)
+            login["Proxy-Authorization"] = basic(url.user, url.password or "").authorization
+        proxy = OutboundProxy(url.origin(), self.loop_token, login)
         if any(each.port == proxy.address.port for each in own) and _is_own(proxy.address.host):
             log.warning("proxy %s is this node itself: registries are asked directly", proxy)
             return None
@@ -227,6 +240,11 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
             "write https://host[:port][/path] or http://host[:port][/path]"
         )
     return RegistryEndpoint(name, base, config)
+
+
+def loop_token(config: Config) -> str:
+    """This cluster's value of `LOOP_HEADER`; ASCII."""
+    return f'eagle-node; cluster="{quote(config.cluster, safe="")}"'
 
 
 def server_name(config: Config, url: URL) -> str:
@@ -419,7 +437,7 @@ async def connect_through(
 async def _connect(sock: socket.socket, target: Address, proxy: OutboundProxy) -> None:
     """Send ``CONNECT``, and read only the response head. Raises `OSError` on failure."""
     loop = asyncio.get_running_loop()
-    headers = {"Host": str(target), **proxy.headers}
+    headers = {"Host": str(target), **proxy.login}
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     await loop.sock_sendall(sock, f"CONNECT {target} HTTP/1.1\r\n{lines}\r\n".encode("ascii"))
     head = bytearray()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from eagle_node.common.values import digest_of
 from tests.integration.models.builders import (
     FILES,
     MODEL,
@@ -19,13 +21,16 @@ from tests.integration.models.builders import (
     SIZE,
     WEIGHTS,
     Mirrors,
+    ask,
     with_tree_of_the_hub,
 )
-from tests.support import http, write
+from tests.support import MIB, http, write
 from tests.support.certificates import trusted_ca
 from tests.support.hub import TOKEN, running_hub
 from tests.support.model_clients import HubError, HuggingFace, files_in
-from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key
+from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key, eagle_node
+from tests.support.origin import NAME, scripted_origin
+from tests.support.registry import free_port
 
 PUBLIC = "https://huggingface.co"
 
@@ -51,19 +56,28 @@ class Host:
         return await http.get(url, proxy=self.node.proxy_url, ssl=context, **options)
 
 
+def registry_table(name: str, url: str) -> str:
+    return f'[[registry]]\nname = "{name}"\nurl = "{url}"\n'
+
+
 @asynccontextmanager
 async def hosts(
-    directory: Path, count: int, *flags: str, prefix: str = "", has_root: bool = False
+    directory: Path,
+    count: int,
+    *flags: str,
+    prefix: str = "",
+    has_root: bool = False,
+    rules: str = "",
 ) -> AsyncIterator[tuple[Mirrors, list[Host]]]:
     """The tests' hub stands in for the public one. Its URL has the path ``prefix``.
 
-    With ``has_root`` the node adds that path; otherwise the clients do.
+    With ``has_root`` the node adds that path; otherwise the clients do. ``rules`` is more TOML
+    for its ``[[registry]]``.
     """
     async with running_hub(prefix=prefix) as hub, AsyncExitStack() as stack:
         hub.commit(MODEL, FILES)
         base = hub.url if has_root else hub.url.removesuffix(prefix)
-        table = f'[[registry]]\nname = "huggingface.co"\nurl = "{base}"\n'
-        config = write(directory / "node.toml", table)
+        config = write(directory / "node.toml", registry_table("huggingface.co", base) + rules)
         flags += (*hub.flags, f"--config={config}", *cluster_key(directory / "key"))
         here = Mirrors(directory, hub, (*flags, PATIENT, UNMEASURED), stack, [])
         found = []
@@ -129,6 +143,34 @@ async def test_the_hub_itself_judges_a_login_that_the_node_does_not_know(tmp_pat
         found = await host.get(path, headers={"Cookie": "token=of-a-session"})
         assert (found.status, found.body) == (200, FILES["config.json"])
         assert (await host.get(path)).status == 401
+        here.hub.status = 503
+        assert (await host.get(path, headers={"Cookie": "token=of-a-session"})).status == 503
+
+
+async def test_a_repository_is_found_as_soon_as_it_exists(tmp_path: Path) -> None:
+    async with hosts(tmp_path, 1) as (here, (host,)):
+        for headers, refusal in (({}, 401), (READER, 404)):
+            path = f"/api/models/Team/new-{refusal}"
+            assert (await host.get(path, headers=headers)).status == refusal
+            here.hub.commit(f"Team/new-{refusal}", {"a": b"a"})
+            assert (await host.get(path, headers=headers)).status == 200
+
+
+async def test_an_excluded_repository_is_only_forwarded(tmp_path: Path) -> None:
+    async with hosts(tmp_path, 1, rules='exclude = ["datasets/*"]') as (here, (host,)):
+        here.hub.commit("datasets/Team/secret", {"a.csv": b"secret"})
+        for path in 2 * [
+            "/datasets/Team/secret/resolve/main/a.csv",
+            f"/{MODEL}/resolve/main/README.md",
+        ]:
+            assert (await host.get(path)).status == 200
+        assert here.hub.sent == 2 * len(b"secret") + len(FILES["README.md"])
+
+
+async def test_a_repository_may_be_named_as_the_nodes_xet_server(tmp_path: Path) -> None:
+    async with hosts(tmp_path, 1) as (here, (host,)):
+        here.hub.commit("xet/v1", {"a": b"a"})
+        assert (await host.get("/xet/v1/resolve/main/a")).body == b"a"
 
 
 async def test_a_browser_and_a_registry_client_get_the_hubs_own_answers(tmp_path: Path) -> None:
@@ -151,3 +193,27 @@ async def test_a_client_reads_its_own_upload_at_once(tmp_path: Path) -> None:
         assert (
             await replace(client, home=tmp_path / "other").content(MODEL, "config.json") == b"New"
         )
+
+
+async def test_a_seeder_may_have_a_host_of_its_own_cluster_as_its_proxy(tmp_path: Path) -> None:
+    """Only that host reaches the origins. It must not ask the seeder for the seeder's requests."""
+    proxy = f"127.0.0.1:{free_port()}"
+    async with running_hub() as hub, scripted_origin() as origin:
+        hub.commit(MODEL, FILES)
+        urls = {"huggingface.co": hub.url, NAME: origin.url}
+        tables = "".join(registry_table(name, url) for name, url in urls.items())
+        config = write(tmp_path / "gateway.toml", tables)
+        ca = await trusted_ca(config, tmp_path / "gateway" / "data")
+        flags = (*cluster_key(tmp_path / "key"), PATIENT, UNMEASURED)
+        env = {"HTTPS_PROXY": f"http://{proxy}", "SSL_CERT_FILE": str(ca)}
+        own = (f"--config={config}", f"--proxy-listen={proxy}", *hub.flags)
+        async with (
+            eagle_node(tmp_path / "seeder", *flags, env=env) as seeder,
+            eagle_node(tmp_path / "gateway", *flags, *own, *seeder.pins),
+            asyncio.timeout(30),
+        ):
+            assert (await ask(seeder, f"main/{WEIGHTS}")).body == FILES[WEIGHTS]
+            layer = origin.add_random(3 * MIB)
+            found = await http.get(f"{seeder.proxy_url}/v2/team/app/blobs/{layer}?ns={NAME}")
+            assert digest_of(found.body) == layer
+            assert origin.sent(layer) == 3 * MIB

@@ -77,3 +77,25 @@ async def test_the_range_of_an_empty_file_tells_its_size(tmp_path: Path) -> None
     async with mirrors(tmp_path, 1) as here:
         got = await ask(here.nodes[0], "main/empty", headers={"Range": "bytes=0-0"})
         assert (got.status, got.headers["Content-Range"]) == (200, "bytes */0")
+
+
+@pytest.mark.parametrize("path", ["data.csv", WEIGHTS])
+async def test_conditions_keep_a_client_from_mixing_two_commits(tmp_path: Path, path: str) -> None:
+    old = random_bytes(2 * MIB, "old")
+    new = random_bytes(2 * MIB, "new")
+    async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
+
+        async def rest_if(condition: str, etag: str) -> tuple[int, bytes]:
+            headers = {"Range": "bytes=10-", condition: etag}
+            got = await ask(here.nodes[0], f"main/{path}", headers=headers)
+            return got.status, got.body
+
+        here.hub.commit(MODEL, {path: old})
+        etag = (await ask(here.nodes[0], f"main/{path}")).headers["ETag"]
+        assert await rest_if("If-Range", etag) == (206, old[10:])
+        assert await rest_if("If-Match", f'"other", {etag}') == (206, old[10:])
+        assert await rest_if("If-None-Match", f"W/{etag}") == (304, b"")
+        here.hub.commit(MODEL, {path: new})
+        assert await rest_if("If-Range", etag) == (200, new)
+        assert await rest_if("If-Match", etag) == (412, b"")
+        assert await rest_if("If-None-Match", etag) == (206, new[10:])

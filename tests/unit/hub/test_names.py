@@ -15,6 +15,7 @@ from eagle_node.hub.names import (
     parse_hub_route,
     parse_model,
     repository_of_file,
+    repository_of_write,
     split_image,
     with_hub_links,
     without_commit,
@@ -68,6 +69,19 @@ def test_a_path_cannot_leave_its_repository(path: str) -> None:
 )
 def test_other_paths_have_no_route(path: str) -> None:
     assert parse_hub_route(path) is None
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("/api/models/a/b/commit/main", "hf://a/b"),
+        ("/a/b/git-receive-pack", "hf://a/b"),
+        ("/datasets/a/b.git/git-receive-pack", "hf://datasets/a/b"),
+        ("/a/b.git/git-upload-pack", "None"),
+    ],
+)
+def test_commits_and_pushes_are_writes(path: str, name: str) -> None:
+    assert str(repository_of_write(path)) == name
 
 
 def test_only_a_url_with_a_commit_and_without_a_query_is_a_hubs_file() -> None:

@@ -9,6 +9,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from eagle_node.proxy.forward_proxy import UrlRules
+from eagle_node.registry.endpoints import LOOP_HEADER, loop_token
 from eagle_node.registry.names import BlobRef, ImageReference, Repository, Route, Tag
 from eagle_node.registry.responses import BlobPermission
 from tests.unit.proxy.builders import Start
@@ -83,3 +84,16 @@ async def test_a_blobs_head_is_answered_by_the_node_if_the_registry_is_unreachab
     proxy.node.origins.head = BlobPermission(size=7)
     answer = await proxy.get(f"http://127.0.0.1:1/v2/app/blobs/{DIGEST}", "HEAD")
     assert (answer.status, answer.headers["Content-Length"]) == (200, "7")
+
+
+@pytest.mark.parametrize(("cluster", "status"), [("own", 502), ("other", 200)])
+async def test_a_node_of_the_same_cluster_is_only_forwarded(
+    start: Start, cluster: str, status: int
+) -> None:
+    """The registry is down, so only the node itself can answer."""
+    registry = RegistryConfig(name="down.test", url="http://127.0.0.1:1")
+    proxy = await start(cluster="own", registry=(registry,))
+    proxy.node.origins.head = BlobPermission(size=7)
+    headers = {LOOP_HEADER: loop_token(Config(cluster=cluster))}
+    answer = await proxy.get(f"{registry.url}/v2/app/blobs/{DIGEST}", "HEAD", **headers)
+    assert answer.status == status

@@ -235,7 +235,7 @@ def test_proxy_credentials_appear_only_in_the_header() -> None:
     config = Config(https_proxy="http://me:p%40ss%3Aword@proxy.corp:3128")
     proxy = Endpoints(config).proxy_to(UP)
     assert proxy is not None
-    assert proxy.headers == {"Proxy-Authorization": "Basic bWU6cEBzczp3b3Jk"}
+    assert proxy.login == {"Proxy-Authorization": "Basic bWU6cEBzczp3b3Jk"}
     assert Endpoints(config).proxies() == (PROXY,)
     assert "p%40ss" not in repr(config) + repr(proxy) + str(proxy)
     assert "bWU6" not in repr(proxy)
