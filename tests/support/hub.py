@@ -222,6 +222,8 @@ class Hub:
             return web.json_response({"name": found[1], "trustedKernelPublisher": True})
         if found := _XET.fullmatch(path):
             return self._xet(request, found[1], found[2])
+        if path.endswith("/git-receive-pack"):  # a test makes the commit itself
+            return web.Response()
         return web.Response(status=404)
 
     async def serve_storage(self, request: web.Request) -> web.StreamResponse:

@@ -247,3 +247,15 @@ async def test_two_hubs_have_repositories_of_the_same_name(tmp_path: Path) -> No
             assert files_in(tmp_path / "got") == {"config.json": b"second"}
             unknown = await http.get(f"{node.proxy_url}/hf/~other/{MODEL}/resolve/main/config.json")
             assert (unknown.status, "--hub-url other=URL" in unknown.text) == (404, True)
+
+
+async def test_a_push_of_git_through_a_node_is_read_at_once(tmp_path: Path) -> None:
+    """git logs in by a password, and the later reader by a token."""
+    async with mirrors(tmp_path, 2, "--tag-ttl=3600", *cluster_key(tmp_path / "key")) as here:
+        host = here.nodes[1]
+        await ask(host, "main/config.json", headers=READER)
+        here.hub.commit(MODEL, {"config.json": b"new"})
+        assert (await ask(host, "main/config.json", headers=READER)).body == FILES["config.json"]
+        url = f"{host.proxy_url}/hf/{MODEL}.git/git-receive-pack"
+        await http.request("POST", url, headers={"Authorization": "Basic dTpw"}, data=b"0000")
+        assert (await ask(host, "main/config.json", headers=READER)).body == b"new"
