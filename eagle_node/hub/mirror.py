@@ -104,9 +104,10 @@ class HubMirror:
     def serves(self, http: web.BaseRequest, url: URL, destination: URL) -> bool:
         """Whether a proxy request for ``url`` is a read or a write of a repository that is shared.
 
-        The proxy would send it to ``destination``.
+        The proxy would send it to ``destination``. A browser is not served: it needs the hub's own
+        media types and CORS headers.
         """
-        if (hub := self._models.hub_at(destination)) is None or _needs_hub_itself(http):
+        if (hub := self._models.hub_at(destination)) is None or "Sec-Fetch-Site" in http.headers:
             return False
         path = destination.raw_path.removeprefix(hub.prefix)
         if not url.raw_path.endswith(path):  # the client has no URL for the hub's root
@@ -150,12 +151,14 @@ class HubMirror:
         """``target`` is the path and query at ``hub``."""
         path = target.partition("?")[0]
         route = parse_hub_route(path, hub.name)
-        credentials = forwarded_credentials(http.headers.get(hdrs.AUTHORIZATION, ""))
-        client = HubClient(credentials, client_location(http))
+        authorization = http.headers.get(hdrs.AUTHORIZATION, "")
+        client = HubClient(forwarded_credentials(authorization), client_location(http))
         body = await http.read() if _is_read_by_post(http, route) else None
         request = _Request(http, hub, target, client, body, proxied_endpoint)
         if route is None and path.startswith(_XET_PATHS):
             return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
+        if request.is_proxied and hdrs.COOKIE in http.headers and not authorization:
+            return await self._forward_with_cookie(request, route)
         try:
             response = await self._read(request, route)
         except EagleError as error:
@@ -255,6 +258,17 @@ class HubMirror:
         self._files.pulls.not_shared(str(self._models.name_of(route.reference)), why, remedy)
         return response
 
+    async def _forward_with_cookie(
+        self, request: _Request, route: ApiRoute | FileRoute | None
+    ) -> web.StreamResponse:
+        """The cookie may be a login, and the node's own requests to the hub carry none."""
+        response = await self._forward(request)
+        if response.status < 400 and route is not None and _leads_to_bytes(route):
+            name = str(self._models.name_of(route.reference))
+            why = "its client sends a cookie and no token"
+            self._files.pulls.not_shared(name, why, "give the client a token, or set HF_ENDPOINT")
+        return response
+
     async def _forward(
         self, request: _Request, failure: EagleError | None = None
     ) -> web.StreamResponse:
@@ -275,12 +289,6 @@ class HubMirror:
         return await self._reverse_proxy.to_url(
             request.http, url, rewrite, on_status=on_status, read=request.body
         )
-
-
-def _needs_hub_itself(http: web.BaseRequest) -> bool:
-    """A browser needs the hub's media types and CORS headers. No seeder sends a client's cookie."""
-    has_only_cookie = hdrs.COOKIE in http.headers and hdrs.AUTHORIZATION not in http.headers
-    return "Sec-Fetch-Site" in http.headers or has_only_cookie
 
 
 def _is_read_by_post(http: web.BaseRequest, route: ApiRoute | FileRoute | None) -> bool:

@@ -301,7 +301,8 @@ class Proxy:
     ) -> tuple[str, Awaitable[web.StreamResponse]]:
         """As `_dispatch`, for a client that uses the node as its proxy.
 
-        A node of this cluster is only forwarded: it may be the seeder that this node would ask.
+        Requests of this cluster's nodes are only forwarded. The sender may be the very seeder that
+        this node would ask.
         """
         url = requested_url(request, intercepted)
         if intercepted is None:
@@ -311,7 +312,7 @@ class Proxy:
         forward = partial(self._reverse_proxy.to_intercepted, request, url, intercepted)
         if intercepted.is_loop:
             return "intercepted", forward()
-        if not url.raw_path.startswith("/v2/"):
+        if not url.raw_path.startswith("/v2/"):  # a hub is also a registry, for ollama
             destination = intercepted.destination(url)
             if self._hub.serves(request, url, destination):
                 return "hub", self._hub.handle_proxied(request, url, destination)

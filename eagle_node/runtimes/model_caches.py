@@ -173,7 +173,7 @@ def _blobs(top: _Directory, directory: PurePosixPath, root: Path) -> Iterator[Ex
 def _is_named_by_xet_hash(link: str, target: PurePosixPath, size: int) -> bool:
     """A file of Xet V2 has no SHA-256, so its link has the name of ``blobs/XX/XETHASH``.
 
-    A larger file may have a SHA-256 as its Xet hash: see `hub.xet.xet_hash_of`.
+    Above `MAX_PLAIN_SIZE` that proves nothing: there a node may give the SHA-256 as the Xet hash.
     """
     return target == _BLOBS / link[:2] / link and size <= MAX_PLAIN_SIZE
 

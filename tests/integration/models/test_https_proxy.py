@@ -142,6 +142,7 @@ async def test_the_hub_itself_judges_a_login_that_the_node_does_not_know(tmp_pat
         path = f"/{MODEL}/resolve/main/config.json"
         found = await host.get(path, headers={"Cookie": "token=of-a-session"})
         assert (found.status, found.body) == (200, FILES["config.json"])
+        await host.node.until_status(lambda now: "sends a cookie" in str(now["problems"]))
         assert (await host.get(path)).status == 401
         here.hub.status = 503
         assert (await host.get(path, headers={"Cookie": "token=of-a-session"})).status == 503
