@@ -20,7 +20,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.cache.put import put_blob
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Overloaded, Unverifiable
+from eagle_node.common.errors import DigestMismatch, EagleError, Overloaded, Unverifiable
 from eagle_node.common.http_server import BodyWriter, client_of, sending
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
@@ -160,8 +160,7 @@ class FileSender(Struct, frozen=True):
             try:
                 part = resolve_range(header, size)
             except Unsatisfiable:
-                text = f"{found.file.path} has {size} bytes, none in this range"
-                raise Denied(text, status=416, code="RANGE_INVALID") from None
+                return _unsatisfiable(found)
             response = web.StreamResponse(status=206 if part else 200, headers=headers)
             wanted = part or ByteRange(0, size)
             response.content_length = wanted.length
@@ -283,3 +282,10 @@ class _SteadyBody:
         if data:
             self._write(data)
             self._has_written = True
+
+
+def _unsatisfiable(found: ModelFile) -> web.Response:
+    """No failure of a pull: a client that resumes a complete file asks for such a range."""
+    size = found.file.size
+    error = {"error": f"{found.file.path} has {size} bytes, none in this range"}
+    return web.json_response(error, status=416, headers={hdrs.CONTENT_RANGE: f"bytes */{size}"})

@@ -79,6 +79,19 @@ async def test_the_range_of_an_empty_file_tells_its_size(tmp_path: Path) -> None
         assert (got.status, got.headers["Content-Range"]) == (200, "bytes */0")
 
 
+async def test_resuming_a_complete_file_tells_its_size_and_is_no_failed_pull(
+    tmp_path: Path,
+) -> None:
+    """``curl -C -`` and ``wget -c`` ask for that range when they are run again."""
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.commit(MODEL, {WEIGHTS: CONTENT})
+        node = here.nodes[0]
+        got = await ask(node, f"main/{WEIGHTS}", headers={"Range": f"bytes={len(CONTENT)}-"})
+        assert (got.status, got.headers["Content-Range"]) == (416, f"bytes */{len(CONTENT)}")
+        assert here.hub.sent == 0
+    assert f"pulled hf://{MODEL}" in node.log()
+
+
 @pytest.mark.parametrize("path", ["data.csv", WEIGHTS])
 async def test_conditions_keep_a_client_from_mixing_two_commits(tmp_path: Path, path: str) -> None:
     old = random_bytes(2 * MIB, "old")
