@@ -43,13 +43,14 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, address_of, error_text, is_host_local, is_of_this_host
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
-from eagle_node.config.config import Config
+from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
-from eagle_node.registry.endpoints import RegistryEndpoint
+from eagle_node.proxy.tls_intercept import InterceptPolicy
+from eagle_node.registry.endpoints import RegistryEndpoint, in_no_proxy, same_origin
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
-from eagle_node.runtimes import ports
+from eagle_node.runtimes import ports, proxy_variables
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
 from eagle_node.runtimes.system_files import (
@@ -282,6 +283,8 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
     if not (endpoint := environment.get("HF_ENDPOINT", "")):
         if not os.access(hub_home(environment) / "hub", os.R_OK):
             return []
+        if _is_public_hub_intercepted(config, environment):
+            return [ok("models", f"HTTPS_PROXY is the node, and it is to intercept {PUBLIC_HUB}")]
         return [warning("models", "HF_ENDPOINT is not set: models come past the node", remedy)]
     try:
         url = URL(endpoint.rstrip("/"))
@@ -302,6 +305,20 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
     if str(url) not in map(str, hubs.values()):
         remedy += "; if the old value is a hub of your own, give it to the node as --hub-url"
     return [warning("models", "HF_ENDPOINT is not this node: models come past it", remedy)]
+
+
+def _is_public_hub_intercepted(config: Config, environment: Mapping[str, str]) -> bool:
+    """By the settings alone: a plain user cannot read the local CA."""
+    hub = URL(PUBLIC_HUB)
+    target = address_of(hub)
+    proxy = environment.get("https_proxy") or environment.get("HTTPS_PROXY", "")
+    exceptions = environment.get("no_proxy") or environment.get("NO_PROXY", "")
+    return (
+        proxy_variables.is_node(proxy, [str(address) for address in proxy_addresses(config)])
+        and not in_no_proxy(exceptions, target.host, target.port)
+        and InterceptPolicy(config).is_listed(target)
+        and any(same_origin(each.url, hub) for each in hubs_of(config).values())
+    )
 
 
 async def check_nodes(config: Config) -> list[Finding]:
