@@ -22,6 +22,7 @@
 ``dial``           DNS lookups and outgoing connections
 ``accepted``       an accepted connection: whose it is, how it moves, its handshake
 ``http_server``    limits of HTTP listeners
+``response_body``  large responses, which threads write
 ``tls_server``     TLS handshakes off the event loop
 ``listener``       the one port between nodes
 ``sqlite``         SQLite files, each behind one thread

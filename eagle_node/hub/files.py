@@ -21,9 +21,10 @@ from msgspec.structs import replace
 
 from eagle_node.cache.put import put_blob
 from eagle_node.common.errors import DigestMismatch, EagleError, Overloaded, Unverifiable
-from eagle_node.common.http_server import BodyWriter, client_of, sending
+from eagle_node.common.http_server import client_of
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
+from eagle_node.common.response_body import BodyWriter, sending
 from eagle_node.common.tasks import Clock, TaskSet, background, monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import BoundedDict, Digest

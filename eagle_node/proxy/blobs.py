@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
-from eagle_node.common.http_server import BodyWriter, client_of, sending
+from eagle_node.common.http_server import client_of
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.ranges import (
     MAX_RANGES,
@@ -26,6 +26,7 @@ from eagle_node.common.ranges import (
     content_range,
     resolve_ranges,
 )
+from eagle_node.common.response_body import BodyWriter, sending
 from eagle_node.common.threads import start_thread
 from eagle_node.common.tracing import note
 from eagle_node.download.manager import DownloadManager

@@ -18,8 +18,8 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import Denied, Unavailable
-from eagle_node.common.http_server import sending
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.response_body import sending
 from eagle_node.proxy.blobs import API_VERSION, client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient

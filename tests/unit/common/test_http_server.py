@@ -1,4 +1,4 @@
-"""Connection limits, bodies from threads, and requests from pages of other sites."""
+"""Connection limits, and requests from pages of other sites."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import asyncio
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-import aiohttp
 import pytest
 from aiohttp import web
 from multidict import CIMultiDict
@@ -18,7 +17,6 @@ from multidict import CIMultiDict
 from eagle_node.common.budget import current_budget
 from eagle_node.common.http_server import (
     CONNECTION_BYTES,
-    BodyWriter,
     Connections,
     HttpServer,
     accept,
@@ -27,11 +25,9 @@ from eagle_node.common.http_server import (
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet
-from eagle_node.common.threads import start_thread
 from eagle_node.common.tls_server import TlsServer
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
-from tests.support import http
 from tests.support.waiting import until
 
 GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -219,72 +215,6 @@ async def test_a_host_with_many_connections_closes_its_own() -> None:
         connections.opened(f"many-{number}", "192.0.2.2", lambda: ended.append("many"))
     assert ended == ["many"] * 16
     connections.close_waiting()
-
-
-Send = Callable[[BodyWriter], Awaitable[None]]
-
-
-@asynccontextmanager
-async def answered_by(
-    send: Send, size: int, has_tls: bool
-) -> AsyncIterator[aiohttp.ClientResponse]:
-    """A response of ``size`` bytes, whose body ``send`` writes."""
-
-    async def answer(request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse(headers={"Content-Length": str(size)})
-        await response.prepare(request)
-        with suppress(ConnectionError):
-            async with BodyWriter(request, response) as body:
-                await send(body)
-        return response
-
-    identity = NodeIdentity(KeyRing(primary=bytes(32)))
-    tls = identity.ssl_context(server=True) if has_tls else None
-    async with (
-        http.web_server(web.get("/", answer), tls=tls) as url,
-        http.client() as session,
-        session.get(url, ssl=identity.ssl_context(server=False)) as response,
-    ):
-        yield response
-
-
-@pytest.mark.parametrize("has_tls", [False, True])
-async def test_threads_write_a_body_and_its_last_byte_follows_the_block(has_tls: bool) -> None:
-    may_end = asyncio.Event()
-
-    async def send(body: BodyWriter) -> None:
-        for part in (CONTENT[:7], CONTENT[7:]):
-            await start_thread(body.write, memoryview(part))
-        await may_end.wait()
-
-    async with answered_by(send, len(CONTENT), has_tls) as response:
-        assert await response.content.readexactly(len(CONTENT) - 1) == CONTENT[:-1]
-        assert not response.content.read_nowait()
-        may_end.set()
-        assert await response.content.read() == CONTENT[-1:]
-
-
-@pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("ends", ["client", "block"])
-async def test_a_blocked_write_ends_with_its_client_or_its_block(has_tls: bool, ends: str) -> None:
-    threads: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
-    may_end = asyncio.Event()
-
-    def write_for_ever(body: BodyWriter) -> None:
-        while True:
-            body.write(memoryview(CONTENT))
-
-    async def send(body: BodyWriter) -> None:
-        threads.put_nowait(start_thread(write_for_ever, body))
-        await may_end.wait()
-        raise ConnectionAbortedError
-
-    async with answered_by(send, 1 << 40, has_tls) as response:
-        assert await response.content.readexactly(10) == CONTENT[:10]
-        (response.close if ends == "client" else may_end.set)()
-        with pytest.raises(ConnectionError):
-            await (await threads.get())
-        may_end.set()
 
 
 def refused(names: Names = (), method: str = "GET", has_pages: bool = False, **sent: str) -> bool:
