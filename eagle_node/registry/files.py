@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
@@ -42,7 +42,7 @@ def git_algorithm(oid: str) -> str:
 class GitBlob(Struct, frozen=True):
     """A file as git names it."""
 
-    algorithm: ClassVar[str] = "sha1"
+    algorithm: ClassVar[Literal["sha1", "sha256"]] = "sha1"
     oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{40}\Z")]
     size: Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 
@@ -70,7 +70,7 @@ class GitBlob(Struct, frozen=True):
 class Sha256GitBlob(GitBlob, frozen=True):
     """A file in a repository of SHA-256. Its id is not the SHA-256 of its content."""
 
-    algorithm: ClassVar[str] = "sha256"
+    algorithm = "sha256"
     oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
