@@ -127,6 +127,13 @@ class Claim:
         """It keeps ``size`` bytes from now on. That may end claims, also this one."""
         self._pool.resize(self, size)
 
+    async def retake(self, size: int) -> None:
+        """Give the bytes back, and wait for ``size`` bytes as `Pool.take` does."""
+        self._pool.release(self)
+        self.size = size
+        self.renew()
+        await self._pool.grant(self)
+
     @asynccontextmanager
     async def cancelling(self) -> AsyncIterator[None]:
         """If the claim is ended during the block, that is cancelled, and raises `Overloaded`."""
@@ -206,6 +213,11 @@ class Pool:
         at, text = self._shortage
         return text if monotonic() - at < _REPORT_S else ""
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether more than half of it is in use. Any thread may ask."""
+        return 2 * self.used > self.limit
+
     def buffer_size(self, wanted: int) -> int:
         """Bytes of a thread's buffer, which holds a piece. Any thread may call it.
 
@@ -238,9 +250,14 @@ class Pool:
     async def take(self, host: str, size: int, pace: Pace = UNKNOWN_PACE) -> Claim:
         """Wait for ``size`` bytes, or raise `Overloaded`. The caller sets `Claim.end` at once."""
         claim = Claim(self, host, size, pace)
-        if host not in self._queues and self._has_room(claim) and not self._is_owed:
+        await self.grant(claim)
+        return claim
+
+    async def grant(self, claim: Claim) -> None:
+        """For `take` and `Claim.retake`."""
+        if claim.host not in self._queues and self._has_room(claim) and not self._is_owed:
             self._add(claim)
-            return claim
+            return
         try:
             is_granted = await self._enqueue(claim)
         except asyncio.CancelledError:
@@ -249,7 +266,6 @@ class Pool:
             raise
         if not is_granted or claim not in self._claims:
             raise self.error()
-        return claim
 
     def empty_claim(self, host: str, pace: Pace = UNKNOWN_PACE) -> Claim:
         """A claim for bytes that cannot wait. The caller sets `Claim.end`, then resizes it."""

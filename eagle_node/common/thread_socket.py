@@ -20,6 +20,8 @@ K = TypeVar("K", bound=Hashable)
 S = TypeVar("S", bound="ThreadSocket")
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
+_SLOW_READER_S = 0.05
+"""If a connection stays full for so long, its reader is slow. Another thread starts much faster."""
 _SEND_TIMEOUT = struct.pack("ll", *divmod(int(_POLL_S * 1e6), 1_000_000))
 """The same as a ``timeval``."""
 _TLS_RECORD = 17 << 10
@@ -31,6 +33,15 @@ _MAX_IDLE = 64
 
 class EndOfStream(ConnectionResetError):
     """The other end has closed the connection."""
+
+
+def full_wait_s(*, may_stop: bool) -> float:
+    """How long a thread waits for a full connection, until it stops writing or looks again."""
+    return _SLOW_READER_S if may_stop else _POLL_S
+
+
+def _never(*_: object) -> bool:
+    return False
 
 
 def _call(operation: Callable[..., T], *arguments: object) -> T:
@@ -203,34 +214,48 @@ class ThreadSocket:
         self._set_low_water(max(1, count))
         return self._poll(select.POLLIN, timeout_s)
 
-    def write(self, data: bytes | memoryview) -> None:
-        """Block until the kernel has taken all of ``data``."""
+    def write(
+        self, data: bytes | memoryview, may_stop: Callable[[int], bool] = _never
+    ) -> memoryview:
+        """Block until the kernel has taken all of ``data``; the bytes that it has not taken.
+
+        There are such only if the reader is slow, and ``may_stop`` is true for their number.
+        """
         left = memoryview(data)
         while left:
             self._check_open()
             try:
                 left = left[_call(self.socket.send, left) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
-                self._poll(select.POLLOUT, _POLL_S)
+                if not self._wait_writable(may_stop=may_stop(len(left))):
+                    break
+        return left
 
-    def send_file(self, descriptor: int, run: ByteRange) -> int:
+    def send_file(
+        self, descriptor: int, run: ByteRange, may_stop: Callable[[], bool] = _never
+    ) -> int:
         """As `write` without TLS, for bytes of a file; the kernel does not copy them.
 
-        Returns their number, which is lower if the file cannot be read that way.
+        Returns their number, which is lower if it has stopped, or cannot read the file that way.
         """
         offset = run.start
         while offset < run.stop:
             try:
                 count = os.sendfile(self.socket.fileno(), descriptor, offset, run.stop - offset)
             except BlockingIOError:
-                self._poll(select.POLLOUT, _POLL_S)
-                continue
+                if self._wait_writable(may_stop=may_stop()):
+                    continue
+                break
             except OSError:  # if it is the socket's, the next write fails too
                 break
             if not count:
                 break
             offset += count
         return offset - run.start
+
+    def _wait_writable(self, *, may_stop: bool) -> bool:
+        """Whether to go on writing."""
+        return self._poll(select.POLLOUT, full_wait_s(may_stop=may_stop)) or not may_stop
 
     def _set_low_water(self, count: int) -> None:
         if count != self._low_water:

@@ -34,6 +34,7 @@ from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import DiskFailure, EagleError, Unavailable, Unverifiable
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
+from eagle_node.common.response_body import BodyWriter
 from eagle_node.common.tasks import background
 from eagle_node.common.threads import start_thread
 from eagle_node.download.download import BlobRequest
@@ -63,6 +64,11 @@ SendFile = Callable[[int, ByteRange, Source], int]
 class _Client(Struct, frozen=True):
     write: Write
     send_file: SendFile | None
+    body: BodyWriter | None
+
+    @property
+    def has_backlog(self) -> bool:
+        return self.body is not None and self.body.has_backlog
 
 
 class BlobReader:
@@ -162,14 +168,20 @@ class BlobReader:
                 return
 
     async def send(
-        self, wanted: ByteRange, write: Write, send_file: SendFile | None = None
+        self,
+        wanted: ByteRange,
+        write: Write,
+        send_file: SendFile | None = None,
+        *,
+        body: BodyWriter | None = None,
     ) -> None:
         """Send a range. Of the whole blob, the last byte is sent once the blob is verified.
 
         If the file has to be replaced by a window in the middle, the rest is sent as a range.
+        ``body`` is where ``write`` writes, if that is a response: no thread waits for its backlog.
         Raises `EagleError`, or what ``write`` raises.
         """
-        client = _Client(write, send_file)
+        client = _Client(write, send_file, body)
         offset = wanted.start
         while offset < wanted.stop:
             file = self._blob.file
@@ -210,6 +222,8 @@ class BlobReader:
     async def _send_from(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         fruitless = 0
         while cursor.unread.length:
+            if client.body is not None:
+                await client.body.drain()
             needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
             download = None
             if needs_download:
@@ -229,7 +243,7 @@ class BlobReader:
                 )
 
     def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
-        """Send what is here or arrives in time; blocks."""
+        """Send what is here or arrives in time, until the client has a backlog; blocks."""
         while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
             if not self._send_fresh(file, cursor, client.send_file):
                 with Buffer() as memory:
@@ -237,6 +251,8 @@ class BlobReader:
                     data = file.read(cursor, buffer, 0.0)
                     source = "cache" if self._is_hit and self._was_cached else file.source
                     self._write(file, cursor, client.write, data, source)
+            if client.has_backlog:
+                return
             if cursor.offset >= ready.stop and not file.window.is_sliding:
                 file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))
 

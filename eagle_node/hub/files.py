@@ -225,19 +225,18 @@ async def send(
     await response.prepare(request)
     try:
         async with BodyWriter(request, response) as client:
+            progress.is_writing = client.is_writing
             body = _SteadyBody(encoded(client.write))
 
             def write(data: memoryview, source: Source) -> None:
                 progress.note_ready()
-                progress.is_writing = True
                 if check is not None:
                     check.take(data)
                 body.write(data)
-                progress.is_writing = False
                 progress.served(source, len(data))
 
             async with background(body.fill_pauses(), name="steady body"):
-                await reader.send(wanted, write)
+                await reader.send(wanted, write, body=client)
                 if check is not None:
                     await check.finish()
             await start_thread(body.flush)

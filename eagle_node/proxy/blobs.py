@@ -173,19 +173,16 @@ async def _send_blob(
     await response.prepare(request)
     try:
         async with BodyWriter(request, response) as client:
+            progress.is_writing = client.is_writing
 
             def write(data: memoryview, source: Source) -> None:
                 progress.note_ready()
-                progress.is_writing = True
                 client.write(data)
-                progress.is_writing = False
                 progress.served(source, len(data))
 
             def send_file(descriptor: int, run: ByteRange, source: Source) -> int:
                 progress.note_ready()
-                progress.is_writing = True
                 count = client.send_file(descriptor, run)
-                progress.is_writing = False
                 progress.served(source, count)
                 return count
 
@@ -193,7 +190,7 @@ async def _send_blob(
                 if isinstance(part, bytes):
                     await start_thread(client.write, memoryview(part))
                 else:
-                    await reader.send(part, write, send_file)
+                    await reader.send(part, write, send_file, body=client)
     except EagleError as error:
         break_off(request, reader, progress, error)
     return response

@@ -85,7 +85,7 @@ class ResponseProgress(Struct, eq=False):
     fetched_from: Source | None = None
     """The source of a file that is cached only because this client has needed its digest."""
     started_at: float = field(default_factory=monotonic)
-    is_writing: bool = False
+    is_writing: Callable[[], bool] = bool
     """Whether it waits for the client to take bytes."""
     has_first_byte: bool = False
     """Whether bytes have been ready. The first attempt to send them may send none."""

@@ -102,7 +102,7 @@ class Observer(Struct, frozen=True, kw_only=True):
         for response in pull.responses:
             if response.digest is not None and response.digest in downloads:
                 waits.append(downloads[response.digest])
-            elif response.is_writing:
+            elif response.is_writing():
                 waits.append(self.here(Cause.CLIENT))
             else:
                 waits.append(self.here(self._work()) if response.size else _PERMISSION)

@@ -11,11 +11,15 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.common.response_body import BodyWriter
+from eagle_node.common.budget import THREAD_BYTES, current_budget
+from eagle_node.common.http_server import Connections, HttpServer
+from eagle_node.common.net import bound_address
+from eagle_node.common.response_body import BodyWriter, sending
 from eagle_node.common.threads import start_thread
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.support import http
+from tests.support.waiting import until
 
 CONTENT = random.Random(7).randbytes(9 << 20)
 Send = Callable[[BodyWriter], Awaitable[None]]
@@ -27,22 +31,28 @@ async def answered_by(
 ) -> AsyncIterator[aiohttp.ClientResponse]:
     """A response of ``size`` bytes, whose body ``send`` writes."""
 
-    async def answer(request: web.Request) -> web.StreamResponse:
+    async def answer(request: web.BaseRequest) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Length": str(size)})
-        await response.prepare(request)
         with suppress(ConnectionError):
-            async with BodyWriter(request, response) as body:
-                await send(body)
+            async with sending(request):
+                await response.prepare(request)
+                async with BodyWriter(request, response) as body:
+                    await send(body)
         return response
 
     identity = NodeIdentity(KeyRing(primary=bytes(32)))
     tls = identity.ssl_context(server=True) if has_tls else None
+    server = HttpServer(answer, Connections(8), streamed=False)
     async with (
-        http.web_server(web.get("/", answer), tls=tls) as url,
+        await asyncio.get_running_loop().create_server(server, "127.0.0.1", 0, ssl=tls) as listener,
         http.client() as session,
-        session.get(url, ssl=identity.ssl_context(server=False)) as response,
     ):
-        yield response
+        url = f"{'https' if has_tls else 'http'}://{bound_address(listener.sockets[0])}"
+        try:
+            async with session.get(url, ssl=identity.ssl_context(server=False)) as response:
+                yield response
+        finally:
+            await server.shutdown(0.5)
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
@@ -82,3 +92,36 @@ async def test_a_blocked_write_ends_with_its_client_or_its_block(has_tls: bool, 
         with pytest.raises(ConnectionError):
             await (await threads.get())
         may_end.set()
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("step", [50_000, 300_000])
+async def test_a_slow_client_of_a_crowded_pool_keeps_no_thread_and_gets_every_byte_in_order(
+    has_tls: bool, step: int
+) -> None:
+    """Each batch takes two writes, so the second may find a backlog."""
+    pool = current_budget().responses
+    others = pool.limit // 2
+    content = 4 * CONTENT
+    batches = (content[start : start + step] for start in range(0, len(content), step))
+
+    def copy(body: BodyWriter) -> bool:
+        for batch in batches:
+            body.write(memoryview(batch[:9]))
+            body.write(memoryview(batch[9:]))
+            if body.has_backlog:
+                return False
+        return True
+
+    async def send(body: BodyWriter) -> None:
+        while not await start_thread(copy, body):
+            await body.drain()
+
+    async with pool.use("others", others), answered_by(send, len(content), has_tls) as response:
+        received = bytearray()
+        for stop in (len(CONTENT), len(content)):
+            await until(lambda: others < pool.used < others + THREAD_BYTES)
+            while len(received) < stop:
+                received += await response.content.readany()
+        assert received == content
+    await until(lambda: pool.used == 0)

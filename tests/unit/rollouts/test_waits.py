@@ -19,7 +19,7 @@ async def test_a_busy_client_is_the_cause_only_when_its_blob_is_here(tmp_path: P
     """So the explanation of a pull names what its roll-out names."""
     digest = digest_of(b"layer")
     pull = Pull("app", Repository("r.example", "app"), ("127.0.0.1", "docker"))
-    pull.responses.append(ResponseProgress(Metrics(), pull, digest, is_writing=True))
+    pull.responses.append(ResponseProgress(Metrics(), pull, digest, is_writing=lambda: True))
     async with make_cache(tmp_path) as cache:
         traffic = PeerTraffic(Metrics(), Limits(upload=0, download=0))
         scheduler = OriginScheduler(link_rate=lambda: 0)

@@ -1,0 +1,59 @@
+"""A host has more slow clients than the node has threads for it, as a data loader has workers."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from eagle_node.common.values import digest_hex
+from tests.integration.models.builders import MODEL, WEIGHTS, mirrors
+from tests.support import MIB, http
+from tests.support.layers import random_bytes
+from tests.support.node import Node, cluster_key
+from tests.support.pulls import blob_url, pull_blob
+from tests.support.site import scripted_site
+
+CLIENTS = 128
+SIZE = 12 * MIB
+"""More than the buffers of a connection hold."""
+
+
+async def sha256_of(response: aiohttp.ClientResponse) -> str:
+    found = hashlib.sha256()
+    async for chunk in response.content.iter_any():
+        found.update(chunk)
+    return found.hexdigest()
+
+
+async def read_late(node: Node, url: str) -> set[str]:
+    """The hashes of the bodies. No client reads before all of them have a response."""
+    async with AsyncExitStack() as stack:
+        sessions = [await stack.enter_async_context(http.client()) for _ in range(CLIENTS)]
+        responses = await asyncio.gather(*(session.get(url) for session in sessions))
+        assert len(os.listdir(f"/proc/{node.process.pid}/task")) < CLIENTS
+        return {await sha256_of(response) for response in responses}
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_all_slow_clients_get_a_layer(tmp_path: Path, is_cached: bool) -> None:
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key")) as here:
+        layer = here.registry.add_random(SIZE)
+        _, node = await here.nodes("seeder", "host")
+        if is_cached:
+            await pull_blob(node, layer)
+        assert await read_late(node, blob_url(node, layer)) == {digest_hex(layer)}
+
+
+async def test_all_slow_clients_get_a_file_of_a_hub(tmp_path: Path) -> None:
+    content = random_bytes(SIZE, "shard")
+    async with mirrors(tmp_path, 2, *cluster_key(tmp_path / "key")) as here:
+        here.hub.commit(MODEL, {WEIGHTS: content})
+        node = here.nodes[1]
+        url = f"{node.proxy_url}/hf/{MODEL}/resolve/main/{WEIGHTS}"
+        assert await read_late(node, url) == {hashlib.sha256(content).hexdigest()}
