@@ -192,7 +192,9 @@ async def _request_join(address: Address, token: JoinToken) -> Welcome:
                         f"rotated since; check the address and the token: {NEW_TOKEN}"
                     )
                 writer.write(f"{token.text}\n".encode())
-                reply: Welcome | Refusal = json.decode(await reader.readline(), _REPLY)
+                if not (line := await reader.readline()).endswith(b"\n"):
+                    raise ConnectionResetError("it closed the connection")
+                reply: Welcome | Refusal = json.decode(line, _REPLY)
     except (OSError, ValueError) as error:
         raise Unavailable(
             f"no node with a cluster key answers at {address} ({error_text(error)}); use the "

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
 import ssl
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -10,9 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from eagle_node.common.errors import UsageError
+from eagle_node.common.net import bound_address
+from eagle_node.common.tasks import background
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
-from eagle_node.security.join import JoinToken
+from eagle_node.security.join import JoinToken, Welcome, answer_join, request_join
 
 KEY = KeyRing(primary=b"k" * 32)
 OTHER = KeyRing(primary=b"o" * 32, others=(KEY.primary,))
@@ -49,3 +54,23 @@ def test_a_token_recognises_the_certificates_of_its_cluster_only() -> None:
     assert not TOKEN.is_issuer_of(b"")
     version = b"\xa0\x03\x02\x01"  # [0] EXPLICIT INTEGER (RFC 5280 section 4.1)
     assert not TOKEN.is_issuer_of(own.replace(version + b"\x02", version + b"\x07"))
+
+
+async def test_a_member_that_closes_the_connection_before_its_reply_is_asked_again() -> None:
+    """It does that while it applies new settings."""
+    loop = asyncio.get_running_loop()
+    welcome = Welcome(keys=b"keys", cluster="eagle")
+
+    def stop(_token: JoinToken, _now: float) -> Welcome:
+        raise ConnectionAbortedError
+
+    async def serve(listener: socket.socket) -> None:
+        for admit in (stop, lambda _token, _now: welcome):
+            connection, _ = await loop.sock_accept(listener)
+            await loop.sock_recv(connection, 1)  # the preface
+            await answer_join(connection, NodeIdentity(KEY), admit)
+
+    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
+        listener.setblocking(False)
+        async with background(serve(listener), name="member"):
+            assert await request_join(bound_address(listener), TOKEN) == welcome
