@@ -190,6 +190,8 @@ class HubMirror:
             case ApiRoute(what="paths-info") if _has_plain_body(request):
                 listed = partial(_listed_paths, request.body or b"")
                 return _response(request, await self._page_or_listed(request, route, listed))
+            case ApiRoute(what="parquet") if route.path.endswith(".parquet"):
+                return None  # no document: the hub redirects to a file
             case ApiRoute() if method == hdrs.METH_GET:
                 return _response(request, await self._page(request, route))
         return None

@@ -290,6 +290,10 @@ class Hub:
             return web.Response(
                 status=status, headers={"Retry-After": "240"} if status == 429 else {}
             )
+        if found["what"] == "parquet":  # CONFIG/SPLIT/N.parquet
+            split, _, number = found["path"].partition("/")
+            file = f"refs%2Fconvert%2Fparquet/{found['rev']}/{split}/{number:0>12}"
+            raise web.HTTPFound(f"{self.url}/{name}/resolve/{file}")
         revision = unquote(found["rev"] or "main")
         repository, commit = self._open(request, name, revision)
         files = list(repository.commits[commit].values())

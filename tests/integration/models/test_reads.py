@@ -12,7 +12,7 @@ from yarl import URL
 
 from eagle_node.registry.endpoints import next_link
 from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.hub import TOKEN, Hub, running_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import HuggingFace, files_in
@@ -94,6 +94,22 @@ async def test_a_small_file_comes_with_its_digest_and_is_kept(tmp_path: Path) ->
         await asyncio.gather(seeder.until_cached(1), node.until_cached(1))
         assert (await traffic(seeder))["peer_upload_bytes"] == len(content)
         assert (await traffic(node))["peer_download_bytes"] == len(content)
+        assert here.hub.sent == len(content)
+
+
+async def test_a_file_in_the_list_of_parquet_files_is_shared_and_is_no_document(
+    tmp_path: Path,
+) -> None:
+    """The hub redirects its URL to the file in a branch."""
+    content = random_bytes(2 * MIB, "rows")
+    name = "datasets/Team/rows"
+    async with mirrors(tmp_path, 2) as here:
+        files = {"default/train/0000.parquet": content}
+        here.hub.commit(name, files, branch="refs/convert/parquet")
+        for node in here.nodes:
+            url = f"{node.proxy_url}/hf/api/{name}/parquet/default/train/0.parquet"
+            assert (await http.get(url)).body == content
+            assert (await http.get(url, headers={"Range": "bytes=-8"})).body == content[-8:]
         assert here.hub.sent == len(content)
 
 
