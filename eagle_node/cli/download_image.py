@@ -475,13 +475,7 @@ class RemoteImage(Struct, frozen=True):
         return json.dumps(index, indent=2).encode()
 
 
-async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = "") -> RemoteImage:
-    """Fetch the manifests for a platform, or for ``all``; empty: for this host.
-
-    A single-platform image is accepted unless ``platform`` names another one. For one platform,
-    an index is kept, unlisted, only if ``name`` has its digest.
-    """
-
+def _selector(fetcher: Fetcher, name: ImageReference) -> images.ManifestSelector[VerifiedManifest]:
     async def read(digest: Digest) -> VerifiedManifest:
         return await fetcher.manifest(ImageReference(name.repository, digest))
 
@@ -491,8 +485,17 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
             await fetcher.download(blob_source(name.repository, config.digest), content)
         return content.getvalue()
 
+    return images.ManifestSelector(image=str(name), read=read, read_config=read_config)
+
+
+async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = "") -> RemoteImage:
+    """Fetch the manifests for a platform, or for ``all``; empty: for this host.
+
+    A single-platform image is accepted unless ``platform`` names another one. For one platform,
+    an index is kept, unlisted, only if ``name`` has its digest.
+    """
     wanted = images.parse_platform(platform)
-    selector = images.ManifestSelector(image=str(name), read=read, read_config=read_config)
+    selector = _selector(fetcher, name)
     manifests = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
     indexes = selector.indexes
     unlisted = []
@@ -500,7 +503,7 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
         if ":" in name.reference:
             unlisted = indexes
         indexes = []
-        manifests = manifests[:1]  # Windows images have one for each OS version
+        manifests = manifests[:1]  # others are for further OS versions, or need OS features
     blobs = {
         blob.digest: blob
         for manifest in manifests
@@ -514,11 +517,13 @@ async def resolve_with_referrers(
 ) -> tuple[RemoteImage, Content]:
     """As `resolve_image`, with signatures, attestations and other referrers.
 
-    The index stays as it is, also for one platform, because its digest is what is signed.
+    The index stays as it is, also for one platform, because its digest is what is signed. So
+    all images of that platform come along: a runtime may choose any of them.
     """
     top = await fetcher.manifest(name)
-    chosen = await resolve_image(fetcher, ImageReference(name.repository, top.digest), platform)
-    wanted = {each.digest for each in chosen.manifests}
+    selector = _selector(fetcher, name)
+    chosen = await selector.select(top, images.parse_platform(platform), strict=bool(platform))
+    wanted = {each.digest for each in chosen}
     return await resolve_platforms(
         fetcher, name, top, lambda entry: platform == images.ALL or entry.digest in wanted
     )

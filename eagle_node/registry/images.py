@@ -244,6 +244,8 @@ class IndexEntry(Struct, frozen=True):
     platform: str
     """As `normalized`; empty: it has none."""
     is_index: bool = False
+    has_features: bool = False
+    """Whether it needs ``os.features``, such as ``erofs``, which most runtimes lack."""
 
 
 def normalized(text: str) -> str:
@@ -344,7 +346,9 @@ def _entry(descriptor: Any) -> IndexEntry:
     except BadDigest as error:
         raise Unavailable(f"the registry sent a broken index: {error}") from error
     is_index = descriptor.get("mediaType") in (OCI_INDEX, DOCKER_LIST)
-    return IndexEntry(digest, _platform(descriptor.get("platform")), is_index)
+    named = descriptor.get("platform")
+    has_features = isinstance(named, dict) and bool(named.get("os.features"))
+    return IndexEntry(digest, _platform(named), is_index, has_features)
 
 
 def _platform(value: Any) -> str:
@@ -389,7 +393,8 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
     async def select(self, top: M, platform: str, *, strict: bool) -> list[M]:
         """The image manifests for ``platform`` or ``all``. Raises `Unavailable` if there are none.
 
-        With ``strict``, an image without an index must match the platform too.
+        A platform may have several; one that needs no ``os.features`` comes first. With ``strict``,
+        an image without an index must match the platform too.
         """
         entries = index_entries(top.body)
         if entries is None:
@@ -402,6 +407,7 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
         if platform == ALL:
             every = await self._flatten(entries, with_platforms=False)
             return await self._selected(digest for digest, _ in every)
+        entries.sort(key=lambda each: each.has_features)
         platforms = [(each.digest, each.platform) for each in entries if not each.is_index]
         if platform not in {name for _, name in platforms}:
             runnable = [each for each in entries if each.platform != ATTESTATION_PLATFORM]

@@ -9,6 +9,7 @@ import signal
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -374,6 +375,11 @@ async def push_index(registry: Registry, own: Image, other: Image) -> str:
         await push(each, registry, REPOSITORY, architecture)
         platform = {"os": "linux", "architecture": architecture}
         listed.append(each.manifest.to_json() | {"platform": platform})
+    return await push_manifests(registry, listed)
+
+
+async def push_manifests(registry: Registry, listed: list[dict[str, Any]]) -> str:
+    """Make `IMAGE` an index with these entries. Returns its digest."""
     index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": listed}).encode()
     url = f"{registry.url}/v2/{REPOSITORY}/manifests/latest"
     pushed = await http.request("PUT", url, data=index, headers={"Content-Type": OCI_INDEX})
@@ -410,6 +416,28 @@ async def test_an_import_of_an_import_keeps_its_platforms(
         for name in (f"{NAME}/{REPOSITORY}@{digest}", IMAGE):
             (again,) = await imported(node, name, "--replicas=1")
             assert again == first | {"image": name, "replicas": 1}
+
+
+async def test_an_erofs_image_beside_the_usual_one_is_imported_too_but_not_chosen_by_get(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    """containerd 2.4 marks such an image with ``os.features``. Docker cannot load it."""
+    erofs = random_image(tmp_path / "erofs", [10240])
+    own = {"os": "linux", "architecture": parse_platform("").split("/")[1]}
+    listed = [
+        erofs.manifest.to_json() | {"platform": own | {"os.features": ["erofs"]}},
+        image.manifest.to_json() | {"platform": own},
+    ]
+    async with site(tmp_path, *member) as here:
+        await push(erofs, here.registry, REPOSITORY, "erofs")
+        await push(image, here.registry, REPOSITORY, "usual")
+        await push_manifests(here.registry, listed)
+        node = await here.node("a")
+        await command(node, "get", IMAGE, "-o", tmp_path / "layout")
+        (chosen,) = json.loads((tmp_path / "layout" / "index.json").read_text())["manifests"]
+        assert chosen["digest"] == image.digest
+        (row,) = await imported(node, IMAGE)
+        assert row["omitted_platforms"] == []
 
 
 async def test_an_import_of_an_import_says_that_it_does_not_follow_the_origin(
