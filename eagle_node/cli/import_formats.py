@@ -323,9 +323,9 @@ def _image_files(archive: Archive, files: Mapping[str, ScannedFile]) -> Mapping[
 
 
 def _name_in(annotations: Mapping[str, str]) -> str:
-    """containerd's CRI also lists each image under its id, by which no client can pull it."""
+    """Empty if no client can pull by it: the id, from containerd's CRI, or a path, from regctl."""
     name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
-    return "" if name.startswith("sha256:") else name
+    return "" if name.startswith(("sha256:", "ocidir://")) else name
 
 
 def _normalized(name: str) -> str:

@@ -169,6 +169,14 @@ async def test_the_id_of_an_image_is_no_name() -> None:
         await read(tar(layout(by_id)))
 
 
+async def test_the_path_of_a_layout_is_no_name() -> None:
+    """``regctl image export`` writes its source there."""
+    archive = tar(layout((manifest(), {FULL_NAME: "ocidir://images:1", REF_NAME: "1"})))
+    assert list(await read(archive, NAME)) == [NAME]
+    with pytest.raises(UsageError, match="has no name; add a name"):
+        await read(archive)
+
+
 async def test_a_referrer_with_a_name_is_an_image_and_its_subject_does_not_take_that_name() -> None:
     """oras copies the subject too, and lists it without a name."""
     converted = manifest(subject=described(manifest()))
