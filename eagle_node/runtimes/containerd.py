@@ -16,7 +16,7 @@ an imported file in the place of the whole earlier one. Both read each file by i
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from glob import escape
 from itertools import chain
@@ -49,6 +49,7 @@ _DEFAULT_ROOTS = (CERTS, "/etc/docker/certs.d")
 _DEFAULT = "_default"
 """The directory that stands for all registries without one of their own."""
 _FROM_DEFAULT = b"# With a copy of _default/hosts.toml; `eagle-node mirror install` renews it.\n"
+_FOR_NERDCTL = "# A copy for nerdctl; `eagle-node mirror install` renews it."
 _CAPABILITIES = ["pull", "resolve"]
 """A mirror serves content and resolves tags."""
 _PLUGINS = {1: "cri", 2: "io.containerd.grpc.v1.cri", 3: "io.containerd.cri.v1.images"}
@@ -76,13 +77,13 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         after = _with_config_path(file, roots[0])
         plan.changes.append(toml_blocks.change(files, file.path, runtime, after))
     selected = set(mirror.names([_DEFAULT]))
+    contents = {}
     for name in sorted(_registries(files, roots) | selected):
         path, source, content = _find_hosts(files, roots, name)
         registry = ALL_OTHER_REGISTRIES if name == _DEFAULT else name
         upstream = upstream_of(
             registry, toml_blocks.parse(content, source), source, node=mirror.url
         )
-        base = original(files, path)
         is_mirrored = name in selected or _has_our_host(files, path, backup)
         if not is_mirrored and mirror.has_defaults:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
@@ -101,14 +102,47 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                     "pulls directly, and `eagle-node mirror check` shows why"
                 )
             content = _with_host(content, mirror.url, path)
-        elif source.startswith(f"{roots[0]}/"):  # other roots are copied, also without the node
-            continue
-        if base is None:  # a copy: all of it is ours
-            lines = content.decode().splitlines()
-            marks = (toml_blocks.BEGIN, toml_blocks.END)
-            content = toml_blocks.appended(None, [x for x in lines if not x.startswith(marks)])
-        plan.changes.append(toml_blocks.change(files, path, runtime, content))
+        contents[name] = content
+        # Other roots are copied, also without the node.
+        if is_mirrored or not source.startswith(f"{roots[0]}/"):
+            after = _as_new_file(content) if original(files, path) is None else content
+            plan.changes.append(toml_blocks.change(files, path, runtime, after))
+    for path, copy in _copies_for_nerdctl(files, roots[0], contents).items():
+        plan.changes.append(toml_blocks.change(files, path, runtime, copy))
     return plan
+
+
+def _as_new_file(content: bytes, *first_lines: str) -> bytes:
+    """A copy of ``content``, all of which is ours."""
+    marks = (toml_blocks.BEGIN, toml_blocks.END)
+    lines = [line for line in content.decode().splitlines() if not line.startswith(marks)]
+    return toml_blocks.appended(None, [*first_lines, *lines])
+
+
+def _copies_for_nerdctl(
+    files: HostFiles, root: str, contents: Mapping[str, bytes]
+) -> dict[str, bytes | None]:
+    """The ``hosts.toml`` of each registry once more, as ``NAME:443``; None for an outdated copy.
+
+    nerdctl looks for that name first, and then takes ``_default``. So it would lose the registry's
+    CA and server (findings/nerdctl-default-hosts-hide-a-registrys-own.sh).
+    """
+    earlier = (path for _, path in hosts_files(files, root) if _is_for_nerdctl(files, path))
+    copies = {path: original(files, path) for path in earlier}
+    if _DEFAULT not in contents or not files.has_program("nerdctl"):
+        return copies
+    for name, content in contents.items():
+        with_port = f"{name}:443"
+        if ":" in name or name in (_DEFAULT, "docker.io") or with_port in contents:
+            continue
+        source = f"{root}/{name}/hosts.toml"
+        path = f"{root}/{directory_names(with_port)[0]}/hosts.toml"
+        copies[path] = _as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)
+    return copies
+
+
+def _is_for_nerdctl(files: HostFiles, path: str) -> bool:
+    return _FOR_NERDCTL.encode() in (files.read(path) or b"")
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -299,7 +333,7 @@ def mirrored_below(files: HostFiles, url: str, *roots: str) -> dict[str, str]:
     """The first ``hosts.toml`` of each registry that is pulled from ``url``."""
     found: dict[str, str] = {}
     for registry, path in hosts_files(files, *roots):
-        if names_mirror(files, path, url):
+        if names_mirror(files, path, url) and not _is_for_nerdctl(files, path):
             found.setdefault(registry, path)
     return found
 
@@ -356,7 +390,11 @@ def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
     """Registries that have a directory which containerd looks at."""
     found: set[str] = set()
     for root in roots:
-        names = map(_registry_of, files.directories(root))
+        names = [
+            _registry_of(directory)
+            for directory in files.directories(root)
+            if not _is_for_nerdctl(files, f"{root}/{directory}/hosts.toml")
+        ]
         found |= {name for name in names if name == _DEFAULT or is_registry(name)}
         if original(files, f"{root}/{_DEFAULT}/hosts.toml") is not None:
             break  # it stands for whatever the next directories have

@@ -1,8 +1,8 @@
 """Programs built from Go modules: releases that the distribution does not have.
 
 Tests have no network (`tests.support.isolation`), so ``python -m tests.support.go_program`` builds
-containerd, BuildKit and dockerd beforehand into the user's cache directory. It reports unavailable
-releases.
+containerd, BuildKit, dockerd and nerdctl beforehand into the user's cache directory. It reports
+unavailable releases.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ DOCKERD = GoProgram(
     tags="exclude_graphdriver_btrfs no_libnftables",
 )
 """Docker 29, whose Go module has versions of its own."""
+NERDCTL = GoProgram(package="github.com/containerd/nerdctl/v2/cmd/nerdctl", version="v2.4.2")
 
 
 def containerd(version: str) -> Path:
@@ -102,7 +103,7 @@ def containerd(version: str) -> Path:
 
 def main() -> None:
     """Build missing programs and report failures. Tests that need a missing program fail."""
-    for program in (*CONTAINERDS.values(), *BUILDKIT.values(), DOCKERD):
+    for program in (*CONTAINERDS.values(), *BUILDKIT.values(), DOCKERD, NERDCTL):
         try:
             program.build()
         except (OSError, subprocess.CalledProcessError) as error:

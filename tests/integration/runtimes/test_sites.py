@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import write
-from tests.support.go_program import BUILDKIT
+from tests.support.go_program import BUILDKIT, NERDCTL
 from tests.support.images import Image, files_image, push
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
@@ -137,6 +137,27 @@ async def test_buildkitd_uses_the_node_and_falls_back(
             await build(1)
     assert await registry.blob_requests() == _once(images[0]) | _once(images[1])
     await machine.mirror("uninstall", "--runtime=buildkit")
+    assert machine.tree() == before
+
+
+@pytest.mark.slow
+async def test_nerdctl_uses_the_node_and_keeps_the_server_of_a_registry(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    """It needs ``python -m tests.support.go_program``. Only its ``server`` leads to `NAME`."""
+    machine.env["PATH"] = os.pathsep.join([str(NERDCTL.directory()), os.environ["PATH"]])
+    machine.write(f"containerd/certs.d/{NAME}/hosts.toml", f'server = "{registry.url}"\n')
+    before = machine.tree()
+    nerdctl = ("nerdctl", f"--data-root={tmp_path}/nerdctl", "--snapshotter=native")
+    async with eagle_node(tmp_path / "node", f"--registry={NAME}={registry.url}") as node:
+        await machine.mirror("install", "--runtime=containerd", f"--proxy={node.proxy_url}")
+        async with machine.containerd():
+            await machine.run(*nerdctl, "pull", "--unpack=false", f"{APP}:0")
+            assert await _served(node) >= images[0].size
+            await node.kill()
+            await machine.run(*nerdctl, "pull", "--unpack=false", f"{APP}:1")
+    assert await registry.blob_requests() == _once(images[0]) | _once(images[1])
+    await machine.mirror("uninstall", "--runtime=containerd")
     assert machine.tree() == before
 
 

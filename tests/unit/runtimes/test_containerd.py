@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import tomllib
 from functools import partial
 from pathlib import Path
@@ -14,13 +15,22 @@ from eagle_node.runtimes import containerd
 from eagle_node.runtimes.containerd import CERTS, CONFIG
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
+    HostFiles,
     InstallPlan,
     Mirror,
     MirrorError,
     Runtime,
 )
 from eagle_node.runtimes.toml_blocks import BEGIN, END
-from tests.unit.runtimes.files import MemoryFiles, plan_for, written
+from tests.unit.runtimes.files import (
+    MemoryFiles,
+    installed,
+    plan_for,
+    tree,
+    uninstalled,
+    write,
+    written,
+)
 
 DEFAULT, GHCR = f"{CERTS}/_default/hosts.toml", f"{CERTS}/ghcr.io/hosts.toml"
 DOCKER, IMPORTED = "/etc/docker/certs.d", "/etc/containerd/conf.d/a.toml"
@@ -195,3 +205,55 @@ def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, expe
 def test_credentials_in_the_old_tables_stay() -> None:
     text = f'version = 2\n[plugins."{V2}".registry.configs."r.example".auth]\npassword = "p"\n'
     assert written(planned({CONFIG: text}))[CONFIG].startswith(text)
+
+
+NERDCTL = "/usr/bin/nerdctl"
+NODE = {DEFAULT_PROXY: {"capabilities": ["pull", "resolve"]}}
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [
+        ('ca = "ca.pem"', {"ca": f"{CERTS}/r.example/ca.pem", "host": NODE}),
+        ("skip_verify = true", {"skip_verify": True}),
+    ],
+)
+def test_default_hides_no_registrys_own_file_from_nerdctl(
+    own: str, expected: dict[str, Any]
+) -> None:
+    """nerdctl looks for the name with its port, and then for ``_default``."""
+    contents = {f"{CERTS}/r.example/hosts.toml": own}
+    copy = f"{CERTS}/r.example_443_/hosts.toml"
+    plan = planned(contents | {NERDCTL: ""})
+    assert parsed(plan, copy) == expected
+    assert "r.example:443" not in [each.name for each in plan.upstreams]
+    assert copy not in written(planned(contents))
+    assert copy not in written(planned(contents | {NERDCTL: ""}, "r.example"))
+
+
+@pytest.mark.parametrize("directory", ["r.example:443", "r.example_443_"])
+def test_a_users_own_directory_with_the_port_gets_no_copy(directory: str) -> None:
+    own = f"{CERTS}/{directory}/hosts.toml"
+    plan = planned({NERDCTL: "", f"{CERTS}/r.example/hosts.toml": 'ca = "/a"', own: 'ca = "/b"'})
+    assert [path for path in written(plan) if "443" in path] == [own]
+    assert parsed(plan, own)["ca"] == "/b"
+
+
+def test_a_copy_for_nerdctl_follows_its_file_and_is_no_registry(tmp_path: Path) -> None:
+    write(tmp_path, NERDCTL, "")
+    own = write(tmp_path, f"{CERTS}/r.example/hosts.toml", 'server = "https://a.example"\n')
+    before = tree(tmp_path)
+    copy = own.parent.with_name("r.example_443_") / own.name
+    installed(tmp_path)
+    mirrored = containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD)
+    assert "r.example" in mirrored
+    assert "r.example:443" not in mirrored
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == before
+    installed(tmp_path)
+    own.write_text(own.read_text().replace("a.example", "b.example"))
+    installed(tmp_path)
+    assert tomllib.loads(copy.read_text()) == tomllib.loads(own.read_text())
+    shutil.rmtree(own.parent)
+    installed(tmp_path)
+    assert not copy.parent.exists()
