@@ -91,16 +91,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 plan.notes.append(_bypass_note(upstream))
         if is_mirrored:
             plan.upstreams.append(upstream)
-            if upstream.unsupported and name == _DEFAULT:
-                plan.notes.append(
-                    f"the node asks the registries themselves: {_difference(upstream)}; to change "
-                    "that, give the mirror a CA file and no other settings"
-                )
-            elif upstream.unsupported:
-                plan.notes.append(
-                    f"the node may not reach {name}: {_difference(upstream)}; if so, containerd "
-                    "pulls directly, and `eagle-node mirror check` shows why"
-                )
+            if upstream.unsupported:
+                plan.notes.append(_unsupported_note(upstream))
             content = _with_host(content, mirror.url, path)
         contents[name] = content
         # Other roots are copied, also without the node.
@@ -142,7 +134,7 @@ def _copies_for_nerdctl(
 
 
 def _is_for_nerdctl(files: HostFiles, path: str) -> bool:
-    return _FOR_NERDCTL.encode() in (files.read(path) or b"")
+    return path.endswith("_443_/hosts.toml") and _FOR_NERDCTL.encode() in (files.read(path) or b"")
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -195,6 +187,18 @@ def _bypass_note(upstream: RuntimeRegistry) -> str:
     return (
         f"pulls from {upstream.name} do not use the node: {why}; to change that, run: eagle-node "
         f"mirror install --registry {upstream.name}"
+    )
+
+
+def _unsupported_note(upstream: RuntimeRegistry) -> str:
+    if upstream.name == ALL_OTHER_REGISTRIES:
+        return (
+            f"the node asks the registries themselves: {_difference(upstream)}; to change that, "
+            "give the mirror a CA file and no other settings"
+        )
+    return (
+        f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd pulls "
+        "directly, and `eagle-node mirror check` shows why"
     )
 
 
