@@ -98,9 +98,14 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         # Other roots are copied, also without the node.
         if is_mirrored or not source.startswith(f"{roots[0]}/"):
             after = _as_new_file(content) if original(files, path) is None else content
-            plan.changes.append(toml_blocks.change(files, path, runtime, after))
-    for path, copy in _copies_for_nerdctl(files, roots[0], contents).items():
-        plan.changes.append(toml_blocks.change(files, path, runtime, copy))
+            change = toml_blocks.change(files, path, runtime, after)
+            plan.changes.append(replace(change, copy_of=source))
+    if _DEFAULT in contents and files.has_program("nerdctl"):
+        plan.changes.extend(_copies_for_nerdctl(files, roots[0], contents))
+    planned = {each.path for each in plan.changes}
+    for _, path in hosts_files(files, roots[0]):
+        if _is_for_nerdctl(files, path) and path not in planned:
+            plan.changes.append(toml_blocks.change(files, path, runtime, original(files, path)))
     return plan
 
 
@@ -113,24 +118,20 @@ def _as_new_file(content: bytes, *first_lines: str) -> bytes:
 
 def _copies_for_nerdctl(
     files: HostFiles, root: str, contents: Mapping[str, bytes]
-) -> dict[str, bytes | None]:
-    """The ``hosts.toml`` of each registry once more, as ``NAME:443``; None for an outdated copy.
+) -> Iterator[Change]:
+    """The ``hosts.toml`` of each registry once more, as ``NAME:443``.
 
     nerdctl looks for that name first, and then takes ``_default``. So it would lose the registry's
     CA and server (findings/nerdctl-default-hosts-hide-a-registrys-own.sh).
     """
-    earlier = (path for _, path in hosts_files(files, root) if _is_for_nerdctl(files, path))
-    copies = {path: original(files, path) for path in earlier}
-    if _DEFAULT not in contents or not files.has_program("nerdctl"):
-        return copies
     for name, content in contents.items():
         with_port = f"{name}:443"
         if ":" in name or name in (_DEFAULT, "docker.io") or with_port in contents:
             continue
         source = f"{root}/{name}/hosts.toml"
         path = f"{root}/{directory_names(with_port)[0]}/hosts.toml"
-        copies[path] = _as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)
-    return copies
+        copy = _as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)
+        yield replace(toml_blocks.change(files, path, Runtime.CONTAINERD, copy), copy_of=source)
 
 
 def _is_for_nerdctl(files: HostFiles, path: str) -> bool:
@@ -390,15 +391,17 @@ def _registry_of(directory: str) -> str:
     return f"{host}:{port}" if directory.endswith("_") and port.isdecimal() else directory
 
 
+def _directories(files: HostFiles, root: str) -> list[str]:
+    """Those in ``root``, without the copies for nerdctl."""
+    found = files.directories(root)
+    return [each for each in found if not _is_for_nerdctl(files, f"{root}/{each}/hosts.toml")]
+
+
 def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
     """Registries that have a directory which containerd looks at."""
     found: set[str] = set()
     for root in roots:
-        names = [
-            _registry_of(directory)
-            for directory in files.directories(root)
-            if not _is_for_nerdctl(files, f"{root}/{directory}/hosts.toml")
-        ]
+        names = map(_registry_of, _directories(files, root))
         found |= {name for name in names if name == _DEFAULT or is_registry(name)}
         if original(files, f"{root}/{_DEFAULT}/hosts.toml") is not None:
             break  # it stands for whatever the next directories have
@@ -412,7 +415,8 @@ def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[
     a copy of that.
     """
     names = directory_names(registry)
-    existing = [name for name in names if name in files.directories(roots[0])]
+    directories = _directories(files, roots[0])
+    existing = [name for name in names if name in directories]
     path = f"{roots[0]}/{(existing or names)[0]}/hosts.toml"
     if (content := original(files, path)) is not None:
         return path, path, content

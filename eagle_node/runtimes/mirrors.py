@@ -264,7 +264,7 @@ def apply(
         _write_backup(files, {**old, **new}, made)
         for change in plan.needed:
             undo.append(partial(_replace_file, files, change.path, change.current))
-            _replace_file(files, change.path, change.after)
+            _replace_file(files, change.path, change.after, copy_of=change.copy_of)
         if confirm is not None:
             confirm()
         _write_backup(files, new, made)
@@ -308,14 +308,19 @@ def _missing_parents(files: HostFiles, path: str) -> list[str]:
     return [each for each in parents if not files.resolve(each).is_dir()]
 
 
-def _replace_file(files: HostFiles, path: str, content: bytes | None, *, mode: int = 0o644) -> None:
-    """Replace a file durably in one step, keeping owner, mode and attributes; None removes it."""
+def _replace_file(
+    files: HostFiles, path: str, content: bytes | None, *, mode: int = 0o644, copy_of: str = ""
+) -> None:
+    """Replace a file durably in one step; None removes it.
+
+    It gets the owner, mode and attributes of ``copy_of`` if that is a file, or else keeps its own.
+    """
     target = files.resolve(path)
     if content is not None:
         for parent in _missing_parents(files, path):
             files.resolve(parent).mkdir(mode=0o755, exist_ok=True)
             files.resolve(parent).chmod(0o755)  # whatever the umask: the node's user reads some
-        template = target if target.exists() else None
+        template = next(filter(Path.is_file, (files.resolve(copy_of or path), target)), None)
         write_atomically(target, content, mode=mode, template=template, is_durable=True)
     elif target.exists():
         target.unlink()

@@ -169,6 +169,8 @@ class Change(Struct, frozen=True):
     without_ours: bytes | None
     """The content without our part, which uninstall restores."""
     after: bytes | None
+    copy_of: str = ""
+    """The file whose owner and mode it gets, because it may have that file's secrets."""
 
 
 class InstallPlan(Struct, frozen=True, kw_only=True):

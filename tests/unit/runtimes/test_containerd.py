@@ -257,3 +257,37 @@ def test_a_copy_for_nerdctl_follows_its_file_and_is_no_registry(tmp_path: Path) 
     shutil.rmtree(own.parent)
     installed(tmp_path)
     assert not copy.parent.exists()
+
+
+@pytest.mark.parametrize(
+    ("source", "registries", "copy"),
+    [
+        (f"{CERTS}/r.example", (), "r.example_443_"),
+        (f"{DOCKER}/r.example", (), "r.example"),
+        (f"{DOCKER}/r.example", (), "r.example_443_"),
+        (f"{CERTS}/_default", ("r.example",), "r.example"),
+    ],
+)
+def test_a_copy_is_as_private_as_its_source(
+    tmp_path: Path, source: str, registries: tuple[str, ...], copy: str
+) -> None:
+    write(tmp_path, NERDCTL, "")
+    write(tmp_path, f"{source}/hosts.toml", '[header]\nauthorization = "secret"\n').chmod(0o600)
+    installed(tmp_path, *registries)
+    mode, content = tree(tmp_path)[tmp_path / f"{CERTS[1:]}/{copy}/hosts.toml"]
+    assert (mode, b"secret" in (content or b"")) == (0o600, True)
+
+
+@pytest.mark.parametrize("has_directory", [False, True])
+def test_a_registry_with_the_port_takes_the_place_of_the_copy(
+    tmp_path: Path, has_directory: bool
+) -> None:
+    write(tmp_path, NERDCTL, "")
+    write(tmp_path, f"{CERTS}/r.example/hosts.toml", 'ca = "/a"\n')
+    installed(tmp_path)
+    if has_directory:
+        write(tmp_path, f"{CERTS}/r.example:443/hosts.toml", 'ca = "/b"\n')
+    installed(tmp_path, *(() if has_directory else ("r.example:443",)))
+    mirrored = containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD)
+    assert "r.example:443" in mirrored
+    assert len(list(tmp_path.glob(f"{CERTS[1:]}/*443*"))) == 1
