@@ -218,6 +218,11 @@ class Pool:
         """Whether more than half of it is in use. Any thread may ask."""
         return 2 * self.used > self.limit
 
+    @property
+    def has_waiters(self) -> bool:
+        """Whether work waits for it. Any thread may ask."""
+        return self._waiters > 0
+
     def buffer_size(self, wanted: int) -> int:
         """Bytes of a thread's buffer, which holds a piece. Any thread may call it.
 
@@ -266,6 +271,14 @@ class Pool:
             raise
         if not is_granted or claim not in self._claims:
             raise self.error()
+
+    def try_take(self, host: str, size: int) -> Claim | None:
+        """A claim if there is room now. For a pool in which nothing waits, and nothing is ended."""
+        claim = Claim(self, host, size, UNKNOWN_PACE)
+        if not self._has_room(claim):
+            return None
+        self._add(claim)
+        return claim
 
     def empty_claim(self, host: str, pace: Pace = UNKNOWN_PACE) -> Claim:
         """A claim for bytes that cannot wait. The caller sets `Claim.end`, then resizes it."""
@@ -504,6 +517,8 @@ class Budget:
         """Connections that have not proved the key. Their waiters count as `connections`."""
         self.responses = Pool("responses", 64 * THREAD_BYTES)
         """Blobs and forwarded bodies on their way to clients."""
+        self.paused_responses = Pool("paused responses", 64 << 20)
+        """Those that have given up their thread for a while. Without room here they keep it."""
         self.uploads = Pool("uploads", 64 * THREAD_BYTES)
         """Transfers to other nodes."""
         self.small_blobs = Pool("small blobs for members", 48 << 20, max_waiters=math.inf)

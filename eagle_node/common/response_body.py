@@ -1,9 +1,11 @@
 """The body of a large HTTP response: its claim on the budget, and the thread that writes it.
 
-A thread waits for a slow client only while the budget has many threads left. Otherwise it leaves
-its last bytes to the event loop, as the response's **backlog**, and the claim shrinks until the
-client has taken them. So a host can have more slow clients than threads, such as the workers of a
-data loader.
+A host may have more slow clients than threads, such as the workers of a data loader. So when
+threads are short, a response **pauses**: it gives its thread up, and later waits for another one.
+
+- Its client is slow. The thread leaves its last bytes to the event loop, as the **backlog**, and
+  the pause lasts until the client has taken them.
+- Its origin is slow, and other responses wait for a thread. They take turns.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Self
 from aiohttp import web
 
 from eagle_node.common.accepted import TcpPace, reset
-from eagle_node.common.budget import THREAD_BYTES, Claim, current_budget
+from eagle_node.common.budget import THREAD_BYTES, Claim, Pace, current_budget
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.http_server import client_of
 from eagle_node.common.layout import MAX_PIECE_SIZE
@@ -27,8 +29,10 @@ from eagle_node.common.thread_socket import ThreadSocket, full_wait_s
 
 log = logging.getLogger(__name__)
 _CLAIM = web.RequestKey[Claim]("claim")
-_MAX_BACKLOG = 2 * MAX_PIECE_SIZE
-"""Bytes of a backlog, and of its claim. The threads of a crowded pool read a piece at a time."""
+_MIN_PAUSED_BYTES = MAX_PIECE_SIZE
+"""A paused response counts as so much, or as its backlog. That bounds their number."""
+_TLS_COPIES = 2
+"""With TLS, OpenSSL's buffer keeps the size of a backlog that has left it."""
 
 
 @asynccontextmanager
@@ -67,8 +71,8 @@ def _ended(request: web.BaseRequest, why: Overloaded) -> ConnectionResetError:
 class BodyWriter:
     """Lets threads write the body of a prepared response; an async context manager.
 
-    It is used within `sending`. A thread that finds `has_backlog` must return, and its task must
-    call `drain` before the next one starts.
+    It is used within `sending`. A thread must return if it finds `has_backlog`. If it finds
+    `is_thread_wanted`, it must not wait for more bytes. Its task then calls `pause`.
 
     The event loop sends the last byte when the block ends. So a client that closes its connection
     at once does not cancel the handler. It raises `ConnectionError` if the client has gone.
@@ -95,11 +99,14 @@ class BodyWriter:
         """None with TLS, which the event loop does."""
 
     async def __aenter__(self) -> Self:
-        if self._transport.get_extra_info("sslcontext") is None:
-            self._transport.set_write_buffer_limits(high=0)  # so a drain empties the buffer
+        has_tls = self._transport.get_extra_info("sslcontext") is not None
+        # A drain is to empty the buffer. asyncio pauses TLS at the high mark, and TCP above it.
+        self._transport.set_write_buffer_limits(high=int(has_tls), low=0)
+        tcp = self._claim.pace  # a response that waits for its origin is not stalled by its client
+        self._claim.pace = Pace(tcp.moved, lambda: self.is_writing() and tcp.is_stalled())
+        if not has_tls:
             await self._request.writer.drain()
-            if self._transport.is_closing():
-                raise ConnectionResetError("the client has gone")
+            self._check_connected()
             self._socket = ThreadSocket(self._transport.get_extra_info("socket").dup())
         return self
 
@@ -109,11 +116,12 @@ class BodyWriter:
             self._socket.close()
         try:
             if error is None:
-                await self._send_backlog()
+                if self.has_backlog:
+                    await self._give_up_thread(retakes=False)
                 await self._response.write_eof(self._last)
         finally:
             self._sending.cancel()
-            if self._socket is not None and not self._transport.is_closing():
+            if not self._transport.is_closing():
                 self._transport.set_write_buffer_limits()
 
     @property
@@ -125,15 +133,15 @@ class BodyWriter:
         """Whether bytes wait for the client."""
         return self.has_backlog or (self._socket is not None and self._socket.is_in_use)
 
-    async def drain(self) -> None:
-        """Wait until there is no backlog, and then until the budget has a thread again."""
-        if not self.has_backlog:
-            return
-        await self._send_backlog()
-        try:
-            await self._claim.retake(THREAD_BYTES)
-        except Overloaded as error:
-            raise _ended(self._request, error) from error
+    @property
+    def is_thread_wanted(self) -> bool:
+        """Whether other responses wait for a thread."""
+        return self._pool.has_waiters
+
+    async def pause(self) -> None:
+        """Wait until there is no backlog, and it is this response's turn for a thread."""
+        if self.has_backlog or self.is_thread_wanted:
+            await self._give_up_thread(retakes=True)
 
     def write(self, data: memoryview) -> None:
         """Send bytes, or add them to the backlog; blocks. One thread calls it at a time."""
@@ -145,8 +153,6 @@ class BodyWriter:
             data = data[:-1]
         if self.has_backlog:
             self._add_to_backlog(data)
-            if self._backlog_size > _MAX_BACKLOG:
-                self._wait_for_backlog()
         elif self._socket is None:
             self._add_to_backlog(data)
             self._wait_for_backlog()
@@ -161,13 +167,17 @@ class BodyWriter:
         if self._socket is None or self.has_backlog:
             return 0
         with self._socket.in_use():
-            count = self._socket.send_file(descriptor, run, lambda: self._pool.is_crowded)
+            count = self._socket.send_file(descriptor, run, self._may_leave)
         self._left -= count
         return count
 
-    def _may_leave(self, size: int) -> bool:
-        """Whether a thread may leave a backlog of ``size`` bytes."""
-        return size <= _MAX_BACKLOG and self._pool.is_crowded
+    def _check_connected(self) -> None:
+        if self._transport.is_closing():
+            raise ConnectionResetError("the client has gone")
+
+    def _may_leave(self) -> bool:
+        """Whether a thread may leave a slow client."""
+        return self._pool.is_crowded
 
     def _add_to_backlog(self, data: memoryview) -> None:
         self._backlog_size = len(data) + (self._backlog_size if self.has_backlog else 0)
@@ -179,7 +189,7 @@ class BodyWriter:
         """Block until it is sent, or the client is slow and the thread may leave it."""
         try:
             while self.has_backlog:
-                may_leave = self._may_leave(self._backlog_size)
+                may_leave = self._may_leave()
                 with suppress(TimeoutError):
                     self._sending.result(full_wait_s(may_stop=may_leave))
                 if may_leave and self.has_backlog:
@@ -189,10 +199,28 @@ class BodyWriter:
             raise ConnectionAbortedError("the response has ended") from None
 
     async def _send(self, data: bytes) -> None:
-        await self._response.write(data)
+        self._check_connected()
+        self._transport.write(data)
+        del data  # the transport has a copy
         await self._request.writer.drain()
+
+    async def _give_up_thread(self, *, retakes: bool) -> None:
+        """Send the backlog. If too many responses have paused, this one keeps its claim."""
+        backlog = self._backlog_size if self.has_backlog else 0
+        size = max(backlog, _MIN_PAUSED_BYTES) * (_TLS_COPIES if self._socket is None else 1)
+        paused = current_budget().paused_responses.try_take(client_of(self._request), size)
+        if paused is None:
+            await self._send_backlog()
+            return
+        with paused:
+            self._claim.resize(0)
+            await self._send_backlog()
+            try:
+                if retakes:
+                    await self._claim.retake(THREAD_BYTES)
+            except Overloaded as error:
+                raise _ended(self._request, error) from error
 
     async def _send_backlog(self) -> None:
         while self.has_backlog:
-            self._claim.resize(_MAX_BACKLOG)
             await asyncio.wrap_future(self._sending)

@@ -40,7 +40,7 @@ def full_wait_s(*, may_stop: bool) -> float:
     return _SLOW_READER_S if may_stop else _POLL_S
 
 
-def _never(*_: object) -> bool:
+def _never() -> bool:
     return False
 
 
@@ -214,12 +214,10 @@ class ThreadSocket:
         self._set_low_water(max(1, count))
         return self._poll(select.POLLIN, timeout_s)
 
-    def write(
-        self, data: bytes | memoryview, may_stop: Callable[[int], bool] = _never
-    ) -> memoryview:
+    def write(self, data: bytes | memoryview, may_stop: Callable[[], bool] = _never) -> memoryview:
         """Block until the kernel has taken all of ``data``; the bytes that it has not taken.
 
-        There are such only if the reader is slow, and ``may_stop`` is true for their number.
+        There are such only if the reader is slow, and ``may_stop()``.
         """
         left = memoryview(data)
         while left:
@@ -227,7 +225,7 @@ class ThreadSocket:
             try:
                 left = left[_call(self.socket.send, left) :]
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
-                if not self._wait_writable(may_stop=may_stop(len(left))):
+                if not self._wait_writable(may_stop=may_stop()):
                     break
         return left
 

@@ -70,6 +70,10 @@ class _Client(Struct, frozen=True):
     def has_backlog(self) -> bool:
         return self.body is not None and self.body.has_backlog
 
+    @property
+    def is_thread_wanted(self) -> bool:
+        return self.body is not None and self.body.is_thread_wanted
+
 
 class BlobReader:
     """One client's blob; a context manager."""
@@ -178,7 +182,7 @@ class BlobReader:
         """Send a range. Of the whole blob, the last byte is sent once the blob is verified.
 
         If the file has to be replaced by a window in the middle, the rest is sent as a range.
-        ``body`` is where ``write`` writes, if that is a response: no thread waits for its backlog.
+        ``body`` is where ``write`` writes, if that is a response. It may pause.
         Raises `EagleError`, or what ``write`` raises.
         """
         client = _Client(write, send_file, body)
@@ -222,8 +226,6 @@ class BlobReader:
     async def _send_from(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
         fruitless = 0
         while cursor.unread.length:
-            if client.body is not None:
-                await client.body.drain()
             needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
             download = None
             if needs_download:
@@ -241,9 +243,11 @@ class BlobReader:
                 raise Unavailable(
                     f"the piece at {cursor.offset} of {file.digest} cannot be repaired"
                 )
+            if client.body is not None:
+                await client.body.pause()
 
     def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
-        """Send what is here or arrives in time, until the client has a backlog; blocks."""
+        """Send what is here or arrives in time, until the response is to pause; blocks."""
         while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
             if not self._send_fresh(file, cursor, client.send_file):
                 with Buffer() as memory:
@@ -251,9 +255,10 @@ class BlobReader:
                     data = file.read(cursor, buffer, 0.0)
                     source = "cache" if self._is_hit and self._was_cached else file.source
                     self._write(file, cursor, client.write, data, source)
-            if client.has_backlog:
+            has_sent_all = cursor.offset >= ready.stop
+            if client.has_backlog or (has_sent_all and client.is_thread_wanted):
                 return
-            if cursor.offset >= ready.stop and not file.window.is_sliding:
+            if has_sent_all and not file.window.is_sliding:
                 file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))
 
     def _send_fresh(self, file: BlobFile, cursor: Cursor, send_file: SendFile | None) -> bool:

@@ -13,9 +13,10 @@ import pytest
 
 from eagle_node.common.values import digest_hex
 from tests.integration.models.builders import MODEL, WEIGHTS, mirrors
-from tests.support import MIB, http
+from tests.support import KIB, MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node, cluster_key
+from tests.support.origin import Behaviour
 from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import scripted_site
 
@@ -48,6 +49,22 @@ async def test_all_slow_clients_get_a_layer(tmp_path: Path, is_cached: bool) -> 
         if is_cached:
             await pull_blob(node, layer)
         assert await read_late(node, blob_url(node, layer)) == {digest_hex(layer)}
+
+
+async def test_responses_that_wait_for_their_origin_take_turns_and_none_is_ended(
+    tmp_path: Path,
+) -> None:
+    """The registry is slow until every client has a response."""
+    async with scripted_site(tmp_path) as here, AsyncExitStack() as stack:
+        layer = here.registry.add_random(SIZE)
+        has_all = asyncio.Event()
+        here.registry.always(layer, Behaviour(rate=256 * KIB, until=has_all))
+        node = await here.node("node")
+        sessions = [await stack.enter_async_context(http.client()) for _ in range(CLIENTS)]
+        responses = await asyncio.gather(*(each.get(blob_url(node, layer)) for each in sessions))
+        assert here.registry.sent(layer) < SIZE
+        has_all.set()
+        assert {await sha256_of(response) for response in responses} == {digest_hex(layer)}
 
 
 async def test_all_slow_clients_get_a_file_of_a_hub(tmp_path: Path) -> None:

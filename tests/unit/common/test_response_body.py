@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.common.budget import THREAD_BYTES, current_budget
+from eagle_node.common.budget import current_budget
 from eagle_node.common.http_server import Connections, HttpServer
 from eagle_node.common.net import bound_address
 from eagle_node.common.response_body import BodyWriter, sending
@@ -95,12 +95,13 @@ async def test_a_blocked_write_ends_with_its_client_or_its_block(has_tls: bool, 
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("step", [50_000, 300_000])
+@pytest.mark.parametrize("step", [50_000, 2_000_000])
 async def test_a_slow_client_of_a_crowded_pool_keeps_no_thread_and_gets_every_byte_in_order(
     has_tls: bool, step: int
 ) -> None:
     """Each batch takes two writes, so the second may find a backlog."""
     pool = current_budget().responses
+    paused = current_budget().paused_responses
     others = pool.limit // 2
     content = 4 * CONTENT
     batches = (content[start : start + step] for start in range(0, len(content), step))
@@ -115,13 +116,13 @@ async def test_a_slow_client_of_a_crowded_pool_keeps_no_thread_and_gets_every_by
 
     async def send(body: BodyWriter) -> None:
         while not await start_thread(copy, body):
-            await body.drain()
+            await body.pause()
 
     async with pool.use("others", others), answered_by(send, len(content), has_tls) as response:
         received = bytearray()
         for stop in (len(CONTENT), len(content)):
-            await until(lambda: others < pool.used < others + THREAD_BYTES)
+            await until(lambda: pool.used == others and paused.used)
             while len(received) < stop:
                 received += await response.content.readany()
         assert received == content
-    await until(lambda: pool.used == 0)
+    await until(lambda: pool.used == paused.used == 0)
