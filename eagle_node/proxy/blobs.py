@@ -187,6 +187,8 @@ async def _send_blob(
                 return count
 
             for part in body:
+                if client.has_backlog:
+                    await client.pause()
                 if isinstance(part, bytes):
                     await start_thread(client.write, memoryview(part))
                 else:

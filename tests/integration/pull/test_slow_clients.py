@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 
 from eagle_node.common.values import digest_hex
+from tests.bench.usage import peak_rss_mib
 from tests.integration.models.builders import MODEL, WEIGHTS, mirrors
 from tests.support import KIB, MIB, http
 from tests.support.layers import random_bytes
@@ -32,11 +33,11 @@ async def sha256_of(response: aiohttp.ClientResponse) -> str:
     return found.hexdigest()
 
 
-async def read_late(node: Node, url: str) -> set[str]:
+async def read_late(node: Node, url: str, **headers: str) -> set[str]:
     """The hashes of the bodies. No client reads before all of them have a response."""
     async with AsyncExitStack() as stack:
         sessions = [await stack.enter_async_context(http.client()) for _ in range(CLIENTS)]
-        responses = await asyncio.gather(*(session.get(url) for session in sessions))
+        responses = await asyncio.gather(*(each.get(url, headers=headers) for each in sessions))
         assert len(os.listdir(f"/proc/{node.process.pid}/task")) < CLIENTS
         return {await sha256_of(response) for response in responses}
 
@@ -65,6 +66,18 @@ async def test_responses_that_wait_for_their_origin_take_turns_and_none_is_ended
         assert here.registry.sent(layer) < SIZE
         has_all.set()
         assert {await sha256_of(response) for response in responses} == {digest_hex(layer)}
+
+
+async def test_unread_ranges_do_not_pile_up_in_memory(tmp_path: Path) -> None:
+    """Each range is so small that a thread sends it in one write."""
+    ranges = ",".join(f"{start}-{start + 100 * KIB}" for start in range(0, SIZE, 128 * KIB))
+    async with scripted_site(tmp_path) as here:
+        layer = here.registry.add_random(SIZE)
+        node = await here.node("node")
+        await pull_blob(node, layer)
+        before = peak_rss_mib(node.process.pid)
+        await read_late(node, blob_url(node, layer), Range=f"bytes={ranges}")
+        assert peak_rss_mib(node.process.pid) - before < CLIENTS, "a MiB for each client"
 
 
 async def test_all_slow_clients_get_a_file_of_a_hub(tmp_path: Path) -> None:
