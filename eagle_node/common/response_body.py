@@ -100,7 +100,7 @@ class BodyWriter:
 
     async def __aenter__(self) -> Self:
         has_tls = self._transport.get_extra_info("sslcontext") is not None
-        # A drain is to empty the buffer. asyncio pauses TLS at the high mark, and TCP above it.
+        # `drain` must wait for an empty buffer. With TLS, a high mark of 0 would block it for ever.
         self._transport.set_write_buffer_limits(high=int(has_tls), low=0)
         tcp = self._claim.pace  # a response that waits for its origin is not stalled by its client
         self._claim.pace = Pace(tcp.moved, lambda: self.is_writing() and tcp.is_stalled())

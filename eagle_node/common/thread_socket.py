@@ -21,7 +21,7 @@ S = TypeVar("S", bound="ThreadSocket")
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
 _SLOW_READER_S = 0.05
-"""If a connection stays full for so long, its reader is slow. Another thread starts much faster."""
+"""A reader is slow if its connection stays full for so long."""
 _SEND_TIMEOUT = struct.pack("ll", *divmod(int(_POLL_S * 1e6), 1_000_000))
 """The same as a ``timeval``."""
 _TLS_RECORD = 17 << 10
@@ -215,9 +215,9 @@ class ThreadSocket:
         return self._poll(select.POLLIN, timeout_s)
 
     def write(self, data: bytes | memoryview, may_stop: Callable[[], bool] = _never) -> memoryview:
-        """Block until the kernel has taken all of ``data``; the bytes that it has not taken.
+        """Block until the kernel has taken all of ``data``; returns the bytes that are left.
 
-        There are such only if the reader is slow, and ``may_stop()``.
+        It stops early only if the reader is slow, and ``may_stop()`` is true.
         """
         left = memoryview(data)
         while left:

@@ -1,7 +1,7 @@
 """Sends a hub's files to clients that check no hash, hardly retry, and wait ten seconds.
 
 - A file is complete only after its digest is right, also if it is resumed or read in ranges.
-- A body never pauses: its last bytes so far are held back, and sent one by one while nothing comes.
+- A client never waits long: the last bytes so far are held back, and sent one by one in a gap.
 - A client that may have got wrong bytes is not resumed. It gets a 200, and starts again.
 """
 
