@@ -28,7 +28,7 @@ from eagle_node.catalog.contents import collect_image, descriptor_of, stored_man
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.output import new_console
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
-from eagle_node.common.files import locked_directory, write_atomically
+from eagle_node.common.files import exists, is_regular_file, locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently, monotonic
 from eagle_node.common.text import format_size
@@ -455,7 +455,7 @@ class RemoteImage(Struct, frozen=True):
         top = self.top
         name = str(self.name.reference)
         try:
-            others = json.loads(path.read_text())["manifests"] if path.exists() else []
+            others = json.loads(path.read_text())["manifests"] if exists(path) else []
         except (ValueError, LookupError, TypeError) as error:
             text = f"{path} is not the index of an OCI layout; choose another -o"
             raise EagleError(text) from error
@@ -611,14 +611,14 @@ def _create_layout(directory: Path) -> None:
     except FileExistsError:
         raise EagleError(refusal) from None
     with locked_directory(directory):
-        if any(directory.iterdir()) and not marker.exists():
+        if any(directory.iterdir()) and not exists(marker):
             raise EagleError(refusal)
         (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
         write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')
 
 
 def _is_complete(path: Path, blob: BlobDescriptor) -> bool:
-    if not path.exists() or path.stat().st_size != blob.size:
+    if not exists(path) or path.stat().st_size != blob.size:
         return False
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest() == digest_hex(blob.digest)
@@ -627,7 +627,7 @@ def _is_complete(path: Path, blob: BlobDescriptor) -> bool:
 def _pack(layout: Path, out: BinaryIO) -> None:
     """Write a tar without owners and times."""
     with tarfile.open(fileobj=out, mode="w|", format=tarfile.PAX_FORMAT) as tar:
-        for path in sorted(filter(Path.is_file, layout.rglob("*"))):
+        for path in sorted(filter(is_regular_file, layout.rglob("*"))):
             member = tarfile.TarInfo(str(path.relative_to(layout)))
             member.size = path.stat().st_size
             with path.open("rb") as file:

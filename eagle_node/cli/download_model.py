@@ -22,6 +22,7 @@ from eagle_node.cli.download_image import (
     writing,
 )
 from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.common.files import is_regular_file
 from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, OnlyInXet, parse_revision, parse_tree
@@ -141,7 +142,7 @@ def _prepare(path: Path, source: Source) -> bool:
     """Make the file's directory. Returns whether the right file is there already; blocks."""
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-        if not path.is_file() or path.stat().st_size != source.size:
+        if not is_regular_file(path) or path.stat().st_size != source.size:
             return False
         with path.open("rb") as file:
             return source.digest.endswith(f":{source.hash_of(file).hexdigest()}")

@@ -29,6 +29,7 @@ from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, UsageError
+from eagle_node.common.files import is_directory, is_regular_file
 from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest, digest_hex, parse_digest
@@ -231,9 +232,9 @@ class _GetCommand:
             yield None
         elif _is_stdout(self._out):
             yield sys.stdout.buffer
-        elif not (path := Path(self._out)).parent.is_dir():
+        elif not is_directory((path := Path(self._out)).parent):
             raise EagleError(f"there is no directory {path.parent}")
-        elif os.path.exists(path) and not path.is_file():
+        elif os.path.exists(path) and not is_regular_file(path):
             with writing(path), path.open("wb") as file:
                 yield file
         else:

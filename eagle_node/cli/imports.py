@@ -36,6 +36,7 @@ from eagle_node.cli.import_formats import ImageArchive, missing_files, model_con
 from eagle_node.cli.node_api import api_client, proxy_url
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
+from eagle_node.common.files import exists, is_directory
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import Digest
@@ -57,7 +58,7 @@ _ARCHIVE_ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zst")
 def import_content(arguments: argparse.Namespace) -> None:
     """Import, wait for the replicas, and print them. Raises `UsageError` or `EagleError`."""
     source = arguments.source
-    is_file = source == _STDIN or Path(source).exists()
+    is_file = source == _STDIN or exists(Path(source))
     _check_arguments(arguments, is_file=is_file)
     cache_size = asyncio.run(_cache_size(arguments))
     with ExitStack() as stack:
@@ -83,7 +84,7 @@ def _check_arguments(arguments: argparse.Namespace, *, is_file: bool) -> None:
     has_model = any(map(is_model, names))
     if has_model and not all(map(is_model, names)):
         raise UsageError("the names must all be of images, or all of models")
-    if has_model and is_file and not Path(source).is_dir():
+    if has_model and is_file and not is_directory(Path(source)):
         raise UsageError(f"a model is imported from a directory, and {source} is none")
     if arguments.include and not has_model:
         raise UsageError("--include is for models: hf://ORG/NAME")
@@ -106,7 +107,7 @@ def _open_archive(arguments: argparse.Namespace, stack: ExitStack) -> Archive:
     path = Path(arguments.source)
     if arguments.source == _STDIN:
         return TarFile("standard input", _spooled(sys.stdin.buffer, stack))
-    if path.is_dir():
+    if is_directory(path):
         has_model = any(map(is_model, arguments.names))
         return model_folder(path, arguments.include or ()) if has_model else Folder(path)
     try:

@@ -33,7 +33,7 @@ from eagle_node.cli.settings import (
     write_error,
 )
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import exists, write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE, deciding_layers, parse_value
@@ -86,7 +86,7 @@ def token(arguments: argparse.Namespace) -> None:
     path = config.cluster_key_file
     if path is not None and not os.access(path, os.R_OK) and os.geteuid() != 0:
         raise UsageError(f"cannot read {path}; run this as root")
-    if path is None or not path.exists():
+    if path is None or not exists(path):
         raise UsageError(
             "this host is in no cluster; run this on a host that is, or start one: eagle-node init"
         )
@@ -342,7 +342,7 @@ class _Host:
         """The file has its directory's owner from the start. Raises `OSError`."""
         path = self._key_path()
         directory = path.parent
-        if directory.name == KEY_FILE.parent.name or not directory.exists():
+        if directory.name == KEY_FILE.parent.name or not exists(directory):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             service.give_to_service(directory)
         content = format_keys(keys).encode()

@@ -25,6 +25,7 @@ from eagle_node.cli.output import Exit
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_error
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.files import exists, is_directory
 from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE
 from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
@@ -69,7 +70,7 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
     record = config.data_dir / RECORD
-    if record.exists() or (files.path == SERVICE_FILE and TrustStores(record).installed()):
+    if exists(record) or (files.path == SERVICE_FILE and TrustStores(record).installed()):
         for path in end_trust(config.data_dir):
             print(f"{path}: removed")
     if arguments.keep_data:
@@ -141,7 +142,7 @@ def _end_membership(files: ConfigFiles, config: Config) -> None:
             _delete(key)
             with suppress(OSError):
                 key.parent.rmdir()
-        elif key is not None and key.exists():
+        elif key is not None and exists(key):
             print(f"note: {key} is your own file, and still holds the cluster key")
     except OSError as error:
         raise write_error(error) from error
@@ -179,11 +180,11 @@ def _stop(files: ConfigFiles, config: Config) -> None:
 
 def _delete_data(data_dir: Path) -> None:
     """A directory with another name than the program's may hold others' files. Raises `OSError`."""
-    if not data_dir.is_dir():
+    if not is_directory(data_dir):
         return
     is_own = data_dir.name == "eagle-node"
     for path in data_dir.iterdir() if is_own else data_dir.glob("cache"):
-        if path.is_dir() and not path.is_symlink():
+        if is_directory(path) and not path.is_symlink():
             shutil.rmtree(path, onerror=_ignore_mount_point)
         else:
             path.unlink()

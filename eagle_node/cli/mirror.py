@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from eagle_node.cli.node_api import read_ports
 from eagle_node.cli.output import Exit, print_json, report
 from eagle_node.common.errors import Finding, Level, UsageError
-from eagle_node.common.files import read_findings
+from eagle_node.common.files import is_directory, read_findings
 from eagle_node.common.net import Address
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
 from eagle_node.config.config import ENVIRONMENT_PREFIX, Config
@@ -77,7 +77,7 @@ def mirror(arguments: argparse.Namespace) -> Exit:
     Raises `UsageError` if ``--root`` is no directory, or if no runtime is installed or named.
     """
     files = HostFiles(Path(arguments.root))
-    if not files.root.is_dir():
+    if not is_directory(files.root):
         raise UsageError(f"--root: {files.root} is not a directory")
     named = [Runtime(name) for name in dict.fromkeys(arguments.runtime or ())]
     find = _runtimes_to_restore if arguments.action == "uninstall" else mirrors.installed_runtimes

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import to_builtins
 
 from eagle_node.common.errors import Finding, Level
+from eagle_node.common.files import is_regular_file
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -37,7 +38,7 @@ def own_command() -> list[str]:
     if getattr(sys, "frozen", False):
         return [sys.executable]
     program = Path(sys.argv[0])
-    if program.name == "__main__.py" or not program.is_file():
+    if program.name == "__main__.py" or not is_regular_file(program):
         return [sys.executable, "-m", "eagle_node"]
     return [sys.executable, str(program.resolve())]  # a script, a pex or a zipapp
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from eagle_node.common.errors import EagleError
+from eagle_node.common.files import is_directory
 from eagle_node.config.load import SERVICE_FILE
 from eagle_node.security.cluster_key import SERVICE_USER
 
@@ -19,7 +20,7 @@ _SOCKET_UNIT = "eagle-node.socket"
 
 def has_service() -> bool:
     """Whether systemd runs (sd_booted(3)) and knows the unit."""
-    if not Path("/run/systemd/system").is_dir():
+    if not is_directory(Path("/run/systemd/system")):
         return False
     return _systemctl("show", "--value", "--property=LoadState").stdout.strip() == "loaded"
 

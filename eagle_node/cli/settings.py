@@ -24,7 +24,7 @@ from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
-from eagle_node.common.files import lock_file, write_atomically
+from eagle_node.common.files import exists, is_directory, lock_file, write_atomically
 from eagle_node.common.text import without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.edit import toml_value, with_options
@@ -131,7 +131,7 @@ class ConfigFiles:
         """
         self._update_planned()
         for path, text in self._planned.items():
-            is_new = not path.exists()
+            is_new = not exists(path)
             is_secret = text != without_secrets(text)
             template = None if is_new or is_secret else path
             try:
@@ -176,7 +176,7 @@ class ConfigFiles:
 
 
 def _make_directory(path: Path) -> None:
-    if not path.is_dir():
+    if not is_directory(path):
         path.mkdir(parents=True, exist_ok=True)
         path.chmod(0o755)  # whatever the umask: the service must read it
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import logging
 import os
@@ -20,12 +21,29 @@ log = logging.getLogger(__name__)
 _MFD_CLOEXEC = 1
 
 
+def exists(path: Path) -> bool:
+    """Raises `OSError` if it cannot tell. From Python 3.14 on, `Path.exists` then says no."""
+    return _file_type(path) is not None
+
+
 def is_directory(path: Path) -> bool:
-    """Raises `OSError` if it cannot tell. From Python 3.14 on, `Path.is_dir` then says no."""
+    """Raises `OSError` as `exists` does."""
+    return _file_type(path) == stat.S_IFDIR
+
+
+def is_regular_file(path: Path) -> bool:
+    """Raises `OSError` as `exists` does."""
+    return _file_type(path) == stat.S_IFREG
+
+
+def _file_type(path: Path) -> int | None:
+    """None if ``path`` leads nowhere. Links are followed."""
     try:
-        return stat.S_ISDIR(path.stat().st_mode)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
+        return stat.S_IFMT(path.stat().st_mode)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return None
+        raise
 
 
 def write_atomically(

@@ -17,6 +17,7 @@ from typing import Any
 
 from eagle_node.common.check_image import CHECK_AGENT, PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
+from eagle_node.common.files import exists
 from eagle_node.common.net import error_text, is_host_local
 from eagle_node.config.values import default_registry_url
 from eagle_node.runtimes import (
@@ -206,7 +207,7 @@ class _RuntimeCheck:
             text = "apptainer cannot pull without the node: it takes only the first mirror"
             yield warning(runtime, text, self._install)
         own = Path.home() / ".config/containers/registries.conf"
-        if runtime is Runtime.PODMAN and self._files.is_this_host and own.exists():
+        if runtime is Runtime.PODMAN and self._files.is_this_host and exists(own):
             text = f"this user's podman reads {own} instead of /etc/containers"
             yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
 
@@ -360,7 +361,7 @@ class _RuntimeCheck:
         if self._runtime is Runtime.BUILDKIT:
             await clients.build_from(self._socket, reference)
             return "buildctl"
-        if self._containerd and not self._socket.exists():
+        if self._containerd and not exists(self._socket):
             raise NotRunning(f"containerd does not listen at {self._socket}")
         try:
             await clients.call_cri(self._socket, "PullImage", reference)
@@ -388,7 +389,7 @@ class _RuntimeCheck:
             return await clients.docker_images(self._socket)
         if self._runtime is Runtime.PODMAN:
             return await clients.podman_images()
-        if self._containerd and self._containerd.is_cri_off and self._socket.exists():
+        if self._containerd and self._containerd.is_cri_off and exists(self._socket):
             return await clients.ctr_images(self._socket)
         return await clients.cri_images(self._socket)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from eagle_node.cache.external import ExternalBlob, FileIdentity
 from eagle_node.common.errors import BadDigest
-from eagle_node.common.files import is_directory
+from eagle_node.common.files import exists, is_directory
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
@@ -87,9 +87,9 @@ def blobs_directory(path: Path) -> Path:
             missing=True,
         )
     raise StoreUnreadable(
-        f"{path} is not a directory" if path.exists() else f"{path} does not exist",
+        f"{path} is not a directory" if exists(path) else f"{path} does not exist",
         f"start containerd, or give its root (`root` in {CONFIG}) with --containerd-store",
-        missing=not path.exists(),
+        missing=not exists(path),
     )
 
 

@@ -22,6 +22,7 @@ from yarl import URL
 
 from eagle_node.common.check_image import REPOSITORY
 from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.common.files import exists, is_directory
 from eagle_node.common.net import Address, error_text, is_host_local
 from eagle_node.common.text import without_secrets
 from eagle_node.config.config import Config
@@ -114,7 +115,7 @@ class Installation:
         """The files that `trust` writes, and whether each exists."""
         paths = [] if self._ca is self._old_ca else [self._ca_path]
         paths += [each for each in self._files if not _has_content(each, self._ca.pem)]
-        return {path: path.exists() for path in paths}
+        return {path: exists(path) for path in paths}
 
     def completed(self, plan: InstallPlan) -> InstallPlan:
         """``plan`` with the restarts and the notes that the CA needs."""
@@ -196,7 +197,7 @@ class Installation:
         The node's user can write the CA's file, so it must not choose what this host trusts.
         """
         directory = self._ca_path.parent
-        if not directory.is_dir():
+        if not is_directory(directory):
             raise MirrorError(
                 f"the node's data directory {directory} does not exist; start the node, or name "
                 "its --config or --data-dir"
@@ -270,7 +271,7 @@ def _target(registry: str) -> Address:
 
 
 def _has_content(path: Path, content: bytes) -> bool:
-    return path.exists() and path.read_bytes() == content
+    return exists(path) and path.read_bytes() == content
 
 
 def _changes_node(plan: InstallPlan) -> bool:

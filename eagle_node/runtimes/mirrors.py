@@ -12,7 +12,7 @@ from typing import Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import exists, is_directory, is_regular_file, write_atomically
 from eagle_node.runtimes import (
     buildkit,
     containerd,
@@ -94,7 +94,8 @@ def installed_runtimes(files: HostFiles) -> list[Runtime]:
     """
 
     def is_installed(runtime: Runtime) -> bool:
-        if _EDITORS[runtime] is rancher and files.resolve(rancher.certs(runtime)).parent.is_dir():
+        is_rancher = _EDITORS[runtime] is rancher
+        if is_rancher and is_directory(files.resolve(rancher.certs(runtime)).parent):
             return True
         if runtime is Runtime.BUILDKIT and buildkit.container_builders(files):
             return True
@@ -305,7 +306,7 @@ def _write_backup(files: HostFiles, backup: Backup, directories: Sequence[str]) 
 def _missing_parents(files: HostFiles, path: str) -> list[str]:
     """Directories that a file at ``path`` needs and that are not there, outermost first."""
     parents = map(str, reversed(Path(path).parents))
-    return [each for each in parents if not files.resolve(each).is_dir()]
+    return [each for each in parents if not is_directory(files.resolve(each))]
 
 
 def _replace_file(
@@ -320,9 +321,9 @@ def _replace_file(
         for parent in _missing_parents(files, path):
             files.resolve(parent).mkdir(mode=0o755, exist_ok=True)
             files.resolve(parent).chmod(0o755)  # whatever the umask: the node's user reads some
-        template = next(filter(Path.is_file, (files.resolve(copy_of or path), target)), None)
+        template = next(filter(is_regular_file, (files.resolve(copy_of or path), target)), None)
         write_atomically(target, content, mode=mode, template=template, is_durable=True)
-    elif target.exists():
+    elif exists(target):
         target.unlink()
     else:
         return

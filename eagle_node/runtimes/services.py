@@ -16,7 +16,7 @@ from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
 
 from eagle_node.common.errors import EagleError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import is_directory, write_atomically
 from eagle_node.runtimes.system_files import RESTARTS, Activation, Runtime, explain
 
 _PENDING = Path("/run/eagle-node-mirror.json")
@@ -34,7 +34,7 @@ class Pending(Struct, frozen=True):
 
 def has_systemd() -> bool:
     """Whether systemd manages this host's services (sd_booted(3))."""
-    return Path("/run/systemd/system").is_dir()
+    return is_directory(Path("/run/systemd/system"))
 
 
 def read_unit_files() -> None:

@@ -23,7 +23,7 @@ from urllib.parse import quote
 from msgspec import MsgspecError, Struct, json
 
 from eagle_node.common.errors import EagleError
-from eagle_node.common.files import lock_file
+from eagle_node.common.files import is_directory, is_regular_file, lock_file
 from eagle_node.config.values import MIRROR_ADDRESS, PROXY_ADDRESS
 
 DEFAULT_PROXY = f"http://{MIRROR_ADDRESS}"
@@ -265,7 +265,7 @@ class HostFiles:
         paths = []
         for pattern in patterns:
             try:
-                found = filter(Path.is_file, self.root.glob(pattern.lstrip("/")))
+                found = filter(is_regular_file, self.root.glob(pattern.lstrip("/")))
                 paths += sorted(f"/{each.relative_to(self.root)}" for each in found)
             except OSError as error:
                 raise MirrorError(f"cannot list {pattern}: {explain(error)}") from error
@@ -277,7 +277,7 @@ class HostFiles:
         Raises `MirrorError` if it cannot be listed.
         """
         try:
-            return sorted(each.name for each in self.resolve(path).iterdir() if each.is_dir())
+            return sorted(each.name for each in self.resolve(path).iterdir() if is_directory(each))
         except (FileNotFoundError, NotADirectoryError):
             return []
         except OSError as error:

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.files import file_version, write_atomically
+from eagle_node.common.files import exists, file_version, write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.common.values import BoundedDict
 from eagle_node.security.certificates import SERVER_AUTH, KeyPair, issue, load_chain
@@ -345,4 +345,4 @@ class LocalCaFile:
     def _command(self, action: str) -> str:
         """The command to suggest. An existing CA needs ``--replace``."""
         command = f"eagle-node ca {action} --data-dir {self._path.parent}"
-        return f"{command} --replace" if action == "init" and self._path.exists() else command
+        return f"{command} --replace" if action == "init" and exists(self._path) else command

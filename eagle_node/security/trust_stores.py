@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 
 from eagle_node.common.errors import StartError, UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import exists, is_directory, write_atomically
 from eagle_node.security import local_ca
 
 NAME = "eagle-node-local-ca.crt"
@@ -47,7 +47,7 @@ class TrustStores:
 
         Returns the written files. Raises `StartError` as `system_file` and `write` do.
         """
-        homes = [each for each in _REGISTRY_DIRECTORIES if (self._root / each).is_dir()]
+        homes = [each for each in _REGISTRY_DIRECTORIES if is_directory(self._root / each)]
         wanted = [self.system_file()]
         wanted += [self._registry_file(home, host) for home, host in product(homes, hosts)]
         self.write(pem, wanted)
@@ -78,7 +78,7 @@ class TrustStores:
         directories = self._recorded_directories()
         obsolete = [path for path in self.installed() if path not in paths]
         try:
-            outdated = [path for path in paths if not path.exists() or path.read_bytes() != pem]
+            outdated = [path for path in paths if not exists(path) or path.read_bytes() != pem]
             for path in outdated:
                 directories += _make_directories(path.parent)
                 self._write_record(directories)
@@ -86,7 +86,7 @@ class TrustStores:
             for path in obsolete:
                 path.unlink()
             for directory in sorted(directories, reverse=True):  # children first
-                if directory.is_dir() and not any(directory.iterdir()):
+                if is_directory(directory) and not any(directory.iterdir()):
                     directory.rmdir()
             if not paths:
                 self._record.unlink(missing_ok=True)
@@ -121,7 +121,7 @@ class TrustStores:
 
     def _system_store(self) -> str:
         for store, command in _SYSTEM_STORES.items():
-            if (self._root / store).is_dir() and shutil.which(command[0]):
+            if is_directory(self._root / store) and shutil.which(command[0]):
                 return store
         raise StartError(
             "this system has no known store of CA certificates (package ca-certificates); add "
@@ -164,7 +164,7 @@ def end_trust(data_dir: Path) -> Sequence[Path]:
 
 def _make_directories(directory: Path) -> list[Path]:
     """Create ``directory`` and its parents, and return the new ones."""
-    missing = [each for each in (directory, *directory.parents) if not each.exists()]
+    missing = [each for each in (directory, *directory.parents) if not exists(each)]
     for each in reversed(missing):
         each.mkdir(mode=0o755)
     return missing

@@ -15,6 +15,7 @@ import msgspec
 from eagle_node.cluster.raft.log import is_consecutive
 from eagle_node.cluster.raft.messages import PersistentState, node_of, parse
 from eagle_node.common.errors import Malformed
+from eagle_node.common.files import exists
 from eagle_node.common.sqlite import Damaged, Database
 from eagle_node.common.values import NodeId
 
@@ -54,7 +55,7 @@ class RaftStorage:
         """Close and rename the file. The node needs a new member id: its votes are unknown."""
         await self.aclose()
         names = (Path(f"{self._path}.damaged-{number}") for number in itertools.count(1))
-        aside = next(each for each in names if not each.exists())
+        aside = next(each for each in names if not exists(each))
         for suffix in ("", "-wal", "-shm"):
             with suppress(FileNotFoundError):
                 os.rename(f"{self._path}{suffix}", f"{aside}{suffix}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import re
 import subprocess
 import tomllib
 from dataclasses import astuple
@@ -131,3 +132,10 @@ def test_nothing_is_raised_in_except_star() -> None:
             handlers = (node for each in tries for node in each.handlers)
             inner = (node for handler in handlers for node in ast.walk(handler))
             assert not any(isinstance(node, ast.Raise) for node in inner), path
+
+
+def test_no_path_is_tested_by_a_method_that_hides_errors() -> None:
+    """From Python 3.14 on they take a forbidden path for a missing one: see `common.files`."""
+    method = re.compile(r"\.(exists\(\)|is_dir\(\)|is_file\b)")
+    modules = PACKAGES["eagle_node"].glob("*/**/*.py")
+    assert not [path for path in modules if method.search(path.read_text())]
