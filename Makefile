@@ -1,4 +1,4 @@
-# make demo | quick | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.14.
+# make demo | quick | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.15.
 # Every target does its own set-up, once.
 
 SHELL := /bin/bash
@@ -141,10 +141,10 @@ lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--up
 	for tools in .ci .ci/site packaging tests/chart tests/differential tests/fuzz tests/integration/models; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
+	@# uv keeps markers only with --universal, which would add other systems' packages to the artefacts.
+	sed -i -E "s/^libtorrent==[^ ]+/& ; python_version < '3.14'/" requirements.lock
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --extra postgresql --extra dev --constraints requirements.lock \
-		--output-file requirements-dev.lock
-	@# uv keeps markers only in a lock for all systems.
-	sed -i -E "s/^libtorrent==[^ ]+/& ; python_version < '3.14'/" requirements.lock requirements-dev.lock
+		--universal --output-file requirements-dev.lock
 
 .PHONY: test-tools
 test-tools:

@@ -37,12 +37,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
         targets: ${{ fromJSON(github.event_name == 'schedule' && '["test-slow", "fuzz", "chart"]' || github.event_name == 'push' && '["demo test", "test-slow"]' || '["demo test"]') }}
         exclude: # They need libtorrent, or pack Python.
-          - {python: "3.14", targets: test-slow}
-          - {python: "3.14", targets: fuzz}
-          - {python: "3.14", targets: chart}
+          - {python: "3.15", targets: test-slow}
+          - {python: "3.15", targets: fuzz}
+          - {python: "3.15", targets: chart}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
