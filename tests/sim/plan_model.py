@@ -89,10 +89,10 @@ class Stripes:
         own = np.where(
             np.arange(len(segments))[:, None] % count == range(count), lengths[:, None], 0
         )
-        self._stops = lengths.cumsum()
+        self._stops = np.cumsum(lengths)
         self._ready: Floats = np.vstack([np.zeros(count), own.cumsum(axis=0)])
-        self._starts = [np.append(0.0, lengths[at::count].cumsum()) for at in range(count)]
-        self._ends = [np.append(lengths[at::count].cumsum(), np.inf) for at in range(count)]
+        self._starts = [np.append(0.0, np.cumsum(lengths[at::count])) for at in range(count)]
+        self._ends = [np.append(np.cumsum(lengths[at::count]), np.inf) for at in range(count)]
         self.lengths: Floats = self._ready[-1]
 
     def ready(self, arrived: float) -> Floats:

@@ -188,7 +188,7 @@ class Simulation:
         for at in np.flatnonzero(is_due & self._downloading).tolist():
             if is_whole[at]:
                 self.done[at], self.finished[at] = True, self.now
-            self._announce_blob(at, is_complete=is_whole[at])
+            self._announce_blob(at, is_complete=bool(is_whole[at]))
 
     def _detect_lag(self) -> None:
         """A parent looks at its uploads when it completes a segment; a whole one at intervals."""
