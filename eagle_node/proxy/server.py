@@ -364,8 +364,7 @@ class Proxy:
         if url.path.startswith(f"{TOKEN_PATH}{registry}/"):
             return await self._logins.token(request, url)
         client = Client.of_proxy(request, registry, url)
-        is_anonymous = hdrs.AUTHORIZATION not in request.headers
-        if (request.method, url.path_qs) == (hdrs.METH_GET, "/v2/") and is_anonymous:
+        if (request.method, url.path_qs) == (hdrs.METH_GET, "/v2/"):
             return await self._logins.ping(request, client)
         try:
             return await self._to_registry(request, url, client, forward)

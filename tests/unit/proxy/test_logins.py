@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -16,25 +16,31 @@ from tests.unit.proxy.builders import RunningProxy, manifest_path, proxying
 PATH = manifest_path("latest")
 AGENT = {"User-Agent": "containerd/v2"}
 LOGIN = {"Authorization": basic("user", "secret").authorization}
+GUESS = {"Authorization": basic("user", "guess").authorization}
 PULL = "repository:team/app:pull"
+Check = Callable[[RunningProxy, dict[str, str]], Awaitable[int]]
 
 
 class Registry:
-    """A private registry that is its own token service. That takes `LOGIN`, or a cookie."""
+    """A private registry that is its own token service. That takes `LOGIN`, or a cookie.
+
+    The registry itself also takes `LOGIN`.
+    """
 
     def __init__(self) -> None:
         self.is_down = False
         self.is_revoked = False
+        self.is_token_service_down = False
 
     async def __call__(self, request: web.Request) -> web.StreamResponse:
         sent = request.headers.get("Authorization")
-        if self.is_down:
+        if self.is_down or (self.is_token_service_down and request.path == "/token"):
             return web.Response(status=503)
         if request.path == "/token":
             is_known = sent == LOGIN["Authorization"] or "Cookie" in request.headers
             status = 200 if is_known and not self.is_revoked else 401
             return web.json_response({"token": "private" if is_known else ""}, status=status)
-        if sent == "Bearer private":
+        if sent == "Bearer private" or (sent == LOGIN["Authorization"] and not self.is_revoked):
             return web.json_response({})
         realm = request.url.with_path("/token")
         return web.Response(status=401, headers={"WWW-Authenticate": f'Bearer realm="{realm}"'})
@@ -66,6 +72,22 @@ async def pull(proxy: RunningProxy, headers: dict[str, str], scope: str = PULL) 
     return (await proxy.get(PATH, Authorization=f"Bearer {issued.json()['token']}")).status
 
 
+async def check_by_token(proxy: RunningProxy, headers: dict[str, str]) -> int:
+    """The status of a check of a login by a client of the forward proxy, as in ``docker login``."""
+    ping = f"{proxy.origin.url}/v2/"
+    challenge = parse_challenge((await proxy.get(ping)).headers["WWW-Authenticate"])
+    assert isinstance(challenge, BearerChallenge)
+    issued = await proxy.get(challenge.realm, "GET", **headers)
+    if issued.status != 200:
+        return issued.status
+    return (await proxy.get(ping, Authorization=f"Bearer {issued.json()['token']}")).status
+
+
+async def check_by_password(proxy: RunningProxy, headers: dict[str, str]) -> int:
+    """As `check_by_token`, for a registry that takes passwords."""
+    return (await proxy.get(f"{proxy.origin.url}/v2/", "GET", **headers)).status
+
+
 async def test_other_clients_of_the_mirror_get_the_real_token_service(proxy: RunningProxy) -> None:
     assert (await realm(proxy, {})).path == "/token"
 
@@ -76,7 +98,7 @@ async def test_a_substitute_opens_only_what_its_login_has_pulled(
     assert await pull(proxy, LOGIN) == 200
     registry.is_down = True
     assert await pull(proxy, LOGIN) == 200
-    assert await pull(proxy, {"Authorization": basic("user", "guess").authorization}) == 502
+    assert await pull(proxy, GUESS) == 502
     assert await pull(proxy, {}) == 502
     assert await pull(proxy, LOGIN, f"{PULL},push") == 502
 
@@ -97,3 +119,46 @@ async def test_a_login_that_was_refused_gets_nothing_during_an_outage(
     assert await pull(proxy, LOGIN) == 401
     registry.is_down = True
     assert await pull(proxy, LOGIN) == 502
+
+
+@pytest.mark.parametrize("check", [check_by_token, check_by_password])
+async def test_a_check_of_a_password_passes_in_an_outage_if_the_last_one_has(
+    proxy: RunningProxy, registry: Registry, check: Check
+) -> None:
+    """OpenTofu makes one before each download. The check opens no image."""
+    assert await check(proxy, LOGIN) == 200
+    registry.is_down = True
+    assert await check(proxy, LOGIN) == 200
+    assert await check(proxy, GUESS) == 502
+    assert (await proxy.get(PATH, "GET", **LOGIN)).status == 502
+    registry.is_down = False
+    registry.is_revoked = True
+    assert await check(proxy, LOGIN) == 401
+    registry.is_down = True
+    assert await check(proxy, LOGIN) == 502
+
+
+async def test_an_anonymous_check_passes_for_a_registry_that_was_never_reached(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    """That is so behind an air gap. It lets no password pass."""
+    registry.is_down = True
+    assert await check_by_token(proxy, {}) == 200
+    assert await check_by_token(proxy, GUESS) == 502
+    assert await check_by_password(proxy, GUESS) == 502
+
+
+async def test_a_check_passes_while_only_the_token_service_is_down(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    assert await check_by_token(proxy, LOGIN) == 200
+    registry.is_token_service_down = True
+    assert await check_by_token(proxy, LOGIN) == 200
+
+
+async def test_a_real_token_passes_a_check_while_only_the_registry_is_down(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    assert await check_by_token(proxy, LOGIN) == 200
+    registry.is_down = True
+    assert await check_by_password(proxy, {"Authorization": "Bearer private"}) == 200
