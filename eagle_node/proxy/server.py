@@ -167,7 +167,9 @@ class Proxy:
             auto_decompress=False,  # request bodies are forwarded with their Content-Encoding
         )
         proxy_to = registry_client.endpoints.proxy_to
-        self._connect = ConnectHandler(config, self._metrics, self._http, targets, proxy_to)
+        self._connect = ConnectHandler(
+            config, self._metrics, self._http, targets, proxy_to, self._pulls.note_not_shared
+        )
         self._resources = AsyncExitStack()
 
     async def __aenter__(self) -> Self:

@@ -23,7 +23,7 @@ from yarl import URL
 from eagle_node.common.accepted import HANDSHAKE_BYTES
 from eagle_node.common.budget import STALLED
 from eagle_node.common.dial import ConnectTimeout, DialPolicy, NamedBy, Resolver, dial
-from eagle_node.common.errors import Denied, EagleError, Overloaded
+from eagle_node.common.errors import Denied, EagleError, Finding, Overloaded, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet
@@ -171,7 +171,8 @@ def _registry_hosts(config: Config) -> Sequence[HostPattern]:
 class ConnectHandler:
     """Serves ``CONNECT``. `aclose` ends all tunnels.
 
-    ``make_http`` returns the HTTP protocol for an intercepted connection.
+    ``make_http`` returns the HTTP protocol for an intercepted connection. ``on_not_shared`` is
+    called for each connection to a listed host that is tunnelled for lack of a usable CA.
     """
 
     def __init__(
@@ -181,6 +182,7 @@ class ConnectHandler:
         make_http: Callable[[InterceptedHost], asyncio.Protocol],
         targets: DialPolicy,
         proxy_to: Callable[[URL], OutboundProxy | None],
+        on_not_shared: Callable[[Finding], None],
         hello_s: float = _HELLO_S,
     ) -> None:
         self._policy = InterceptPolicy(config)
@@ -190,10 +192,12 @@ class ConnectHandler:
         self._make_http = make_http
         self._targets = targets
         self._proxy_to = proxy_to
+        self._on_not_shared = on_not_shared
         self._hello_s = hello_s
         self._resolver = Resolver()
         self._tasks = TaskSet()
-        self._warned: dict[Address, str] = {}
+        self._failed_handshakes: set[Address] = set()
+        """The hosts whose last handshake has failed. It has been logged."""
         self._clients: set[ConnectClient] = set()
 
     @property
@@ -205,9 +209,10 @@ class ConnectHandler:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
         for pattern in self._policy.configured:
             try:
-                await self._certificates(Address(pattern.host, pattern.port))
-            except Denied as error:
-                log.warning("%s", error)
+                await self._ca.certificates(pattern.host, pattern.port)
+            except CannotIntercept as error:
+                target = Address(pattern.host, pattern.port)
+                log.warning("%s cannot be intercepted: %s", target, error)
 
     async def aclose(self) -> None:
         """Cancel the tasks of all ``CONNECT`` requests."""
@@ -260,7 +265,7 @@ class ConnectHandler:
             await self._tunnel_non_tls(client, target, first)
 
     async def _certificates(self, target: Address) -> HostCertificates | None:
-        """Certificates for intercepting ``target``. None, logged once: it is tunnelled."""
+        """Certificates for intercepting ``target``. None: it is tunnelled, which is reported."""
         try:
             return await self._ca.certificates(target.host, target.port)
         except CannotIntercept as error:
@@ -269,10 +274,8 @@ class ConnectHandler:
                     f"{target} cannot be intercepted, and tunnels are disabled (--allow-connect "
                     f"none): {error}"
                 ) from error
-            self._warn_once(
-                target,
-                f"{target} is tunnelled, not intercepted; its layers are not cached: {error}",
-            )
+            text = f"{target} is tunnelled, so its content is not shared: {error.reason}"
+            self._on_not_shared(warning(f"HTTPS proxy for {target}", text, error.remedy))
             return None
 
     async def _intercept(
@@ -287,12 +290,10 @@ class ConnectHandler:
             await _accept_tls(client.transport, context, hello, http)
         except OSError as error:
             self._metrics.connects.labels("failed").inc()
-            failed = f"TLS handshake with a client failed for intercepted host {target}"
-            details = f": {_tls_reason(error)}; if it does not trust the CA: eagle-node ca trust"
-            self._warn_once(target, failed, details)
+            self._log_failed_handshake(target, error)
         else:
             self._metrics.connects.labels("intercepted").inc()
-            self._warned.pop(target, None)
+            self._failed_handshakes.discard(target)
 
     async def _read_hello(
         self, client: ConnectClient, target: Address, context: ssl.SSLContext, received: bytes
@@ -361,11 +362,14 @@ class ConnectHandler:
         self._metrics.connects.labels("refused" if status < 500 else "failed").inc()
         return status
 
-    def _warn_once(self, target: Address, cause: str, details: str = "") -> None:
-        """Log a warning, unless the last one for ``target`` had the same cause."""
-        if self._warned.get(target) != cause and len(self._warned) < _MAX_WARNED:
-            self._warned[target] = cause
-            log.warning("%s%s", cause, details)
+    def _log_failed_handshake(self, target: Address, error: OSError) -> None:
+        """Log only the first of the failures in a row."""
+        if target in self._failed_handshakes or len(self._failed_handshakes) >= _MAX_WARNED:
+            return
+        self._failed_handshakes.add(target)
+        text = "TLS handshake with a client failed for intercepted host %s: %s; %s"
+        remedy = "if it does not trust the CA: eagle-node ca trust"
+        log.warning(text, target, _tls_reason(error), remedy)
 
 
 async def _accept_tls(

@@ -275,7 +275,12 @@ class HostCertificates:
 
 
 class CannotIntercept(EagleError):
-    """There is no CA that clients would accept. The message says what to do."""
+    """There is no CA that clients would accept."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(f"{reason}; {remedy}")
+        self.reason = reason
+        self.remedy = remedy
 
 
 class LocalCaFile:
@@ -285,7 +290,7 @@ class LocalCaFile:
         self._path = path
         self._files = (path, path.with_name(_TRUSTED_NAME))
         self._version: object = None
-        self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
+        self._certificates: HostCertificates | CannotIntercept = CannotIntercept("", "")
         self._targets: Sequence[Address] = ()
         self._only: Sequence[Address] = ()
         self._reading = asyncio.Lock()
@@ -300,12 +305,12 @@ class LocalCaFile:
         await self._reload()
         certificates = self._certificates
         if isinstance(certificates, CannotIntercept):
-            raise CannotIntercept(str(certificates))
+            raise CannotIntercept(certificates.reason, certificates.remedy)
         if self._only and (target := Address(host, port)) not in self._only:
             name = str(target).removesuffix(":443")
             raise CannotIntercept(
-                "Docker trusts the local CA only for other registries; to add this one: "
-                f"eagle-node mirror install --https-proxy --registry {name}"
+                "Docker trusts the local CA only for other registries",
+                f"to add this one: eagle-node mirror install --https-proxy --registry {name}",
             )
         if datetime.datetime.now(datetime.UTC) >= certificates.ca.expires:
             problem = "has expired"
@@ -313,7 +318,7 @@ class LocalCaFile:
             problem = "was made for other hosts"
         else:
             return certificates
-        raise CannotIntercept(f"the local CA {problem}; make a new one: {self._command('init')}")
+        raise CannotIntercept(f"the local CA {problem}", f"make a new one: {self._command('init')}")
 
     async def _reload(self) -> None:
         async with self._reading:
@@ -328,12 +333,14 @@ class LocalCaFile:
         try:
             ca = load(self._path)
         except UsageError as error:
-            return CannotIntercept(str(error))
+            remedy = f"repair that, or make a new CA: {self._command('init')}"
+            return CannotIntercept(str(error), remedy)
         if ca is None:
-            return CannotIntercept(f"there is no local CA; make one: {self._command('init')}")
+            return CannotIntercept("there is no local CA", f"make one: {self._command('init')}")
         if not is_trusted(ca, self._path):
             return CannotIntercept(
-                f"this host's programs do not trust the local CA yet; run: {self._command('trust')}"
+                "this host's programs do not trust the local CA yet",
+                f"run: {self._command('trust')}",
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
         if ca.expires - datetime.datetime.now(datetime.UTC) < EXPIRES_SOON:

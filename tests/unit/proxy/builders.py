@@ -17,7 +17,7 @@ from yarl import URL
 
 from eagle_node.api.schema import ImagePull
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import EagleError
+from eagle_node.common.errors import EagleError, Finding
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.config.config import Config
@@ -72,6 +72,7 @@ class RunningProxy:
     origin: Origin
     metrics: Metrics
     pulled: list[ImagePull]
+    not_shared: list[Finding]
     client: aiohttp.ClientSession
     ca_file: Path
     stack: AsyncExitStack
@@ -142,6 +143,8 @@ async def proxying(
         metrics = node.metrics
         pulled: list[ImagePull] = []
         pulls = Pulls(metrics, pulled.append, idle_s=3600)
+        not_shared: list[Finding] = []
+        pulls.on_not_shared.append(not_shared.append)
         resolver = ScriptedResolver()
         authorizations = AuthorizationCache(client, config, wait=client.fresh_or_stale)
         store = await enter(ManifestStore(None))
@@ -174,7 +177,7 @@ async def proxying(
         address = bound_address(listener)
         ca_file = directory / "local-ca.pem"
         yield RunningProxy(
-            address, node, resolver, origin, metrics, pulled, session, ca_file, stack
+            address, node, resolver, origin, metrics, pulled, not_shared, session, ca_file, stack
         )
 
 

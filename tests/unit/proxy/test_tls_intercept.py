@@ -271,25 +271,24 @@ async def client(proxy: RunningProxy) -> Client:
 
 
 @pytest.mark.parametrize(
-    ("ca_host", "first", "warning"),
+    ("ca_host", "first", "remedy"),
     [("", b"\x16", "ca init"), ("other.test", b"\x16", "--replace"), ("127.0.0.1", b"GET", "")],
     ids=["no CA", "a CA for other hosts", "not TLS"],
 )
-async def test_what_cannot_be_intercepted_is_tunnelled_with_one_warning(
-    start: Start, caplog: pytest.LogCaptureFixture, ca_host: str, first: bytes, warning: str
+async def test_what_cannot_be_intercepted_is_tunnelled_and_reported(
+    start: Start, ca_host: str, first: bytes, remedy: str
 ) -> None:
     async with listening(echo_line) as target:
         proxy = await start(intercept_host=(parse_pattern(target),))
         if ca_host:
             new_ca(ca_host, proxy.ca_file)
-            caplog.clear()
         for _ in range(2):
             reader, writer = await proxy.tunnel(target)
             writer.write(first + b"\n")
             assert await reader.read() == first + b"\n"
     assert by_label(proxy.metrics.connects) == {"tunnelled": 2}
-    is_right = [target in each and warning in each for each in caplog.messages]
-    assert is_right == ([True] if warning else [])
+    is_right = [target in each.text and remedy in each.remedy for each in set(proxy.not_shared)]
+    assert is_right == ([True] if remedy else [])
 
 
 async def test_without_tunnels_a_client_that_speaks_no_tls_is_disconnected(start: Start) -> None:
@@ -306,7 +305,9 @@ async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path
     async with listening(greet) as target:
         config = Config(intercept_host=(parse_pattern(target),), data_dir=tmp_path)
         options: Any = {"targets": DialPolicy(), "proxy_to": lambda _: None, "hello_s": 0.05}
-        handler = ConnectHandler(config, Metrics(), lambda _: asyncio.Protocol(), **options)
+        handler = ConnectHandler(
+            config, Metrics(), lambda _: asyncio.Protocol(), on_not_shared=lambda _: None, **options
+        )
         client, transport = await socket_pair()
         handler.begin(transport, head("CONNECT", target))
         reader, writer = await asyncio.open_connection(sock=client)
