@@ -325,7 +325,7 @@ def _subject_of(images: KnownImages, digest: Digest) -> Subject:
     for image in chain(filter(None, map(images.by_name.get, names)), by_digest):
         if digest in image.sizes or digest in image.manifests:
             top = image.manifests[0] if image.manifests else min(image.sizes)
-            return Subject(digest=top, name=image.name, sizes=image.sizes)
+            return Subject(digest=top, name=image.name, sizes=image.sizes, configs=image.configs)
     return Subject(digest=digest, name=f"{names[0]}@{digest}" if names else "", sizes={})
 
 

@@ -41,6 +41,8 @@ class Subject(Struct, frozen=True, kw_only=True):
     name: str
     sizes: Mapping[Digest, int]
     """Of its blobs."""
+    configs: frozenset[Digest] = frozenset()
+    """These begin no roll-out: a lazy pull, or ``skopeo inspect``, reads no other blob whole."""
 
 
 class _Rate:
@@ -276,7 +278,9 @@ class Progress:
                 if blob.ended_at is None:
                     waits[blob.digest] = self._observer.of_download(download)
                 if blob.trace.is_for_this_host and not blob.has_image:
-                    grown.add(self._add_to_image(blob))
+                    subject = self._subject_of(blob.digest)
+                    if blob.digest not in subject.configs or self._running_image(subject):
+                        grown.add(self._add_to_image(blob, subject))
         for image in grown:
             image.count_cached(self._observer.cache)
         self._add_small_blobs()
@@ -337,13 +341,16 @@ class Progress:
     def _images_of(self, digest: str) -> list[_Image]:
         return [each for each in self._images if each.subject.digest == digest]
 
-    def _add_to_image(self, blob: _Blob) -> _Image:
-        subject = self._subject_of(blob.digest)
+    def _running_image(self, subject: Subject) -> _Image | None:
         known = self._images_of(subject.digest)
-        image = next((each for each in known if each.ended_at is None), None)
+        return next((each for each in known if each.ended_at is None), None)
+
+    def _add_to_image(self, blob: _Blob, subject: Subject) -> _Image:
+        image = self._running_image(subject)
         if image is None:
             image = _Image(subject, blob.trace.started_at, self._pulls)
-            for ended in known:  # if it stayed, each report would add its borders again
+            # If an ended one stayed, each report would add its borders again.
+            for ended in self._images_of(subject.digest):
                 image.unreported |= ended.unreported
                 ended.unreported.clear()
             self._images.append(image)
@@ -352,7 +359,7 @@ class Progress:
         return image
 
     def _add_small_blobs(self) -> None:
-        """No client has waited for them, so they begin no roll-out. Their bytes count in one."""
+        """Ended configs, and blobs that no client has waited for, count in a running roll-out."""
         for image in (each for each in self._images if each.ended_at is None):
             for blob in self._blobs:
                 if blob.is_unassigned and blob.digest in image.subject.sizes:

@@ -7,11 +7,18 @@ from pathlib import Path
 
 from eagle_node.api.client import ApiClient
 from eagle_node.rollouts.messages import MAX_ROWS
-from tests.support import MIB
-from tests.support.images import random_image
+from tests.support import MIB, http
+from tests.support.images import MANIFEST_TYPE, random_image
 from tests.support.node import PATIENT, cluster_key
 from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, pull_image, until_traffic
+from tests.support.pulls import (
+    REPOSITORY,
+    blob_url,
+    manifest_url,
+    pull_blob,
+    pull_image,
+    until_traffic,
+)
 from tests.support.site import site
 from tests.support.waiting import until_value
 
@@ -58,3 +65,21 @@ async def test_a_host_whose_client_has_aborted_its_pull_is_not_done(tmp_path: Pa
             host = (await api.rollout("1")).hosts[0]
     assert (host.state, host.error) == ("failed", "its client has aborted the pull")
     assert host.have_bytes < image.size
+
+
+async def test_a_host_that_reads_the_config_and_ranges_is_in_no_rollout(tmp_path: Path) -> None:
+    """A lazy pull does that. It used to count as a host that has the whole image."""
+    image = random_image(tmp_path / "image", [8 * MIB])
+    async with site(tmp_path, PATIENT, *cluster_key(tmp_path / "key"), image=image) as here:
+        seeder = await here.node("s")
+        lazy = await here.node("a", *seeder.pins)
+        await http.get(manifest_url(lazy, "latest"), headers={"Accept": MANIFEST_TYPE})
+        await pull_blob(lazy, image.config.digest)
+        layer = blob_url(lazy, image.layers[0].digest)
+        assert (await http.get(layer, headers={"Range": "bytes=0-9"})).status == 206
+        await pull_image(seeder, image)
+        async with ApiClient(seeder.api_url) as api:
+            await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
+            assert len((await api.rollouts()).rollouts) == 1
+            hosts = (await api.rollout("1")).hosts
+            assert [each.id for each in hosts] == [(await api.status()).node.id]
