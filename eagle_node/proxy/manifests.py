@@ -178,9 +178,8 @@ class ManifestHandler(Struct, frozen=True):
         query = query_of(request, route)
         note({**repository.attributes, "oci.manifest.reference": str(route.reference)})
         with self.pulls.manifest(request, route) as progress:
-            get = self._get_or_absence if REFERRERS_TAG.fullmatch(query.reference) else self._get
             try:
-                manifest = await get(request, query, client)
+                manifest = await self._manifest(request, query, client)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
@@ -211,7 +210,7 @@ class ManifestHandler(Struct, frozen=True):
             no_cache=_bypasses_caches(request),
         )
         try:
-            found = await self._get_or_absence(request, query, client)
+            found = await self._get(request, query, client)
             page = await Page.unpack(found)
         except NoResponse:
             raise
@@ -226,13 +225,15 @@ class ManifestHandler(Struct, frozen=True):
             headers.update(_stale_headers(found))
         return web.Response(status=page.status, headers=headers, body=page.body)
 
-    async def _get_or_absence(
-        self, request: web.BaseRequest, query: Query, client: Client
+    async def _manifest(
+        self, request: web.BaseRequest, query: ManifestQuery, client: Client
     ) -> Manifest:
-        """As `_get`, but a 404 is kept as a permission, and is the last resort in an outage.
+        """Clients look for signatures under tags that may be absent, so a 404 is kept too.
 
-        Clients depend on a 404 for the tag of a signature, and cue on that for a list of tags.
+        It is kept as a permission, and is the stale answer if there is no manifest.
         """
+        if not REFERRERS_TAG.fullmatch(query.reference):
+            return await self._get(request, query, client)
         authorizations = self.manifests.authorizations
         absence = query.permission(digest_of(f"no {query.reference}".encode()))
         credentials = await authorizations.effective_credentials(absence, query.credentials)
@@ -242,9 +243,8 @@ class ManifestHandler(Struct, frozen=True):
             if isinstance(error, Denied) and error.status == 404:
                 authorizations.put_allowed(absence, credentials)
             elif is_outage(error) and await authorizations.get_stale(absence, credentials):
-                why = f"{error}; it had no {query} when it last answered"
-                code = "MANIFEST_UNKNOWN" if isinstance(query, ManifestQuery) else "NAME_UNKNOWN"
-                raise Denied(why, status=404, code=code) from error
+                why = f"{error}; it had no manifest {query} when it last answered"
+                raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
             raise
 
     async def _get(self, request: web.BaseRequest, query: Query, client: Client) -> Manifest:

@@ -80,16 +80,3 @@ async def test_a_signed_image_is_verified_in_an_outage(tmp_path: Path, has_api: 
             await asyncio.sleep(0.3)
             assert [await read(host, path) for path in paths] == answers
             assert [await read(seeder, path) for path in paths[:2]] == answers[:2]
-
-
-async def test_a_missing_repository_stays_missing_in_an_outage(tmp_path: Path) -> None:
-    """``cue mod tidy`` lists the tags of each parent of a module's path, and fails at a 502."""
-    async with odd_registry(HABITS) as registry:
-        flags = (f"--registry={NAME}={registry.url}", "--tag-ttl=0")
-        async with eagle_node(tmp_path, *flags) as node:
-            asked, other = (f"{node.proxy_url}/v2/{name}/tags/list?ns={NAME}" for name in "ab")
-            assert (await http.get(asked)).status == 404
-            registry.is_down = True
-            stale = await http.get(asked)
-            assert (stale.status, stale.json()["errors"][0]["code"]) == (404, "NAME_UNKNOWN")
-            assert (await http.get(other)).status == 503
