@@ -6,8 +6,6 @@ A client shows its password only after a challenge, and a token is new at each p
   learns which login a token stands for. The token's permissions are kept for that login too.
 - During an outage the node sends the challenge itself. It answers a request for a token with a
   **substitute**: a random token that stands for the login, and grants nothing by itself.
-- Some clients first check their login at ``/v2/``, as OpenTofu does. During an outage that succeeds
-  for a password that the registry has accepted in such a check before.
 
 A password must not cross a network in plain text for this. So only clients of this host, and those
 on intercepted connections, are sent here for tokens.
@@ -131,29 +129,22 @@ class Logins:
         return changed
 
     async def ping(self, request: web.BaseRequest, client: Client) -> web.StreamResponse:
-        """Answer ``GET /v2/``, with which clients learn how to log in, or check their login."""
-        if LOGIN in request:  # the registry would refuse a substitute
-            return web.json_response({}, headers=API_VERSION)
+        """Answer an anonymous ``GET /v2/``, from which Docker and podman learn how to log in."""
         url = self._registry_client.endpoints.of(client.registry).url("/v2/")
-        authorization = request.headers.get(hdrs.AUTHORIZATION, "")
 
         async def ask() -> web.Response:
             response = await self._forward(request, client, url, None)
             if response.status == 404 and not is_from_registry(response.headers, b""):
                 raise Unavailable(f"registry {client.registry} answers 404 for /v2/")
-            if response.status == 200 and not authorization:
+            if response.status == 200:
                 self._challenges[client.registry] = None
-            if authorization.startswith("Basic "):
-                self._note_check(client, ClientCredentials(authorization), response.status)
             if challenge := ", ".join(response.headers.popall(hdrs.WWW_AUTHENTICATE, [])):
                 response.headers[hdrs.WWW_AUTHENTICATE] = self._redirected(client, challenge)
             return response
 
         async def in_outage() -> web.Response | None:
-            if await self._may_pass(client, authorization):
+            if self._challenges.get(client.registry, BasicChallenge()) is None:
                 return web.json_response({}, headers=API_VERSION)
-            if authorization:
-                return None  # a 401 would say that the login is wrong
             if (denial := self._challenge(client)) is None:
                 return None
             status, headers, body = oci_error(denial)
@@ -199,9 +190,7 @@ class Logins:
             return response
 
         async def in_outage() -> web.Response | None:
-            if login is None or not all(each.endswith(":pull") for each in scopes):
-                return None
-            if not (scopes or login == ANONYMOUS or await self._has_passed(client, login)):
+            if login is None or not scopes or not all(each.endswith(":pull") for each in scopes):
                 return None
             token = secrets.token_urlsafe()
             self._substitutes[f"Bearer {token}"] = NODE_CREDENTIALS if login == ANONYMOUS else login
@@ -219,10 +208,6 @@ class Logins:
         response: web.Response,
     ) -> None:
         """Note the login's new token, or its denial. A 401 for a POST only asks for a GET."""
-        if (response.status, request.method) == (401, hdrs.METH_POST):
-            return
-        if not scopes and login != ANONYMOUS:
-            self._note_check(client, login, response.status)
         names = [s.removeprefix("repository:").removesuffix(":pull") for s in scopes[:_MAX_SCOPES]]
         if response.status == 200 and isinstance(response.body, bytes):
             with suppress(Unavailable):
@@ -231,34 +216,11 @@ class Logins:
                 self._authorizations.token_issued(
                     client.registry, credentials, login, names, lifetime_s
                 )
-        elif response.status in (401, 403):
+        elif response.status == 403 or (response.status, request.method) == (401, hdrs.METH_GET):
             denial = Denied("no token", status=response.status, code="DENIED")
             for name in names:
                 anything = BlobRef(Repository(client.registry, name), digest_of(b""))
                 self._authorizations.revoke(anything, login, denial)
-
-    def _note_check(self, client: Client, login: Credentials, status: int) -> None:
-        """Keep the outcome of a check of a password, as a permission that opens nothing."""
-        check = _login_check(client.registry)
-        if status == 200:
-            self._authorizations.put_allowed(check, login)
-        elif status in (401, 403):
-            denial = Denied("the login is refused", status=status, code="DENIED")
-            self._authorizations.revoke(check, login, denial)
-
-    async def _may_pass(self, client: Client, authorization: str) -> bool:
-        """Whether a ping succeeds in an outage. A token's password was checked at its request."""
-        known = self._challenges.get(client.registry, BasicChallenge())
-        if known is None:
-            return True
-        if authorization.startswith("Basic "):
-            return await self._has_passed(client, ClientCredentials(authorization))
-        return isinstance(known, BearerChallenge) and authorization.startswith("Bearer ")
-
-    async def _has_passed(self, client: Client, login: Credentials) -> bool:
-        """Whether the password has passed its last check, within ``--stale-if-error``."""
-        check = _login_check(client.registry)
-        return await self._authorizations.get_stale(check, login) is not None
 
     async def _fresh_or(
         self,
@@ -325,11 +287,6 @@ class Logins:
             return None
         message = f"registry {client.registry} is unavailable, and this request needs a login"
         return Denied(message, status=401, code="UNAUTHORIZED", challenge=header)
-
-
-def _login_check(registry: str) -> BlobRef:
-    """No repository has the empty name."""
-    return BlobRef(Repository(registry, ""), digest_of(b""))
 
 
 def _id_of(realm: str) -> str:

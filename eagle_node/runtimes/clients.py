@@ -26,6 +26,7 @@ from subprocess import DEVNULL, PIPE
 from typing import Any
 
 from eagle_node.common.errors import EagleError
+from eagle_node.common.files import exists
 from eagle_node.common.net import error_text, new_session
 from eagle_node.runtimes import docker
 from eagle_node.runtimes.system_files import Runtime
@@ -229,7 +230,7 @@ async def podman_pull(reference: str) -> str:
 
 async def build_from(socket: Path, reference: str) -> None:
     """Have buildkitd build an image that has ``reference`` as its base, and keep nothing."""
-    if not await asyncio.to_thread(socket.exists):
+    if not await asyncio.to_thread(exists, socket):
         raise NotRunning(f"buildkitd does not listen at {socket}")
     with tempfile.TemporaryDirectory() as directory:
         await asyncio.to_thread(Path(directory, "Dockerfile").write_text, f"FROM {reference}\n")

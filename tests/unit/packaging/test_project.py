@@ -136,6 +136,6 @@ def test_nothing_is_raised_in_except_star() -> None:
 
 def test_no_path_is_tested_by_a_method_that_hides_errors() -> None:
     """From Python 3.14 on they take a forbidden path for a missing one: see `common.files`."""
-    method = re.compile(r"\.(exists\(\)|is_dir\(\)|is_file\b)")
+    method = re.compile(r"(?<!os\.path)(?<!`Path)\.(exists|is_dir|is_file)\b(?!\(follow)")
     modules = PACKAGES["eagle_node"].glob("*/**/*.py")
     assert not [path for path in modules if method.search(path.read_text())]
