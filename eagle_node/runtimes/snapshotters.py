@@ -6,7 +6,8 @@ runs, and most versions cannot tell a mirror which registry they mean.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Iterator
 
 from msgspec import Struct
 
@@ -50,12 +51,13 @@ def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> l
         return []
     configured = _configured(files, runtimes)
     urls = {url, UNPRIVILEGED_PROXY} if url == DEFAULT_PROXY else {url}
-    addresses = [each.partition("://")[2] for each in urls]
+    addresses = "|".join(re.escape(each.partition("://")[2]) for each in urls)
+    node = re.compile(rf"(?:{addresses})(?![0-9])")
     notes = []
     for each in _KNOWN:
         content = files.read(each.config)
         is_here = content is not None or each.name in configured or files.has_program(each.program)
-        if is_here and (why := _why_bypassed(each, content or b"", addresses)):
+        if is_here and (why := _why_bypassed(each, content or b"", node)):
             notes.append(
                 f"the {each.name} snapshotter does not read layers through the node: {why} "
                 f"({each.config}); see Lazy pulling in docs/runtime-details.md"
@@ -63,32 +65,35 @@ def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> l
     return notes
 
 
-def _why_bypassed(snapshotter: _Snapshotter, content: bytes, addresses: Collection[str]) -> str:
-    """Empty if ``content``, which is the snapshotter's file, makes it use one of ``addresses``."""
-    if not any(address.encode() in content for address in addresses):
+def _why_bypassed(snapshotter: _Snapshotter, content: bytes, node: re.Pattern[str]) -> str:
+    """Empty if the snapshotter's file, which has this ``content``, makes it use the ``node``."""
+    lines = content.decode(errors="replace").splitlines()
+    if not any(node.search(line.partition("#")[0]) for line in lines):
         return "it has mirrors of its own"
     if snapshotter is not _SOCI:
         return ""
     try:
-        return _why_soci_bypasses(parse(content, snapshotter.config), addresses)
+        document = parse(content, snapshotter.config)
     except MirrorError:
         return "its file is not TOML"
-
-
-def _why_soci_bypasses(document: Document, addresses: Collection[str]) -> str:
-    """SOCI 0.16.1 parses ``host`` as a URL, and takes ``insecure`` for the registry itself too."""
     if table(document, "pull_modes", "parallel_pull_unpack").get("enable"):
         return "its parallel pull mode ignores mirrors"
+    mirrors = [each for each in _soci_mirrors(document) if node.search(str(each.get("host")))]
+    if not mirrors or not all(map(_is_usable_by_soci, mirrors)):
+        return "SOCI 0.16 needs a mirror with an http:// URL, and without `insecure`"
+    return ""
+
+
+def _soci_mirrors(document: Document) -> Iterator[Document]:
     hosts = table(document, "resolver", "host")
     for registry in hosts:
-        mirrors = table(hosts, registry).get("mirrors")
-        for mirror in mirrors if isinstance(mirrors, list) else ():
-            host = str(mirror.get("host")) if isinstance(mirror, dict) else ""
-            if not any(address in host for address in addresses):
-                continue
-            if "://" not in host or mirror.get("insecure"):
-                return f"SOCI 0.16 needs a URL as the mirror of {registry}, and no `insecure`"
-    return ""
+        if isinstance(mirrors := table(hosts, registry).get("mirrors"), list):
+            yield from (each for each in mirrors if isinstance(each, dict))
+
+
+def _is_usable_by_soci(mirror: Document) -> bool:
+    """SOCI 0.16.1 parses ``host`` as a URL, and applies ``insecure`` to the registry itself too."""
+    return str(mirror["host"]).startswith("http://") and not mirror.get("insecure")
 
 
 def _configured(files: HostFiles, runtimes: Collection[Runtime]) -> str:
