@@ -248,7 +248,9 @@ class ConnectHandler:
                 "this proxy connects only to hosts on its intercept list (--allow-connect), "
                 f"{target} is not on it (--intercept-host {target})"
             )
-        if not is_listed or (certificates := await self._certificates(target)) is None:
+        is_loop = self._loop_token in head
+        certificates = await self._certificates(target, is_loop=is_loop) if is_listed else None
+        if certificates is None:
             server = await self._dial(client, target)
             client.transport.write(_ESTABLISHED)
             await self._tunnel(client, server, client.take())
@@ -259,13 +261,16 @@ class ConnectHandler:
         if client.is_lost:
             return
         if first.startswith(_TLS_HANDSHAKE):
-            host = self._policy.intercepted_host(target, is_loop=self._loop_token in head)
+            host = self._policy.intercepted_host(target, is_loop=is_loop)
             await self._intercept(client, host, certificates.context(target.host), first)
         else:
             await self._tunnel_non_tls(client, target, first)
 
-    async def _certificates(self, target: Address) -> HostCertificates | None:
-        """Certificates for intercepting ``target``. None: it is tunnelled, which is reported."""
+    async def _certificates(self, target: Address, *, is_loop: bool) -> HostCertificates | None:
+        """Certificates for intercepting ``target``; None if it is tunnelled.
+
+        That is reported, unless the client is a node of this cluster, which shares what it gets.
+        """
         try:
             return await self._ca.certificates(target.host, target.port)
         except CannotIntercept as error:
@@ -274,8 +279,9 @@ class ConnectHandler:
                     f"{target} cannot be intercepted, and tunnels are disabled (--allow-connect "
                     f"none): {error}"
                 ) from error
-            text = f"{target} is tunnelled, so its content is not shared: {error.reason}"
-            self._on_not_shared(warning(f"HTTPS proxy for {target}", text, error.remedy))
+            if not is_loop:
+                text = f"{target} is tunnelled, so its content is not shared: {error.reason}"
+                self._on_not_shared(warning(f"HTTPS proxy for {target}", text, error.remedy))
             return None
 
     async def _intercept(

@@ -22,6 +22,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, TunnelPolicy, parse_pattern, parse_target
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, parse_head
+from eagle_node.registry.endpoints import LOOP_HEADER, loop_token
 from eagle_node.registry.names import BadName
 from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
 from tests.support.http import Response
@@ -289,6 +290,18 @@ async def test_what_cannot_be_intercepted_is_tunnelled_and_reported(
     assert by_label(proxy.metrics.connects) == {"tunnelled": 2}
     is_right = [target in each.text and remedy in each.remedy for each in set(proxy.not_shared)]
     assert is_right == ([True] if remedy else [])
+
+
+async def test_the_tunnel_of_a_node_of_this_cluster_is_not_reported(start: Start) -> None:
+    """That node shares what it gets."""
+    async with listening(echo_line) as target:
+        proxy = await start(intercept_host=(parse_pattern(target),))
+        reader, writer = await proxy.send(
+            head("CONNECT", target, f"{LOOP_HEADER}: {loop_token(Config())}")
+        )
+        writer.write(b"a\n")
+        assert (await reader.read()).endswith(b"established\r\n\r\na\n")
+    assert not proxy.not_shared
 
 
 async def test_without_tunnels_a_client_that_speaks_no_tls_is_disconnected(start: Start) -> None:
