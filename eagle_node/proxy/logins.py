@@ -6,6 +6,8 @@ A client shows its password only after a challenge, and a token is new at each p
   learns which login a token stands for. The token's permissions are kept for that login too.
 - During an outage the node sends the challenge itself. It answers a request for a token with a
   **substitute**: a random token that stands for the login, and grants nothing by itself.
+- Some clients first **check** their login at ``/v2/``, as OpenTofu does. During an outage a check
+  passes if the login's last one has. The outcome is kept as a permission that opens nothing.
 
 A password must not cross a network in plain text for this. So only clients of this host, and those
 on intercepted connections, are sent here for tokens.
@@ -31,6 +33,7 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
 from eagle_node.common.net import is_loopback, parse_url
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.blobs import API_VERSION, LOGIN, client_location
+from eagle_node.proxy.reverse_proxy import ProxyForward
 from eagle_node.registry.authenticator import (
     BasicChallenge,
     BearerChallenge,
@@ -47,6 +50,7 @@ from eagle_node.registry.credentials import (
     ClientCredentials,
     Credentials,
     basic,
+    forwarded_credentials,
 )
 from eagle_node.registry.names import BadName, BlobRef, Repository, oci_error, parse_registry
 from eagle_node.registry.redirects import check_redirect
@@ -152,6 +156,30 @@ class Logins:
 
         return await self._fresh_or(client, ask(), in_outage)
 
+    async def check(
+        self, request: web.BaseRequest, client: Client, forward: ProxyForward
+    ) -> web.StreamResponse:
+        """Answer a ``GET /v2/`` that has credentials. Raises the errors of ``forward``."""
+        sent = forwarded_credentials(request.headers[hdrs.AUTHORIZATION])
+        issued_for = self._authorizations.login_of(_check_of(client), sent)
+        login = request.get(LOGIN) or issued_for or sent
+        has_passed = await self._has_passed_check(client, login)
+        passed = web.json_response({}, headers=API_VERSION)
+        if has_passed and LOGIN in request:  # the registry would refuse a substitute
+            return passed
+
+        def on_status(status: int) -> None:
+            self._note_check(client, login, status)
+            if has_passed and (status >= 500 or status == 429):
+                raise Unavailable(f"registry {client.registry} answers {status} for /v2/")
+
+        try:
+            return await forward(on_status=on_status)
+        except Unavailable:
+            if not has_passed:
+                raise
+            return passed
+
     async def or_challenge(
         self,
         client: Client,
@@ -190,7 +218,9 @@ class Logins:
             return response
 
         async def in_outage() -> web.Response | None:
-            if login is None or not scopes or not all(each.endswith(":pull") for each in scopes):
+            if login is None or not all(each.endswith(":pull") for each in scopes):
+                return None
+            if not scopes and not await self._has_passed_check(client, login):
                 return None
             token = secrets.token_urlsafe()
             self._substitutes[f"Bearer {token}"] = NODE_CREDENTIALS if login == ANONYMOUS else login
@@ -217,10 +247,28 @@ class Logins:
                     client.registry, credentials, login, names, lifetime_s
                 )
         elif response.status == 403 or (response.status, request.method) == (401, hdrs.METH_GET):
+            if not scopes:
+                self._note_check(client, login, response.status)
             denial = Denied("no token", status=response.status, code="DENIED")
             for name in names:
                 anything = BlobRef(Repository(client.registry, name), digest_of(b""))
                 self._authorizations.revoke(anything, login, denial)
+
+    def _note_check(self, client: Client, login: Credentials, status: int) -> None:
+        """An anonymous outcome is not kept, because its permission would count for all logins."""
+        if not isinstance(login, ClientCredentials):
+            return
+        if status == 200:
+            self._authorizations.put_allowed(_check_of(client), login)
+        elif status in (401, 403):
+            denial = Denied("the login is refused", status=status, code="DENIED")
+            self._authorizations.revoke(_check_of(client), login, denial)
+
+    async def _has_passed_check(self, client: Client, login: Credentials) -> bool:
+        """An anonymous client always passes: it has no password that could be wrong."""
+        if not isinstance(login, ClientCredentials):
+            return True
+        return await self._authorizations.get_stale(_check_of(client), login) is not None
 
     async def _fresh_or(
         self,
@@ -287,6 +335,11 @@ class Logins:
             return None
         message = f"registry {client.registry} is unavailable, and this request needs a login"
         return Denied(message, status=401, code="UNAUTHORIZED", challenge=header)
+
+
+def _check_of(client: Client) -> BlobRef:
+    """The name of the permission for a check. No repository has the empty name."""
+    return BlobRef(Repository(client.registry, ""), digest_of(b""))
 
 
 def _id_of(realm: str) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
+from typing import Protocol
 
 from aiohttp import hdrs, web
 from msgspec import Struct
@@ -32,6 +33,13 @@ _UPLOAD_TIMEOUT_S = 300.0
 _BUFFER_BYTES = 1 << 20
 """What asyncio and aiohttp keep of a forwarded body that is not read."""
 Rewrite = Callable[[Mapping[str, str]], CIMultiDict[str]]
+
+
+class ProxyForward(Protocol):
+    """Forwards the current request of the forward proxy."""
+
+    async def __call__(self, *, on_status: Callable[[int], None] = ...) -> web.StreamResponse:
+        """See `ReverseProxy.to_url`."""
 
 
 class ReverseProxy(Struct, frozen=True):
@@ -98,11 +106,16 @@ class ReverseProxy(Struct, frozen=True):
             return await self._send(request, received)
 
     async def to_intercepted(
-        self, request: web.BaseRequest, url: URL, host: InterceptedHost
+        self,
+        request: web.BaseRequest,
+        url: URL,
+        host: InterceptedHost,
+        *,
+        on_status: Callable[[int], None] = lambda _: None,
     ) -> web.StreamResponse:
-        """Forward a request for ``url`` to the base URL of its intercepted host."""
+        """As `to_url`, to the base URL of the intercepted host of ``url``."""
         rewrite = partial(with_moved_links, base=host.base, to=host.origin)
-        return await self.to_url(request, host.destination(url), rewrite)
+        return await self.to_url(request, host.destination(url), rewrite, on_status=on_status)
 
     async def _send(self, request: web.BaseRequest, received: Reply) -> web.StreamResponse:
         """Pass a response on. If it breaks off, the client's connection is closed."""

@@ -62,7 +62,7 @@ from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import UrlRules, requested_url
 from eagle_node.proxy.logins import TOKEN_PATH, Client
 from eagle_node.proxy.manifests import ManifestHandler
-from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
+from eagle_node.proxy.reverse_proxy import ProxyForward, ReverseProxy, with_login_hint
 from eagle_node.proxy.tls_intercept import INTERCEPTED_BYTES, ConnectHandler, InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.connections import MAX_FIELD
@@ -358,7 +358,7 @@ class Proxy:
             self._registry_client.endpoints.require_served(route.repository)
 
     async def _forward_proxy(
-        self, request: web.BaseRequest, url: URL, registry: str | None, forward: Forward
+        self, request: web.BaseRequest, url: URL, registry: str | None, forward: ProxyForward
     ) -> web.StreamResponse:
         """Serve blobs and manifests like the mirror, and forward all other requests unchanged."""
         if registry is None:
@@ -367,6 +367,8 @@ class Proxy:
             return await self._logins.token(request, url)
         client = Client.of_proxy(request, registry, url)
         if (request.method, url.path_qs) == (hdrs.METH_GET, "/v2/"):
+            if hdrs.AUTHORIZATION in request.headers:
+                return await self._logins.check(request, client, forward)
             return await self._logins.ping(request, client)
         try:
             return await self._to_registry(request, url, client, forward)

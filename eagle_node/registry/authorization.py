@@ -289,7 +289,8 @@ class AuthorizationCache:
     def _token_scope(self, repository: Repository, token: Credentials) -> bytes:
         return self.salted(*repository.permission_key, credentials=token).digest()
 
-    def _login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
+    def login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
+        """The login for which a token of the blob's registry was issued; None if it is unknown."""
         if not self._logins or blob.url_path:
             return None
         return self._logins.get(self.salted(blob.registry, credentials=credentials).digest())
@@ -364,7 +365,7 @@ class AuthorizationCache:
         credentials.
         """
         identities = dict.fromkeys((credentials, ANONYMOUS))
-        login = self._login_of(blob, credentials)
+        login = self.login_of(blob, credentials)
         scope = self._token_scope(blob.repository, credentials)
         if login is not None and scope in self._token_scopes:
             identities[login] = None
@@ -382,7 +383,7 @@ class AuthorizationCache:
         """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
         if self.imports.has(blob):
             return  # the origin has not given it, and it must end with the import
-        if (login := self._login_of(blob, credentials)) is not None:
+        if (login := self.login_of(blob, credentials)) is not None:
             self.put_allowed(blob, login, size, age_s)
         key = self.key(blob, credentials)
         decided_at = self._clock() - age_s
@@ -404,7 +405,7 @@ class AuthorizationCache:
         if denial.status not in DENIAL_STATUSES:
             return
         is_expired = 'error="invalid_token"' in (denial.challenge or "")  # RFC 6750 section 3.1
-        if not is_expired and (login := self._login_of(blob, credentials)) is not None:
+        if not is_expired and (login := self.login_of(blob, credentials)) is not None:
             self.revoke(blob, login, denial)
         if is_expired:
             self._token_scopes.pop(self._token_scope(blob.repository, credentials), None)

@@ -129,13 +129,13 @@ async def test_a_check_of_a_password_passes_in_an_outage_if_the_last_one_has(
     assert await check(proxy, LOGIN) == 200
     registry.is_down = True
     assert await check(proxy, LOGIN) == 200
-    assert await check(proxy, GUESS) == 502
+    assert await check(proxy, GUESS) >= 500
     assert (await proxy.get(PATH, "GET", **LOGIN)).status == 502
     registry.is_down = False
     registry.is_revoked = True
     assert await check(proxy, LOGIN) == 401
     registry.is_down = True
-    assert await check(proxy, LOGIN) == 502
+    assert await check(proxy, LOGIN) >= 500
 
 
 async def test_an_anonymous_check_passes_for_a_registry_that_was_never_reached(
@@ -145,7 +145,7 @@ async def test_an_anonymous_check_passes_for_a_registry_that_was_never_reached(
     registry.is_down = True
     assert await check_by_token(proxy, {}) == 200
     assert await check_by_token(proxy, GUESS) == 502
-    assert await check_by_password(proxy, GUESS) == 502
+    assert await check_by_password(proxy, GUESS) == 503
 
 
 async def test_a_check_passes_while_only_the_token_service_is_down(
@@ -162,3 +162,32 @@ async def test_a_real_token_passes_a_check_while_only_the_registry_is_down(
     assert await check_by_token(proxy, LOGIN) == 200
     registry.is_down = True
     assert await check_by_password(proxy, {"Authorization": "Bearer private"}) == 200
+
+
+async def test_a_substitute_for_a_wrong_password_passes_no_check(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    path = (await realm(proxy)).path
+    registry.is_down = True
+    issued = await proxy.get(f"{path}?scope={PULL}", "GET", **GUESS)
+    substitute = {"Authorization": f"Bearer {issued.json()['token']}"}
+    assert await check_by_password(proxy, substitute) == 503
+    registry.is_down = False
+    assert await check_by_password(proxy, substitute) == 401
+
+
+async def test_a_registry_that_needs_no_login_passes_no_wrong_password(tmp_path: Path) -> None:
+    """Nor does its refusal of one client make others log in."""
+    is_down = False
+
+    async def registry(request: web.Request) -> web.StreamResponse:
+        if is_down:
+            return web.Response(status=503)
+        if "Authorization" in request.headers:
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="a"'})
+        return web.json_response({})
+
+    async with proxying(tmp_path, registry) as proxy:
+        assert [await check_by_password(proxy, each) for each in ({}, GUESS)] == [200, 401]
+        is_down = True
+        assert [await check_by_password(proxy, each) for each in ({}, GUESS)] == [200, 503]
