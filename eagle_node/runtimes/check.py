@@ -27,12 +27,13 @@ from eagle_node.runtimes import (
     docker,
     ports,
     proxy_variables,
+    rancher,
     registries_conf,
 )
 from eagle_node.runtimes.clients import NotRunning, PullFailed
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
 from eagle_node.runtimes.mirrors import install, show
-from eagle_node.runtimes.node_tables import CONFIG, settings_of
+from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of
 from eagle_node.runtimes.system_files import (
     ACTIVATIONS,
     ALL_OTHERS,
@@ -49,6 +50,8 @@ from eagle_node.runtimes.system_files import (
 from eagle_node.runtimes.toml_blocks import table
 from eagle_node.security.trust_stores import RECORD, TrustStores
 
+_REJECTED = "Source image rejected"
+"""How podman and CRI-O begin the error for an image that their signature policy forbids."""
 _MAX_REGISTRIES = 8
 """Registries that are tested per runtime."""
 NO_IMAGE = "eagle-node/no-such-image:latest"
@@ -197,11 +200,16 @@ class _RuntimeCheck:
                 if name not in self._mirrored:
                     text = f"images of {name} are not configured to be pulled through the node"
                     yield error(runtime, text, f"{self._install} --registry {name}")
+        by_default = "nothing, if this is intended"
+        if self._mirrored and any(each.path == TABLES for each in self._plan.needed):
+            by_default = self._install
+            text = "its settings for registries have changed, and the node's have not"
+            yield warning(runtime, text, self._install)
         for note in self._plan.notes:
             # The node itself is asked later, and `_check_bypasses` covers Docker.
             if ":" in note and CONFIG not in note and runtime is not Runtime.DOCKER:
                 text, _, remedy = note.partition("; ")
-                yield warning(runtime, text, remedy or "nothing, if this is intended")
+                yield warning(runtime, text, remedy or by_default)
         is_podman = Runtime.PODMAN in runtime.sharing_files
         if is_podman and registries_conf.binds_apptainer(self._files, self._mirror.url):
             text = "apptainer cannot pull without the node: it takes only the first mirror"
@@ -296,6 +304,9 @@ class _RuntimeCheck:
             text = f"not tested with a pull: {failure}"
             return warning(runtime, text, f"start {runtime} and run this again")
         except PullFailed as failure:
+            if _REJECTED in str(failure):
+                text = f"not tested with a pull: its policy.json rejects {registry}/{REPOSITORY}"
+                return warning(runtime, text, "nothing, or allow that image there")
             source = "the registry itself"
             why = str(failure)
         if is_proxied:
@@ -324,6 +335,7 @@ class _RuntimeCheck:
         named = [x for x in tested if x not in (PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN)]
         given = filter(self._is_mirrored, self._mirror.registries)
         asked = list(dict.fromkeys([*given, *named, *used]))[:_MAX_REGISTRIES]
+        own_logins = self._own_logins()
         checks = []
         for name in asked:
             image = images.get(name, NO_IMAGE)
@@ -336,9 +348,18 @@ class _RuntimeCheck:
                     path,
                     self._plan.upstreams,
                     is_proxied=self._is_proxied(name),
+                    withholds_login=is_podman or name in own_logins,
                 )
             )
         return await asyncio.gather(*checks)
+
+    def _own_logins(self) -> list[str]:
+        """The registries with a login in containerd's configuration. No mirror gets that one."""
+        if self._runtime in (Runtime.K3S, Runtime.RKE2):
+            return rancher.logins(self._files, self._runtime)
+        files = self._containerd.files if self._containerd else ()
+        tables = (table(each.registry, "configs") for each in files)
+        return [name for each in tables for name in each if table(each, name, "auth")]
 
     def _is_proxied(self, registry: str) -> bool:
         """Whether the node is Docker's HTTPS proxy for it, and not its mirror."""
@@ -441,11 +462,12 @@ async def check_upstream(
     upstreams: Iterable[RuntimeRegistry],
     *,
     is_proxied: bool = False,
+    withholds_login: bool = False,
 ) -> Finding:
     """Whether the node at ``url`` gets an image's manifest from its registry.
 
     ``upstreams`` are the runtime's registry settings, for the remedy. ``is_proxied`` says that the
-    node is its HTTPS proxy, so it has no fallback.
+    node is its HTTPS proxy, so it has no fallback. ``withholds_login``: it sends a mirror none.
     """
     from eagle_node.registry.responses import MANIFESTS
 
@@ -465,10 +487,10 @@ async def check_upstream(
         message = error_text(failure)
     if status == 200:
         return ok(runtime, f"the node gets {registry}/{image} from the registry")
-    if status == 401 and Runtime.PODMAN in runtime.sharing_files:
+    if status == 401 and withholds_login:
         text = f"images of {registry} that need a login bypass the node"
         remedy = f"give the node a login (docker-config in {CONFIG}), or use it as HTTPS proxy"
-        return warning(runtime, f"{text}: {runtime} sends none to a mirror", remedy)
+        return warning(runtime, f"{text}: {runtime} does not send its own to a mirror", remedy)
     if status not in (0, 403, 429) and status < 500:
         login = "; the registry requires a login" if status == 401 else ""
         return ok(runtime, f"the node reaches {registry}{login}")

@@ -69,7 +69,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
             mirror = _server(host.netloc, host, entry, source)
             mirrors.append(replace(mirror, resolves_tags="resolve" in capabilities))
     if name == ALL_OTHER_REGISTRIES or (is_for_all and server.netloc != name):
-        if "server" in hosts:
+        if hosts.get("server"):  # k3s writes an empty one
             mirrors.append(_server(server.netloc, server, found, source))
         return with_mirrors(RuntimeRegistry(name=name, source=source), mirrors)
     registry = _server(name, server, found, source)
@@ -269,7 +269,7 @@ def _mirror_notes(
     if not (missing := [url for url in urls if url not in [*known, (before or {}).get("url")]]):
         return
     if is_adopted:
-        yield f"for {name} the node asks {', then '.join(urls)} first, as the runtime did"
+        yield f"for {name} the node will ask {', then '.join(urls)} first, as the runtime did"
     else:
         yield (
             f"for {name} the node does not ask {' or '.join(missing)}, unlike the runtime: its "

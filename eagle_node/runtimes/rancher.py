@@ -32,6 +32,10 @@ _ALL = "*"
 """Stands for all registries without an entry of their own."""
 _KEY = re.compile(r"""("[^"]*"|'[^']*'|[^-\s"'#&*!|>%@`{}\[\],?][^#]*?)[ ]*:(?:[ ]+(.*))?""")
 _EMPTY_VALUES = ("", "{}", "[]", "~", "null")
+_UNITS = "/etc/systemd/system"
+_NO_FALLBACK = "disable-default-registry-endpoint"
+"""With this option, a registry that has a mirror is never asked itself."""
+_NO_FALLBACK_SETTING = re.compile(rf"""{_NO_FALLBACK}(?P<is_off>["']? *[:=] *["']?false)?""")
 
 
 def config(runtime: Runtime) -> str:
@@ -44,6 +48,12 @@ def certs(runtime: Runtime) -> str:
     return f"/var/lib/rancher/{runtime}/agent/etc/containerd/certs.d"
 
 
+def own_configs(files: HostFiles, runtime: Runtime) -> list[str]:
+    """The files with the runtime's own options, in the order in which it reads them."""
+    first = f"/etc/rancher/{runtime}/config.yaml"
+    return files.glob(first, f"{first}.d/*.yaml")
+
+
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan: `config` with the node as the first endpoint of the registries' mirrors.
 
@@ -51,27 +61,101 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     """
     path = config(runtime)
     base = toml_blocks.original(files, path)
-    upstreams = [
-        upstream_of(
-            _ALL if name == ALL_OTHERS else name,
-            toml_blocks.parse(files.read(hosts), hosts),
-            hosts,
-            node=mirror.url,
-        )
-        for name, hosts in containerd.hosts_files(files, certs(runtime))
-        if name == ALL_OTHERS or containerd.is_registry(name)
-    ]
-    upstreams = [_without_earlier_node(each, base or b"") for each in upstreams]
     theirs = _mirrors(base)
+    upstreams = _upstreams(files, runtime, mirror.url, base)
     current = _mirrors(files.read(path))
     earlier = [name for name in current if theirs.get(name) != current[name]]
     names = [*mirror.names([_ALL]), *earlier]
     if _ALL in names:  # it does not stand for registries that have settings of their own
         others = [*(each.name for each in upstreams), *theirs]
         names += [name for name in others if not is_host_local(name)]
-    after = _with_endpoint(base, list(dict.fromkeys(names)), mirror.url, path)
-    change = toml_blocks.change(files, path, runtime, after)
-    return InstallPlan(changes=[change], upstreams=upstreams)
+    rewritten = [name for name in dict.fromkeys(names) if _is_rewritten(base, name)]
+    notes = [_rewrite_note(name, runtime) for name in rewritten]
+    names = [name for name in dict.fromkeys(names) if name not in rewritten]
+    if source := _file_without_fallback(files, runtime):
+        names = []
+        if not any(_has_url(each, mirror.url) for each in theirs.values()):
+            notes.append(_no_fallback_note(source, runtime))
+    if not upstreams and _has_settings(base, mirror.url):
+        notes.append(
+            f"the node does not know the mirrors and certificates in {path} yet: {runtime} has not "
+            f"read that file; start {runtime}, then run: eagle-node mirror install"
+        )
+    after = _with_endpoint(base, names, mirror.url, path) if names else base
+    return InstallPlan(
+        changes=[toml_blocks.change(files, path, runtime, after)],
+        notes=notes,
+        upstreams=[each for each in upstreams if not _is_rewritten(base, each.name)],
+    )
+
+
+def logins(files: HostFiles, runtime: Runtime) -> list[str]:
+    """The registries that have a login in `config`."""
+    entries = _entries_below(files.read(config(runtime)), "configs")
+    return [name for name, text in entries.items() if _has_key(text, "auth")]
+
+
+def _upstreams(
+    files: HostFiles, runtime: Runtime, url: str, base: bytes | None
+) -> list[RuntimeRegistry]:
+    """The settings in the generated files. ``url`` is the node's."""
+    found = []
+    for name, path in containerd.hosts_files(files, certs(runtime)):
+        if name == ALL_OTHERS or containerd.is_registry(name):
+            hosts = toml_blocks.parse(files.read(path), path)
+            upstream = upstream_of(_ALL if name == ALL_OTHERS else name, hosts, path, node=url)
+            found.append(_without_earlier_node(upstream, base or b""))
+    return found
+
+
+def _is_rewritten(content: bytes | None, name: str) -> bool:
+    """Whether a ``rewrite`` would apply to the node as an endpoint of this registry.
+
+    The node would ask the registry itself for the changed name, which may be another image.
+    """
+    mirrors = _mirrors(content)
+    has_entry = name in mirrors or name in _entries_below(content, "configs")
+    return _has_key(mirrors.get(name if has_entry else _ALL, ""), "rewrite")
+
+
+def _rewrite_note(name: str, runtime: Runtime) -> str:
+    return (
+        f"pulls from {ALL_OTHERS if name == _ALL else name} do not use the node: {runtime} would "
+        "apply its rewrite to the node too; if that only adds a prefix, write the endpoint as "
+        "https://HOST/v2/PREFIX instead"
+    )
+
+
+def _file_without_fallback(files: HostFiles, runtime: Runtime) -> str:
+    """The file that sets `_NO_FALLBACK`; empty if none does. A unit's flag has the last word."""
+    source = ""
+    for path in (*own_configs(files, runtime), *files.glob(f"{_UNITS}/{runtime}*.service")):
+        for line in toml_blocks.split(files.read(path)):
+            if found := _NO_FALLBACK_SETTING.search(line.partition("#")[0]):
+                source = "" if found["is_off"] else path
+    return source
+
+
+def _no_fallback_note(source: str, runtime: Runtime) -> str:
+    return (
+        f"{runtime} gets no mirror: with {_NO_FALLBACK} ({source}) it could not pull while the "
+        "node is down, and the node would ask the registries themselves; if you accept both, add "
+        f"the node to {config(runtime)} yourself"
+    )
+
+
+def _has_settings(content: bytes | None, url: str) -> bool:
+    """Whether it has a certificate, or an endpoint besides the node at ``url``."""
+    mirrors = (each for each in _mirrors(content).values() if not _has_url(each, url))
+    has_mirror = any(_has_key(each, "endpoint") for each in mirrors)
+    configs = _entries_below(content, "configs").values()
+    return has_mirror or any(_has_key(each, "tls") for each in configs)
+
+
+def _has_key(entry: str, key: str) -> bool:
+    """Whether the text of an entry has this key, in any style, without an empty value behind it."""
+    pattern = rf"""[\s{{,]["']?{key}["']? *:(?! *(?:{{}}|\[]|~|null))"""
+    return re.search(pattern, entry) is not None
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -143,10 +227,14 @@ def _keys(lines: Sequence[str], parent: _Key | None = None) -> dict[str, _Key]:
 
 
 def _mirrors(content: bytes | None) -> dict[str, str]:
-    """The text of each ``mirrors`` entry without comments; none if not in block style."""
+    return _entries_below(content, "mirrors")
+
+
+def _entries_below(content: bytes | None, top: str) -> dict[str, str]:
+    """The text of each entry of the key ``top``, without comments; none if not in block style."""
     lines = [line for line in toml_blocks.split(content) if not line.lstrip().startswith("#")]
     try:
-        entries = _keys(lines, replace(_keys(lines)["mirrors"], value=""))  # it may be an anchor
+        entries = _keys(lines, replace(_keys(lines)[top], value=""))  # it may be an anchor
     except (KeyError, ValueError):
         return {}
     return {name: "".join(lines[key.line : key.stop]).rstrip() for name, key in entries.items()}
@@ -200,6 +288,8 @@ def _new_entry(lines: Sequence[str], for_all: _Key | None, name: str, url: str) 
 def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block:
     """The block that makes ``url`` the first endpoint of a registry."""
     settings = _keys(lines, entry)
+    if "<<" in settings:  # a merge may bring endpoints or a rewrite
+        raise ValueError(entry.name)
     if (endpoint := settings.get("endpoint")) is None:
         return _below(entry, settings, ["endpoint:", f"  - {quoted(url)}"])
     if endpoint.value.startswith("["):

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 
 from msgspec import Struct
 
+from eagle_node.runtimes import rancher
 from eagle_node.runtimes.containerd import ContainerdConfig
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
@@ -20,8 +22,6 @@ from eagle_node.runtimes.system_files import (
     Runtime,
 )
 from eagle_node.runtimes.toml_blocks import Document, parse, table
-
-_RANCHER_CONFIGS = ("/etc/rancher/*/config.yaml", "/etc/rancher/*/config.yaml.d/*.yaml")
 
 
 class _Snapshotter(Struct, frozen=True):
@@ -33,10 +33,11 @@ class _Snapshotter(Struct, frozen=True):
 
 
 _SOCI = _Snapshotter("soci", "soci-snapshotter-grpc", "/etc/soci-snapshotter-grpc/config.toml")
+_NYDUS = _Snapshotter("nydus", "containerd-nydus-grpc", "/etc/nydus/config.toml")
 _KNOWN = (
     _Snapshotter("stargz", "containerd-stargz-grpc", "/etc/containerd-stargz-grpc/config.toml"),
     _SOCI,
-    _Snapshotter("nydus", "containerd-nydus-grpc", "/etc/nydus/config.toml"),
+    _NYDUS,
     _Snapshotter("overlaybd", "overlaybd-snapshotter", "/etc/overlaybd/overlaybd.json"),
 )
 CONFIG_FILES = tuple(each.config for each in _KNOWN)
@@ -57,6 +58,8 @@ def bypass_notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> l
     for each in _KNOWN:
         content = files.read(each.config)
         is_here = content is not None or each.name in configured or files.has_program(each.program)
+        if each is _NYDUS and content is not None:
+            content += _nydus_mirrors(files, content)
         if is_here and (why := _why_bypassed(each, content or b"", node)):
             notes.append(
                 f"the {each.name} snapshotter does not read layers through the node: {why} "
@@ -84,6 +87,16 @@ def _why_bypassed(snapshotter: _Snapshotter, content: bytes, node: re.Pattern[st
     return ""
 
 
+def _nydus_mirrors(files: HostFiles, content: bytes) -> bytes:
+    """The ``hosts.toml`` files in the directory that nydus' configuration names."""
+    with suppress(MirrorError):
+        directory = table(parse(content, _NYDUS.config), "remote", "mirrors_config").get("dir")
+        if directory:
+            paths = files.glob(f"{directory}/*/hosts.toml")
+            return b"".join(b"\n" + (files.read(path) or b"") for path in paths)
+    return b""
+
+
 def _soci_mirrors(document: Document) -> Iterator[Document]:
     hosts = table(document, "resolver", "host")
     for registry in hosts:
@@ -102,8 +115,8 @@ def _configured(files: HostFiles, runtimes: Collection[Runtime]) -> str:
     if Runtime.CONTAINERD in runtimes:
         documents = (file.document for file in ContainerdConfig(files).files)
         settings += [str(table(document, "proxy_plugins")) for document in documents]
-    if Runtime.K3S in runtimes or Runtime.RKE2 in runtimes:
-        for path in files.glob(*_RANCHER_CONFIGS):
+    for runtime in {Runtime.K3S, Runtime.RKE2}.intersection(runtimes):
+        for path in rancher.own_configs(files, runtime):
             lines = (files.read(path) or b"").decode(errors="replace").splitlines()
             settings += [line for line in lines if line.startswith("snapshotter:")]
     return " ".join(settings)

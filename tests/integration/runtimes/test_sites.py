@@ -60,7 +60,7 @@ async def test_the_companys_cache_stays_in_the_path_and_the_registry_behind_it(
         config = machine.write("eagle-node/config.toml", "")
         listen = f"127.0.0.1:{free_port()}"
         output = await machine.mirror("install", "--runtime=containerd", f"--proxy=http://{listen}")
-        assert f"for {NAME} the node asks {cache.url} first" in output
+        assert f"for {NAME} the node will ask {cache.url} first" in output
         flags = (f"--config={config}", f"--proxy-listen={listen}")
         async with eagle_node(tmp_path / "node", *flags) as node, machine.containerd():
             await machine.kubelet_pull(f"{APP}:0")
@@ -173,7 +173,7 @@ async def test_a_named_registry_keeps_the_cache_that_containerd_has_for_all(
     assert "already configured" in await machine.mirror("install", *flags)
     async with machine.containerd():
         await machine.kubelet_pull(f"{APP}:0")
-    assert f"for {NAME} the node asks {registry.url} first" in output
+    assert f"for {NAME} the node will ask {registry.url} first" in output
     await machine.mirror("uninstall", "--runtime=containerd")
     assert machine.tree() == before
 

@@ -48,6 +48,17 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
     assert remedy in found.remedy
 
 
+@pytest.mark.parametrize(("withholds_login", "level"), [(False, Level.OK), (True, Level.WARNING)])
+async def test_a_private_registry_is_bypassed_if_the_runtime_withholds_its_login(
+    withholds_login: bool, level: Level
+) -> None:
+    async with http.web_server(web.route("*", "/{path:.*}", respond(401))) as url:
+        found = await check.check_upstream(
+            Runtime.K3S, url, NAME, "team/app:v1", [], withholds_login=withholds_login
+        )
+    assert found.level is level
+
+
 async def test_the_remedy_for_docker_hub_names_its_registry_and_not_its_web_site() -> None:
     async with http.web_server(web.route("*", "/{path:.*}", respond(502))) as url:
         found = await check.check_upstream(Runtime.DOCKER, url, "docker.io", "team/app:v1", [])

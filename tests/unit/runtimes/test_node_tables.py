@@ -198,7 +198,7 @@ def test_the_mirrors_of_a_runtime_are_adopted_in_their_order_and_named(
 ) -> None:
     plan = plan_for(runtime, {CONFIG: "", **contents})
     assert adopted(plan) == expected
-    assert any("the node asks https://a.example" in each for each in plan.notes)
+    assert any("the node will ask https://a.example" in each for each in plan.notes)
 
 
 def test_adopted_mirrors_outlast_the_next_install_and_go_with_the_uninstall(tmp_path: Path) -> None:

@@ -62,15 +62,14 @@ mirrors:
     endpoint:
     - "https://harbor.example"   # first
     - https://registry-1.docker.io
-    rewrite:
-      "^(.*)$": "hub/$1"
+    rewrite: {}
 
   'quay.io':
       endpoint: ["https://harbor.example"]
   "ghcr.io": {}
   registry.k8s.io:
   priv.example:5443:
-    rewrite: {"^a": "b"}
+    rewrite: null
   localhost:5000:
     endpoint:
       - http://localhost:5000
@@ -113,7 +112,13 @@ def test_mirrors_may_be_empty(text: str) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["{mirrors: {}}\n", 'mirrors: {"*": {}}\n', "mirrors:\n  a.test: {endpoint: []}\n", "- a\n"],
+    [
+        "{mirrors: {}}\n",
+        'mirrors: {"*": {}}\n',
+        "mirrors:\n  a.test: {endpoint: []}\n",
+        "- a\n",
+        "common: &common {endpoint: [https://c.example]}\nmirrors:\n  a.test:\n    <<: *common\n",
+    ],
 )
 def test_an_uneditable_file_fails_with_the_lines_to_add(text: str) -> None:
     with pytest.raises(MirrorError, match=r"write them like this") as caught:
@@ -167,3 +172,81 @@ def test_the_entry_for_all_is_copied_with_comments_and_aliases(entries: str) -> 
     text = after({CONFIG: f"mirrors:\n{entries}"}, "ghcr.io", "a.io")
     assert mirrors(text)["ghcr.io"] == {"endpoint": [DEFAULT_PROXY, "https://c.example"]}
     assert mirrors(text)["a.io"]["endpoint"][0] == DEFAULT_PROXY
+
+
+def test_the_empty_server_that_k3s_writes_for_all_registries_is_no_mirror() -> None:
+    """With a mirror ``https://*`` in its tables, the node would not start."""
+    made = f'server = ""\n[host]\n[host."{DEFAULT_PROXY}/v2"]\n'
+    contents = {CONFIG: after({}), f"{rancher.certs(Runtime.K3S)}/_default/hosts.toml": made}
+    (upstream,) = plan_for(Runtime.K3S, contents).upstreams
+    assert not upstream.mirrors
+
+
+@pytest.mark.parametrize("rewrite", ['rewrite:\n      "^(.*)": "hub/$1"', 'rewrite: {"^a": "b"}'])
+@pytest.mark.parametrize("named", [(), ("priv.example:5443",)])
+def test_a_registry_with_a_rewrite_gets_no_node(rewrite: str, named: tuple[str, ...]) -> None:
+    """The node would get the changed name, and could ask the registry for another image."""
+    entry = f"    endpoint: [https://cache.example]\n    {rewrite}\n"
+    theirs = f"mirrors:\n  priv.example:5443:\n{entry}"
+    contents = {CONFIG: theirs, GENERATED: '[host."https://cache.example/v2"]\n'}
+    for_all = {} if named else {"*": NODE}
+    assert mirrors(after(contents, *named)) == mirrors(theirs) | for_all
+    plan = plan_for(Runtime.K3S, contents, *named)
+    assert not plan.upstreams
+    assert "pulls from priv.example:5443 do not use the node" in plan.notes[0]
+
+
+def test_a_rewrite_for_all_registries_is_not_copied_into_an_entry_with_the_node() -> None:
+    theirs = 'mirrors:\n  "*":\n    rewrite: {"^a": "b"}\n  a.io:\nconfigs:\n  b.io:\n'
+    text = after({CONFIG: theirs}, "a.io", "b.io", "c.io")
+    assert mirrors(text) == {**mirrors(theirs), "a.io": NODE, "b.io": NODE}
+
+
+def test_the_node_of_an_earlier_install_leaves_an_entry_with_a_rewrite() -> None:
+    theirs = "mirrors:\n  a.io:\n    endpoint:\n    - https://cache.example\n"
+    rewrite = '    rewrite: {"^a": "b"}\n'
+    installed = after({CONFIG: theirs}, "a.io")
+    assert after({CONFIG: installed + rewrite}, "a.io") == theirs + rewrite
+
+
+OPTION = "disable-default-registry-endpoint"
+OPTIONS = "/etc/rancher/k3s/config.yaml"
+
+
+@pytest.mark.parametrize(
+    ("contents", "has_fallback"),
+    [
+        ({OPTIONS: f"{OPTION}: true\n"}, False),
+        ({f"{OPTIONS}.d/a.yaml": f'"{OPTION}": "true"\n'}, False),
+        ({"/etc/systemd/system/k3s-agent.service": f"ExecStart=k3s \\\n\t'--{OPTION}'\n"}, False),
+        ({OPTIONS: f"# {OPTION}: true\n"}, True),
+        ({OPTIONS: f"{OPTION}: true\n", f"{OPTIONS}.d/a.yaml": f"{OPTION}: false\n"}, True),
+        ({"/etc/rancher/rke2/config.yaml": f"{OPTION}: true\n"}, True),
+    ],
+)
+def test_a_runtime_that_would_not_fall_back_gets_no_node(
+    contents: dict[str, str], has_fallback: bool
+) -> None:
+    assert (DEFAULT_PROXY in after(contents)) == has_fallback
+    assert any(OPTION in each for each in plan_for(Runtime.K3S, contents).notes) != has_fallback
+
+
+@pytest.mark.parametrize(
+    ("contents", "is_noted"),
+    [
+        ({CONFIG: THEIRS}, True),
+        ({CONFIG: "configs:\n  a.io:\n    tls: {ca_file: /ca.pem}\n"}, True),
+        ({CONFIG: THEIRS, GENERATED: ""}, False),
+        ({CONFIG: 'mirrors:\n  "*":\n'}, False),
+    ],
+)
+def test_an_install_before_the_first_start_asks_for_another(
+    contents: dict[str, str], is_noted: bool
+) -> None:
+    """The node takes the settings from the generated files."""
+    assert any("start k3s" in each for each in plan_for(Runtime.K3S, contents).notes) == is_noted
+
+
+def test_the_registries_with_a_login_are_found() -> None:
+    text = "configs:\n  a.io:\n    auth:\n      token: a\n  b.io:\n    tls: {ca_file: /auth}\n"
+    assert rancher.logins(MemoryFiles({CONFIG: text}), Runtime.K3S) == ["a.io"]

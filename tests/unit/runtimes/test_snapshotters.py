@@ -13,6 +13,10 @@ STARGZ = "/etc/containerd-stargz-grpc/config.toml"
 SOCI = "/etc/soci-snapshotter-grpc/config.toml"
 MIRROR = '[[resolver.host."ghcr.io".mirrors]]\n'
 BY_URL = f'{MIRROR}host = "http://127.0.0.1:32/v2/ghcr.io"\n'
+NYDUS = {
+    "/etc/nydus/config.toml": '[remote.mirrors_config]\ndir = "/etc/nydus/certs.d"',
+    "/etc/nydus/certs.d/ghcr.io/hosts.toml": '[host."http://127.0.0.1:32"]',
+}
 PLUGIN = 'version = 2\n[proxy_plugins.lazy]\naddress = "/run/containerd-nydus/grpc.sock"\n'
 
 
@@ -23,6 +27,7 @@ PLUGIN = 'version = 2\n[proxy_plugins.lazy]\naddress = "/run/containerd-nydus/gr
         (Runtime.CONTAINERD, {STARGZ: ""}, ["stargz"]),
         (Runtime.CONTAINERD, {STARGZ: 'host = "127.0.0.1:14302"'}, []),
         (Runtime.CONTAINERD, {"/etc/containerd/config.toml": PLUGIN}, ["nydus"]),
+        (Runtime.CONTAINERD, NYDUS, []),
         (Runtime.DOCKER, {"/usr/bin/soci-snapshotter-grpc": ""}, ["soci"]),
         (Runtime.K3S, {"/etc/rancher/k3s/config.yaml": "snapshotter: stargz\n"}, ["stargz"]),
         (Runtime.PODMAN, {STARGZ: ""}, []),
