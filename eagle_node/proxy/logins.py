@@ -170,7 +170,7 @@ class Logins:
 
         def on_status(status: int) -> None:
             self._note_check(client, login, status)
-            if has_passed and (status >= 500 or status == 429):
+            if has_passed and (status >= 500 or status in (404, 429)):  # a 404 is a front end's
                 raise Unavailable(f"registry {client.registry} answers {status} for /v2/")
 
         try:

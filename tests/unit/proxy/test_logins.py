@@ -164,6 +164,17 @@ async def test_a_real_token_passes_a_check_while_only_the_registry_is_down(
     assert await check_by_password(proxy, {"Authorization": "Bearer private"}) == 200
 
 
+async def test_a_check_passes_while_a_front_end_has_lost_its_registry(tmp_path: Path) -> None:
+    statuses = [200, 404, 404]
+
+    async def front_end(_: web.Request) -> web.StreamResponse:
+        return web.Response(status=statuses.pop(0))
+
+    async with proxying(tmp_path, front_end) as proxy:
+        found = [await check_by_password(proxy, each) for each in (LOGIN, LOGIN, GUESS)]
+    assert found == [200, 200, 404]
+
+
 async def test_a_substitute_for_a_wrong_password_passes_no_check(
     proxy: RunningProxy, registry: Registry
 ) -> None:
