@@ -32,8 +32,8 @@ from eagle_node.runtimes import (
 )
 from eagle_node.runtimes.clients import NotRunning, PullFailed
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
-from eagle_node.runtimes.mirrors import install, show
-from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of
+from eagle_node.runtimes.mirrors import has_outdated_tables, install, show
+from eagle_node.runtimes.node_tables import CONFIG, settings_of
 from eagle_node.runtimes.system_files import (
     ACTIVATIONS,
     ALL_OTHERS,
@@ -147,7 +147,9 @@ class _RuntimeCheck:
         self._installed = show(files, runtime, mirror).registries
         self._mirrored = dict(self._installed)
         """Also those of Docker's ``hosts.toml`` files, which people write themselves."""
-        self._plan = install(files, [runtime], mirror, read_backup(files)[0])
+        backup, _ = read_backup(files)
+        self._plan = install(files, [runtime], mirror, backup)
+        self._has_outdated_tables = has_outdated_tables(files, mirror.url, backup)
         self._install = f"eagle-node mirror install --runtime {runtime}"
         self._containerd = ContainerdConfig(files) if runtime is Runtime.CONTAINERD else None
         self._roots = self._containerd.roots if self._containerd else []
@@ -201,9 +203,9 @@ class _RuntimeCheck:
                     text = f"images of {name} are not configured to be pulled through the node"
                     yield error(runtime, text, f"{self._install} --registry {name}")
         by_default = "nothing, if this is intended"
-        if self._mirrored and any(each.path == TABLES for each in self._plan.needed):
+        if self._installed and self._has_outdated_tables:
             by_default = self._install
-            text = "its settings for registries have changed, and the node's have not"
+            text = "the runtimes' settings for registries have changed, and the node's have not"
             yield warning(runtime, text, self._install)
         for note in self._plan.notes:
             # The node itself is asked later, and `_check_bypasses` covers Docker.

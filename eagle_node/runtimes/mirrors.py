@@ -143,6 +143,15 @@ def install(
     return InstallPlan(changes=changes, notes=notes, upstreams=upstreams, restarts=restarts)
 
 
+def has_outdated_tables(files: HostFiles, url: str, backup: Backup) -> bool:
+    """Whether the node's tables differ from the settings of the runtimes that pull from ``url``.
+
+    Raises `MirrorError`.
+    """
+    plan = _plan_tables(files, {}, url, backup)
+    return any(each.path == node_tables.TABLES for each in plan.needed)
+
+
 def _plan_tables(
     files: HostFiles, planned: Mapping[Runtime, InstallPlan], url: str, backup: Backup
 ) -> InstallPlan:

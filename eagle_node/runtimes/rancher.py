@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -35,7 +36,7 @@ _EMPTY_VALUES = ("", "{}", "[]", "~", "null")
 _UNITS = "/etc/systemd/system"
 _NO_FALLBACK = "disable-default-registry-endpoint"
 """With this option, a registry that has a mirror is never asked itself."""
-_NO_FALLBACK_SETTING = re.compile(rf"""{_NO_FALLBACK}(?P<is_off>["']? *[:=] *["']?false)?""")
+_NO_FALLBACK_SETTING = re.compile(rf"""{_NO_FALLBACK}(?P<is_off>["']? *[:=] *["']?(?i:false))?""")
 
 
 def config(runtime: Runtime) -> str:
@@ -51,7 +52,7 @@ def certs(runtime: Runtime) -> str:
 def own_configs(files: HostFiles, runtime: Runtime) -> list[str]:
     """The files with the runtime's own options, in the order in which it reads them."""
     first = f"/etc/rancher/{runtime}/config.yaml"
-    return files.glob(first, f"{first}.d/*.yaml")
+    return files.glob(first, f"{first}.d/*.y*ml")
 
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
@@ -70,7 +71,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         others = [*(each.name for each in upstreams), *theirs]
         names += [name for name in others if not is_host_local(name)]
     rewritten = [name for name in dict.fromkeys(names) if _is_rewritten(base, name)]
-    notes = [_rewrite_note(name, runtime) for name in rewritten]
+    notes = [_rewrite_note(name, runtime, theirs.get(name, ""), mirror.url) for name in rewritten]
     names = [name for name in dict.fromkeys(names) if name not in rewritten]
     if source := _file_without_fallback(files, runtime):
         names = []
@@ -118,21 +119,29 @@ def _is_rewritten(content: bytes | None, name: str) -> bool:
     return _has_key(mirrors.get(name if has_entry else _ALL, ""), "rewrite")
 
 
-def _rewrite_note(name: str, runtime: Runtime) -> str:
+def _rewrite_note(name: str, runtime: Runtime, entry: str, url: str) -> str:
+    """``entry`` is the registry's, as the operator has written it."""
+    pulls = f"pulls from {ALL_OTHERS if name == _ALL else name}"
+    if _has_url(entry, url):
+        return (
+            f"{pulls} may get another image: {runtime} applies its rewrite to the node too; "
+            f"remove {url} from that entry of {config(runtime)}"
+        )
     return (
-        f"pulls from {ALL_OTHERS if name == _ALL else name} do not use the node: {runtime} would "
-        "apply its rewrite to the node too; if that only adds a prefix, write the endpoint as "
-        "https://HOST/v2/PREFIX instead"
+        f"{pulls} do not use the node: {runtime} would apply its rewrite to the node too; if that "
+        "only adds a prefix, write the endpoint as https://HOST/v2/PREFIX instead"
     )
 
 
 def _file_without_fallback(files: HostFiles, runtime: Runtime) -> str:
     """The file that sets `_NO_FALLBACK`; empty if none does. A unit's flag has the last word."""
+    unit = f"{_UNITS}/{runtime}*.service"
     source = ""
-    for path in (*own_configs(files, runtime), *files.glob(f"{_UNITS}/{runtime}*.service")):
-        for line in toml_blocks.split(files.read(path)):
-            if found := _NO_FALLBACK_SETTING.search(line.partition("#")[0]):
-                source = "" if found["is_off"] else path
+    for path in (*own_configs(files, runtime), *files.glob(unit, f"{unit}.d/*.conf")):
+        with suppress(MirrorError):  # a plain user may not read it, but cannot install either
+            for line in toml_blocks.split(files.read(path)):
+                if found := _NO_FALLBACK_SETTING.search(line.partition("#")[0]):
+                    source = "" if found["is_off"] else path
     return source
 
 
@@ -155,7 +164,7 @@ def _has_settings(content: bytes | None, url: str) -> bool:
 def _has_key(entry: str, key: str) -> bool:
     """Whether the text of an entry has this key, in any style, without an empty value behind it."""
     pattern = rf"""[\s{{,]["']?{key}["']? *:(?! *(?:{{}}|\[]|~|null))"""
-    return re.search(pattern, entry) is not None
+    return re.search(pattern, re.sub(" #.*", "", entry)) is not None
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -292,6 +301,8 @@ def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block:
         raise ValueError(entry.name)
     if (endpoint := settings.get("endpoint")) is None:
         return _below(entry, settings, ["endpoint:", f"  - {quoted(url)}"])
+    if endpoint.value.startswith("&") and _has_key("".join(lines), "rewrite"):
+        raise ValueError(endpoint.value)  # an alias could bring the node to that entry
     if endpoint.value.startswith("["):
         before, _, after = lines[endpoint.line].rstrip("\r\n").partition("[")
         return Block(endpoint.line, [f"{before}[{quoted(url)}, {after.lstrip()}"], replaces=True)

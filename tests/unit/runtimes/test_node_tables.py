@@ -11,7 +11,7 @@ import pytest
 from eagle_node.config.load import load
 from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import RegistryConfig
-from eagle_node.runtimes.mirrors import install, uninstall
+from eagle_node.runtimes.mirrors import has_outdated_tables, install, uninstall
 from eagle_node.runtimes.node_tables import CONFIG, TABLES, settings_of, upstream_of
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
@@ -313,3 +313,24 @@ def test_a_cache_for_all_registries_is_the_mirror_of_a_named_one(
     table = tables_of(tmp_path)["r.example"]
     assert table.url == "https://r.example"
     assert [each.url for each in table.mirror] == ["https://c.example"]
+
+
+@pytest.mark.parametrize("named", [(), ("r.example",), ("other.example",)])
+def test_the_tables_are_outdated_only_after_a_change_for_a_mirrored_registry(
+    tmp_path: Path, named: tuple[str, ...]
+) -> None:
+    """Two runtimes have different mirrors for one registry."""
+
+    def is_outdated() -> bool:
+        files = HostFiles(tmp_path)
+        return has_outdated_tables(files, DEFAULT_PROXY, read_backup(files)[0])
+
+    write(tmp_path, CONFIG, "")
+    write(tmp_path, "/etc/containers/registries.conf", _PODMAN)
+    hosts = write(tmp_path, f"{DIRECTORY}/hosts.toml", '[host."https://c.example"]\n')
+    installed(tmp_path, *named)
+    assert not is_outdated()
+    hosts.write_text(hosts.read_text().replace("c.example", "d.example"))
+    assert is_outdated() == (named != ("other.example",))
+    installed(tmp_path, *named)
+    assert not is_outdated()

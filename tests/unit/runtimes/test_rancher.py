@@ -117,6 +117,7 @@ def test_mirrors_may_be_empty(text: str) -> None:
         'mirrors: {"*": {}}\n',
         "mirrors:\n  a.test: {endpoint: []}\n",
         "- a\n",
+        "mirrors:\n  a:\n    endpoint: &e\n    - b\n  b:\n    endpoint: *e\n    rewrite: {a: b}",
         "common: &common {endpoint: [https://c.example]}\nmirrors:\n  a.test:\n    <<: *common\n",
     ],
 )
@@ -209,6 +210,15 @@ def test_the_node_of_an_earlier_install_leaves_an_entry_with_a_rewrite() -> None
     assert after({CONFIG: installed + rewrite}, "a.io") == theirs + rewrite
 
 
+def test_a_node_that_the_operator_has_put_beside_a_rewrite_is_named() -> None:
+    theirs = f'mirrors:\n  a.io:\n    endpoint: ["{DEFAULT_PROXY}"]\n    rewrite: {{a: b}}\n'
+    assert "may get another image" in plan_for(Runtime.K3S, {CONFIG: theirs}).notes[0]
+
+
+def test_a_comment_is_no_rewrite() -> None:
+    assert mirrors(after({CONFIG: "mirrors:\n  a.io: # no rewrite: needed\n"}))["a.io"] == NODE
+
+
 OPTION = "disable-default-registry-endpoint"
 OPTIONS = "/etc/rancher/k3s/config.yaml"
 
@@ -219,7 +229,10 @@ OPTIONS = "/etc/rancher/k3s/config.yaml"
         ({OPTIONS: f"{OPTION}: true\n"}, False),
         ({f"{OPTIONS}.d/a.yaml": f'"{OPTION}": "true"\n'}, False),
         ({"/etc/systemd/system/k3s-agent.service": f"ExecStart=k3s \\\n\t'--{OPTION}'\n"}, False),
+        ({"/etc/systemd/system/k3s.service.d/a.conf": f"ExecStart=k3s --{OPTION}\n"}, False),
+        ({f"{OPTIONS}.d/a.yml": f"{OPTION}: true\n"}, False),
         ({OPTIONS: f"# {OPTION}: true\n"}, True),
+        ({OPTIONS: f"{OPTION}: False\n"}, True),
         ({OPTIONS: f"{OPTION}: true\n", f"{OPTIONS}.d/a.yaml": f"{OPTION}: false\n"}, True),
         ({"/etc/rancher/rke2/config.yaml": f"{OPTION}: true\n"}, True),
     ],
