@@ -27,12 +27,11 @@ from eagle_node.runtimes import (
     docker,
     ports,
     proxy_variables,
-    rancher,
     registries_conf,
 )
 from eagle_node.runtimes.clients import NotRunning, PullFailed
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
-from eagle_node.runtimes.mirrors import has_outdated_tables, install, show
+from eagle_node.runtimes.mirrors import has_outdated_tables, install, own_logins, show
 from eagle_node.runtimes.node_tables import CONFIG, settings_of
 from eagle_node.runtimes.system_files import (
     ACTIVATIONS,
@@ -337,7 +336,7 @@ class _RuntimeCheck:
         named = [x for x in tested if x not in (PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN)]
         given = filter(self._is_mirrored, self._mirror.registries)
         asked = list(dict.fromkeys([*given, *named, *used]))[:_MAX_REGISTRIES]
-        own_logins = self._own_logins()
+        with_login = own_logins(self._files, runtime)
         checks = []
         for name in asked:
             image = images.get(name, NO_IMAGE)
@@ -350,18 +349,10 @@ class _RuntimeCheck:
                     path,
                     self._plan.upstreams,
                     is_proxied=self._is_proxied(name),
-                    withholds_login=is_podman or name in own_logins,
+                    withholds_login=is_podman or name in with_login,
                 )
             )
         return await asyncio.gather(*checks)
-
-    def _own_logins(self) -> list[str]:
-        """The registries with a login in containerd's configuration. No mirror gets that one."""
-        if self._runtime in (Runtime.K3S, Runtime.RKE2):
-            return rancher.logins(self._files, self._runtime)
-        files = self._containerd.files if self._containerd else ()
-        tables = (table(each.registry, "configs") for each in files)
-        return [name for each in tables for name in each if table(each, name, "auth")]
 
     def _is_proxied(self, registry: str) -> bool:
         """Whether the node is Docker's HTTPS proxy for it, and not its mirror."""

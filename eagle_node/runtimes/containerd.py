@@ -81,9 +81,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     for name in sorted(_registries(files, roots) | selected):
         path, source, content = _find_hosts(files, roots, name)
         registry = ALL_OTHER_REGISTRIES if name == _DEFAULT else name
-        upstream = upstream_of(
-            registry, toml_blocks.parse(content, source), source, node=mirror.url
-        )
+        hosts = toml_blocks.parse(content, source)
+        upstream = upstream_of(registry, hosts, source, node=mirror.url)
         is_mirrored = name in selected or _has_our_host(files, path, backup)
         if not is_mirrored and mirror.has_defaults:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
@@ -93,6 +92,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             plan.upstreams.append(upstream)
             if upstream.unsupported:
                 plan.notes.append(_unsupported_note(upstream))
+            if name == _DEFAULT and hosts.get("server") and not _has_our_host(files, path, backup):
+                plan.notes.append(_fallback_note(source))
             content = _with_host(content, mirror.url, path)
         contents[name] = content
         # Other roots are copied, also without the node.
@@ -183,6 +184,12 @@ def unread_files(files: HostFiles, changes: Sequence[Change]) -> list[str]:
     ]
 
 
+def logins(files: HostFiles) -> list[str]:
+    """The hosts that have a login in containerd's configuration. Raises `MirrorError`."""
+    tables = (table(file.registry, "configs") for file in ContainerdConfig(files).files)
+    return [name for each in tables for name in each if table(each, name, "auth")]
+
+
 def _bypass_note(upstream: RuntimeRegistry) -> str:
     why = _difference(upstream) if upstream.unsupported else "it is a registry of this host"
     return (
@@ -200,6 +207,13 @@ def _unsupported_note(upstream: RuntimeRegistry) -> str:
     return (
         f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd pulls "
         "directly, and `eagle-node mirror check` shows why"
+    )
+
+
+def _fallback_note(source: str) -> str:
+    return (
+        f"with the `server` in {source}, containerd asked no registry itself, but the node will if "
+        "the mirrors fail; to forbid that, use a firewall"
     )
 
 

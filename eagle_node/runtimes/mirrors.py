@@ -138,9 +138,31 @@ def install(
     outdated = uninstall(files, chosen, backup).needed
     changes += [each for each in outdated if each.runtime and each.path not in paths]
     notes = [note for plan in plans for note in plan.notes]
+    if any(each.path == node_tables.TABLES for each in plans[-1].needed):
+        notes += [note for each in chosen for note in _login_notes(files, each, planned[each])]
     notes += snapshotters.bypass_notes(files, chosen, mirror.url)
     restarts = [runtime for plan in plans for runtime in plan.restarts]
     return InstallPlan(changes=changes, notes=notes, upstreams=upstreams, restarts=restarts)
+
+
+def own_logins(files: HostFiles, runtime: Runtime) -> list[str]:
+    """The hosts with a login in containerd's own settings. No other host gets it, nor the node.
+
+    Raises `MirrorError`.
+    """
+    if _EDITORS[runtime] is rancher:
+        return rancher.logins(files, runtime)
+    return containerd.logins(files) if runtime is Runtime.CONTAINERD else []
+
+
+def _login_notes(files: HostFiles, runtime: Runtime, plan: InstallPlan) -> list[str]:
+    asked = {mirror.name for each in plan.upstreams for mirror in each.mirrors}
+    return [
+        f"the node does not get {runtime}'s login for the mirror {name}, so it may ask the "
+        "registry instead; give the node a login for that mirror (docker-config)"
+        for name in own_logins(files, runtime)
+        if name in asked
+    ]
 
 
 def has_outdated_tables(files: HostFiles, url: str, backup: Backup) -> bool:

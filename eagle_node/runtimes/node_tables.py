@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import is_loopback
 from eagle_node.config.load import parse_toml
-from eagle_node.config.values import ALL_OTHER_REGISTRIES, default_registry_url
+from eagle_node.config.values import ALL_OTHER_REGISTRIES, default_registry_url, parse_registry_name
 from eagle_node.runtimes import toml_blocks
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
@@ -59,7 +59,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
         capabilities = _capabilities(entry)
         if is_own_node(host.geturl(), node) or "pull" not in capabilities:
             continue
-        is_same = host.netloc in (name, server.netloc)
+        is_same = host.netloc in (name, server.netloc) or (name in _HUB and host.netloc in _HUB)
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
         if "resolve" in capabilities and (is_same or (is_project and not is_for_all)):
             server = host
@@ -69,7 +69,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
             mirror = _server(host.netloc, host, entry, source)
             mirrors.append(replace(mirror, resolves_tags="resolve" in capabilities))
     if name == ALL_OTHER_REGISTRIES or (is_for_all and server.netloc != name):
-        if hosts.get("server"):  # k3s writes an empty one
+        if hosts.get("server") and server.netloc != "_default":  # as k3s and Kubespray write it
             mirrors.append(_server(server.netloc, server, found, source))
         return with_mirrors(RuntimeRegistry(name=name, source=source), mirrors)
     registry = _server(name, server, found, source)
@@ -81,6 +81,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
 
 def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) -> RuntimeRegistry:
     """``registry`` with these mirrors. One that the node cannot ask is an unsupported setting."""
+    mirrors = list(map(_with_name_checked, mirrors))
     unsupported = [
         f"asks the mirror {each.name}, for which it {' and '.join(each.unsupported)}"
         for each in mirrors
@@ -88,6 +89,15 @@ def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) 
     ]
     usable = [each for each in mirrors if not each.unsupported]
     return replace(registry, mirrors=usable, unsupported=[*registry.unsupported, *unsupported])
+
+
+def _with_name_checked(mirror: RuntimeRegistry) -> RuntimeRegistry:
+    """The node does not start with a mirror whose host could not be a registry's."""
+    try:
+        parse_registry_name(mirror.name)
+    except ValueError:
+        return replace(mirror, unsupported=[*mirror.unsupported, "takes an invalid host name"])
+    return mirror
 
 
 def mirror_url(location: str, *, is_plain: bool) -> str:
@@ -153,9 +163,13 @@ def settings_of(upstream: RuntimeRegistry) -> list[str]:
 
 
 def _table_of(upstream: RuntimeRegistry) -> Document:
+    is_hub = upstream.name in _HUB
+    if is_hub and upstream.url.removeprefix("http://") in _HUB:
+        upstream = replace(
+            upstream, url=""
+        )  # it has only HTTPS, and passwords would go in the clear
     own = _server_keys(upstream)
     if own:
-        is_hub = upstream.name in _HUB
         url = default_registry_url("docker.io") if is_hub else f"https://{upstream.name}"
         own = {"url": url, **own}
     if upstream.mirrors:
@@ -220,6 +234,8 @@ def install(
         )
         return plan
     for each in merged:
+        if each.url and each.url == added.get(each.name, {}).get("url"):
+            plan.notes.extend(_url_notes(each, earlier.get(each.name, {})))
         is_adopted = "mirror" in added.get(each.name, {})
         plan.notes.extend(_mirror_notes(each, earlier.get(each.name), is_adopted=is_adopted))
     if wanted:
@@ -257,6 +273,13 @@ def _merged(upstreams: Sequence[RuntimeRegistry]) -> list[RuntimeRegistry]:
         mirrors = [*before.mirrors, *(new for new in each.mirrors if new.url not in known)]
         merged[each.name] = replace(each if _server_keys(each) else before, mirrors=mirrors)
     return list(merged.values())
+
+
+def _url_notes(upstream: RuntimeRegistry, before: Document) -> Iterator[str]:
+    """A URL that one runtime has for a registry counts for all clients of the node."""
+    if upstream.url != before.get("url"):
+        risk = ", also with their passwords" if upstream.url.startswith("http:") else ""
+        yield f"the node will reach {upstream.name} at {upstream.url} for all its clients{risk}"
 
 
 def _mirror_notes(

@@ -244,8 +244,8 @@ def _effective_tables(contents: Mapping[str, bytes | None]) -> dict[str, _Regist
     for path, content in contents.items():
         document = toml_blocks.parse(content, path)
         for number, table in enumerate(_tables(document, "registry", path)):
-            prefix = str(table.get("prefix") or table.get("location", ""))
-            location = str(table.get("location") or prefix)
+            prefix = str(table.get("prefix") or table.get("location", "")).rstrip("/")
+            location = str(table.get("location") or prefix).rstrip("/")
             mirrors = [each.get("location") for each in _tables(table, "mirror", path)]
             tables[prefix] = _RegistryTable(path, number, prefix, location, mirrors, table)
     return tables

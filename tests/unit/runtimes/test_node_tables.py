@@ -334,3 +334,75 @@ def test_the_tables_are_outdated_only_after_a_change_for_a_mirrored_registry(
     assert is_outdated() == (named != ("other.example",))
     installed(tmp_path, *named)
     assert not is_outdated()
+
+
+_CERTS = "/etc/containerd/certs.d"
+_CACHE = '[host."https://a.example"]\n'
+
+
+@pytest.mark.parametrize(
+    ("runtime", "path", "text", "expected"),
+    [
+        (
+            Runtime.BUILDKIT,
+            "/etc/buildkit/buildkitd.toml",
+            '[registry."docker.io"]\nhttp = true\n',
+            {},
+        ),
+        (
+            Runtime.PODMAN,
+            "/etc/containers/registries.conf",
+            '[[registry]]\nlocation = "docker.io"\ninsecure = true\n',
+            {},
+        ),
+        (
+            Runtime.CONTAINERD,
+            f"{_CERTS}/docker.io/hosts.toml",
+            'server = "https://docker.io"\n[host."https://registry-1.docker.io"]\n',
+            {},
+        ),
+        (
+            Runtime.CONTAINERD,
+            f"{_CERTS}/_default/hosts.toml",
+            f'server = "https://_default"\n{_CACHE}',
+            {"*": [("https://a.example", True)]},
+        ),
+        (Runtime.CONTAINERD, f"{_CERTS}/_default/hosts.toml", '[host."http://a_b:5000"]\n', {}),
+    ],
+    ids=["Hub by HTTP", "insecure Hub", "Kubespray's Hub", "Kubespray's default", "underscore"],
+)
+def test_settings_that_would_harm_the_node_are_not_copied(
+    runtime: Runtime, path: str, text: str, expected: dict[str, list[tuple[str, bool]]]
+) -> None:
+    """It would send passwords in the clear, pull without a login, or not start."""
+    assert adopted(plan_for(runtime, {CONFIG: "", path: text})) == expected
+
+
+_LOGIN = '[plugins.cri.registry.configs."a.example".auth]\nusername = "a"\n'
+
+
+@pytest.mark.parametrize(
+    ("contents", "note"),
+    [
+        ({f"{DIRECTORY}/hosts.toml": 'server = "http://r.example"'}, "also with their passwords"),
+        ({f"{DIRECTORY}/hosts.toml": 'server = "https://a.example"'}, "for all its clients"),
+        ({f"{_CERTS}/_default/hosts.toml": 'server = "https://a.example"'}, "asked no registry"),
+        (
+            {f"{DIRECTORY}/hosts.toml": _CACHE, "/etc/containerd/config.toml": _LOGIN},
+            "login for the mirror a.example",
+        ),
+    ],
+)
+def test_the_first_install_says_where_the_node_differs_from_the_runtime(
+    tmp_path: Path, contents: dict[str, str], note: str
+) -> None:
+    def is_noted() -> bool:
+        files = HostFiles(tmp_path)
+        plan = install(files, [Runtime.CONTAINERD], Mirror(), read_backup(files)[0])
+        return any(note in each for each in plan.notes)
+
+    for path, text in {CONFIG: "", **contents}.items():
+        write(tmp_path, path, text)
+    assert is_noted()
+    installed(tmp_path)
+    assert not is_noted()

@@ -168,6 +168,12 @@ def test_no_table_of_ours_hides_the_settings_of_a_wider_one(table: str, name: st
     assert f"pulls from {name} do not use the node" in plan.notes[0]
 
 
+def test_a_trailing_slash_names_the_same_registry() -> None:
+    """A table of the node's would hide this one, and with it the block."""
+    theirs = '[[registry]]\nlocation = "docker.io/"\nblocked = true\n'
+    assert written(planned({MAIN: theirs}, "docker.io")) == {}
+
+
 def test_a_blocked_registry_keeps_the_node_that_the_operator_has_given_it() -> None:
     mirrors = (f'[[registry.mirror]]\nlocation = "{x}"\n' for x in (f"{NODE}/docker.io", "c.test"))
     plan = planned({MAIN: f"{HUB}blocked = true\n{''.join(mirrors)}"}, "docker.io")
