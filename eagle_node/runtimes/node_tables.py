@@ -10,6 +10,7 @@ import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
@@ -59,7 +60,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
         capabilities = _capabilities(entry)
         if is_own_node(host.geturl(), node) or "pull" not in capabilities:
             continue
-        is_same = host.netloc in (name, server.netloc) or (name in _HUB and host.netloc in _HUB)
+        is_same = host.netloc in (name, server.netloc)
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
         if "resolve" in capabilities and (is_same or (is_project and not is_for_all)):
             server = host
@@ -69,7 +70,8 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
             mirror = _server(host.netloc, host, entry, source)
             mirrors.append(replace(mirror, resolves_tags="resolve" in capabilities))
     if name == ALL_OTHER_REGISTRIES or (is_for_all and server.netloc != name):
-        if hosts.get("server") and server.netloc != "_default":  # as k3s and Kubespray write it
+        # For no server, k3s writes an empty one, and Kubespray the name of the directory.
+        if hosts.get("server") and server.netloc != "_default":
             mirrors.append(_server(server.netloc, server, found, source))
         return with_mirrors(RuntimeRegistry(name=name, source=source), mirrors)
     registry = _server(name, server, found, source)
@@ -81,6 +83,8 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
 
 def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) -> RuntimeRegistry:
     """``registry`` with these mirrors. One that the node cannot ask is an unsupported setting."""
+    if registry.name in _HUB:  # as its own mirror, it would get no client's login
+        mirrors = list(takewhile(lambda each: each.name not in _HUB, mirrors))
     mirrors = list(map(_with_name_checked, mirrors))
     unsupported = [
         f"asks the mirror {each.name}, for which it {' and '.join(each.unsupported)}"
@@ -165,9 +169,8 @@ def settings_of(upstream: RuntimeRegistry) -> list[str]:
 def _table_of(upstream: RuntimeRegistry) -> Document:
     is_hub = upstream.name in _HUB
     if is_hub and upstream.url.removeprefix("http://") in _HUB:
-        upstream = replace(
-            upstream, url=""
-        )  # it has only HTTPS, and passwords would go in the clear
+        # Docker Hub has only HTTPS, and the clients' passwords would go out in the clear.
+        upstream = replace(upstream, url="")
     own = _server_keys(upstream)
     if own:
         url = default_registry_url("docker.io") if is_hub else f"https://{upstream.name}"

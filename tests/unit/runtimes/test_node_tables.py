@@ -368,8 +368,13 @@ _CACHE = '[host."https://a.example"]\n'
             {"*": [("https://a.example", True)]},
         ),
         (Runtime.CONTAINERD, f"{_CERTS}/_default/hosts.toml", '[host."http://a_b:5000"]\n', {}),
+        (
+            Runtime.DOCKER,
+            "/etc/docker/daemon.json",
+            '{"registry-mirrors": ["https://a.example", "https://registry-1.docker.io"]}',
+            {"docker.io": [("https://a.example", True)]},
+        ),
     ],
-    ids=["Hub by HTTP", "insecure Hub", "Kubespray's Hub", "Kubespray's default", "underscore"],
 )
 def test_settings_that_would_harm_the_node_are_not_copied(
     runtime: Runtime, path: str, text: str, expected: dict[str, list[tuple[str, bool]]]
