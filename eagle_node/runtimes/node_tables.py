@@ -60,7 +60,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
         capabilities = _capabilities(entry)
         if is_own_node(host.geturl(), node) or "pull" not in capabilities:
             continue
-        is_same = host.netloc in (name, server.netloc)
+        is_same = host.netloc in (name, server.netloc) or (name in _HUB and host.netloc in _HUB)
         is_project = entry.get("override_path") and not is_loopback(host.hostname or "")
         if "resolve" in capabilities and (is_same or (is_project and not is_for_all)):
             server = host
@@ -84,7 +84,7 @@ def upstream_of(name: str, hosts: Document, source: str, *, node: str) -> Runtim
 def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) -> RuntimeRegistry:
     """``registry`` with these mirrors. One that the node cannot ask is an unsupported setting."""
     if registry.name in _HUB:  # as its own mirror, it would get no client's login
-        mirrors = list(takewhile(lambda each: each.name not in _HUB, mirrors))
+        mirrors = list(takewhile(lambda each: not (_is_hub(each) and each.resolves_tags), mirrors))
     mirrors = list(map(_with_name_checked, mirrors))
     unsupported = [
         f"asks the mirror {each.name}, for which it {' and '.join(each.unsupported)}"
@@ -93,6 +93,12 @@ def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) 
     ]
     usable = [each for each in mirrors if not each.unsupported]
     return replace(registry, mirrors=usable, unsupported=[*registry.unsupported, *unsupported])
+
+
+def _is_hub(server: RuntimeRegistry) -> bool:
+    """Whether its URL is that of Docker Hub itself."""
+    url = urlsplit(server.url)
+    return url.hostname in _HUB and not url.path.strip("/")
 
 
 def _with_name_checked(mirror: RuntimeRegistry) -> RuntimeRegistry:
@@ -168,8 +174,7 @@ def settings_of(upstream: RuntimeRegistry) -> list[str]:
 
 def _table_of(upstream: RuntimeRegistry) -> Document:
     is_hub = upstream.name in _HUB
-    if is_hub and upstream.url.removeprefix("http://") in _HUB:
-        # Docker Hub has only HTTPS, and the clients' passwords would go out in the clear.
+    if is_hub and _is_hub(upstream):
         upstream = replace(upstream, url="")
     own = _server_keys(upstream)
     if own:
@@ -183,13 +188,20 @@ def _table_of(upstream: RuntimeRegistry) -> Document:
 def _server_keys(server: RuntimeRegistry) -> Document:
     certificate, key = server.client or ("", "")
     texts = {
-        "url": server.url,
+        "url": _with_tls_at_hub(server.url),
         "ca-file": _bundle(server) if len(server.ca_files) > 1 else "".join(server.ca_files),
         "client-cert-file": certificate,
         "client-key-file": key,
     }
     keys: Document = {key: text for key, text in texts.items() if text}
     return keys if server.resolves_tags else keys | {"resolves-tags": False}
+
+
+def _with_tls_at_hub(url: str) -> str:
+    """Docker Hub has only HTTPS. By plain HTTP, passwords would go out in the clear."""
+    parts = urlsplit(url)
+    is_plain_hub = parts.scheme == "http" and parts.hostname in _HUB
+    return default_registry_url("docker.io") + parts.path if is_plain_hub else url
 
 
 def _lines(table: Document) -> list[str]:
@@ -290,7 +302,7 @@ def _mirror_notes(
 ) -> Iterator[str]:
     """What becomes of a runtime's mirrors, unless the node's table has had them ``before``."""
     known = [each.get("url") for each in (before or {}).get("mirror", ()) if isinstance(each, dict)]
-    urls = [each.url for each in upstream.mirrors]
+    urls = [_with_tls_at_hub(each.url) for each in upstream.mirrors]
     name = _shown(upstream.name)
     if not (missing := [url for url in urls if url not in [*known, (before or {}).get("url")]]):
         return

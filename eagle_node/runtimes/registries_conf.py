@@ -270,7 +270,7 @@ def _adopt_mirrors(files: HostFiles, table: _RegistryTable, url: str, plan: Inst
     """Have the node ask the mirrors of ``table``. It has mirrors only for whole registries."""
     mirrors = []
     for each in table.document.get("mirror", ()):
-        location = str(each.get("location"))
+        location = str(each.get("location")).rstrip("/")
         if is_own_node(f"http://{location}", url) or location == table.location:
             continue
         if "/" in table.location or "*" in table.location:

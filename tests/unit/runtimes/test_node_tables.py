@@ -369,6 +369,20 @@ _CACHE = '[host."https://a.example"]\n'
         ),
         (Runtime.CONTAINERD, f"{_CERTS}/_default/hosts.toml", '[host."http://a_b:5000"]\n', {}),
         (
+            Runtime.CONTAINERD,
+            f"{_CERTS}/docker.io/hosts.toml",
+            'server = "http://registry-1.docker.io:80"\n',
+            {},
+        ),
+        (
+            Runtime.PODMAN,
+            "/etc/containers/registries.conf",
+            '[[registry]]\nlocation = "docker.io/"\n'
+            '[[registry.mirror]]\nlocation = "docker.io/team"\ninsecure = true\n'
+            '[[registry.mirror]]\nlocation = "docker.io/"\n',
+            {"docker.io": [("https://registry-1.docker.io/v2/team", True)]},
+        ),
+        (
             Runtime.DOCKER,
             "/etc/docker/daemon.json",
             '{"registry-mirrors": ["https://a.example", "https://registry-1.docker.io"]}',
@@ -381,6 +395,12 @@ def test_settings_that_would_harm_the_node_are_not_copied(
 ) -> None:
     """It would send passwords in the clear, pull without a login, or not start."""
     assert adopted(plan_for(runtime, {CONFIG: "", path: text})) == expected
+
+
+def test_docker_hub_keeps_the_ca_of_its_other_name() -> None:
+    hosts = {"server": "https://docker.io", "host": {"https://registry-1.docker.io": {"ca": "/a"}}}
+    upstream = upstream_of("docker.io", hosts, "/hosts.toml", node=DEFAULT_PROXY)
+    assert 'ca-file = "/a"' in settings_of(upstream)
 
 
 _LOGIN = '[plugins.cri.registry.configs."a.example".auth]\nusername = "a"\n'
