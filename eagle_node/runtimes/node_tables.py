@@ -97,8 +97,15 @@ def with_mirrors(registry: RuntimeRegistry, mirrors: Sequence[RuntimeRegistry]) 
 
 def _is_hub(server: RuntimeRegistry) -> bool:
     """Whether its URL is that of Docker Hub itself."""
-    url = urlsplit(server.url)
-    return url.hostname in _HUB and not url.path.strip("/")
+    return _path_at_hub(server.url) in ("", "/")
+
+
+def _path_at_hub(url: str) -> str | None:
+    """None if ``url`` is malformed, or of another host than Docker Hub."""
+    with suppress(ValueError):
+        if (parts := urlsplit(url)).hostname in _HUB:
+            return parts.path
+    return None
 
 
 def _with_name_checked(mirror: RuntimeRegistry) -> RuntimeRegistry:
@@ -199,9 +206,10 @@ def _server_keys(server: RuntimeRegistry) -> Document:
 
 def _with_tls_at_hub(url: str) -> str:
     """Docker Hub has only HTTPS. By plain HTTP, passwords would go out in the clear."""
-    parts = urlsplit(url)
-    is_plain_hub = parts.scheme == "http" and parts.hostname in _HUB
-    return default_registry_url("docker.io") + parts.path if is_plain_hub else url
+    path = _path_at_hub(url)
+    if path is None or not url.startswith("http:"):
+        return url
+    return default_registry_url("docker.io") + path
 
 
 def _lines(table: Document) -> list[str]:
