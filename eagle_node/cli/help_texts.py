@@ -205,7 +205,7 @@ examples:
     "mirror install": """Configure the runtimes
 Configure the runtimes to pull through the node:
   containerd    /etc/containerd/certs.d/*/hosts.toml, config_path in config.toml
-  docker        /etc/docker/daemon.json
+  docker        /etc/docker/daemon.json, certs.d/docker.io/hosts.toml
   podman, crio  /etc/containers/registries.conf.d
   k3s, rke2     /etc/rancher/*/registries.yaml
   buildkit      /etc/buildkit/buildkitd.toml

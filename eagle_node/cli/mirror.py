@@ -39,7 +39,7 @@ from eagle_node.runtimes import (
     system_files,
 )
 from eagle_node.runtimes.check import check, check_node
-from eagle_node.runtimes.clients import docker_info
+from eagle_node.runtimes.clients import SETTLE_S, docker_info, drop_docker_mirror, has_docker_mirror
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
@@ -67,8 +67,6 @@ _PROXY_PRICE = (
     "price: while the node is down, Docker cannot pull from or log in to any registry but "
     "docker.io, and it must be restarted now. Without that, Docker pulls these images directly."
 )
-_SETTLE_S = 10.0
-"""Time for a runtime to apply a reload, or to start CRI: systemctl does not wait for these."""
 
 
 def mirror(arguments: argparse.Namespace) -> Exit:
@@ -255,8 +253,8 @@ def _stops_no_container(pending: services.Pending) -> bool:
 
 
 def _check_settled(files: HostFiles, runtimes: Sequence[Runtime], wanted: Mirror) -> list[Finding]:
-    """Check the runtimes. Errors count only after `_SETTLE_S`."""
-    deadline = time.monotonic() + _SETTLE_S
+    """Check the runtimes. Errors count only after `SETTLE_S`."""
+    deadline = time.monotonic() + SETTLE_S
     while True:
         findings = asyncio.run(check(files, runtimes, wanted, os.environ))
         has_failed = any(x.level is Level.ERROR and x.subject in runtimes for x in findings)
@@ -492,12 +490,32 @@ def _apply(operation: _Operation) -> None:
 
     if operation.installation:
         operation.installation.check_node(plan)
+    if operation.mirror is None and files.is_this_host:
+        _unload_docker_mirror(operation)
     has_units = files.is_this_host and services.has_systemd()
     with services.changing(plan.activations.values()) if has_units else nullcontext():
         if plan.needed or plan.forgotten:
             mirrors.apply(files, plan, url=(operation.mirror or Mirror()).url, confirm=finish)
         else:
             finish()
+
+
+def _unload_docker_mirror(uninstall: _Operation) -> None:
+    """Take the mirror from the running dockerd: no reload can do that after the ``uninstall``."""
+    plan = uninstall.plan
+    change = next((each for each in plan.needed if each.path == docker.CONFIG), None)
+    if change is None or docker.CONFIG not in uninstall.backup:
+        return
+    url = uninstall.backup[docker.CONFIG].url
+    is_loaded = has_docker_mirror(asyncio.run(docker_info(os.environ)), url)
+    if not is_loaded or docker.names_mirror(change.after, url):
+        return
+    if asyncio.run(drop_docker_mirror(uninstall.files, change, url, os.environ)):
+        plan.reloaded.append(Runtime.DOCKER)
+        plan.notes.append("docker was reloaded without the mirror; its containers keep running")
+    else:
+        plan.restarts.append(Runtime.DOCKER)
+        plan.notes.append("docker could not be reloaded, and keeps the mirror until a restart")
 
 
 def _data_dirs(proxy: HttpsProxy) -> list[Path]:

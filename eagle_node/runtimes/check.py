@@ -51,6 +51,7 @@ from eagle_node.security.trust_stores import RECORD, TrustStores
 
 _REJECTED = "Source image rejected"
 """How podman and CRI-O begin the error for an image that their signature policy forbids."""
+_SET_PROXY = "eagle-node config set https-proxy URL"
 _MAX_REGISTRIES = 8
 """Registries that are tested per runtime."""
 NO_IMAGE = "eagle-node/no-such-image:latest"
@@ -180,6 +181,8 @@ class _RuntimeCheck:
             del tested[_MAX_REGISTRIES:]
             findings += [await self._check_pull(registry) for registry in tested]
             findings += await self._check_upstreams(tested, images)
+            if docker.HUB not in (*images, *self._mirror.registries):
+                findings += await self._check_company_proxy()
         return [*findings, *bypasses]
 
     async def _docker_info(self) -> Mapping[str, Any]:
@@ -206,9 +209,13 @@ class _RuntimeCheck:
             by_default = self._install
             text = "the runtimes' settings for registries have changed, and the node's have not"
             yield warning(runtime, text, self._install)
+        is_outdated = any(change.path == docker.HUB_HOSTS for change in self._plan.needed)
+        if runtime is Runtime.DOCKER and self._installed and is_outdated:
+            text = f"{docker.HUB_HOSTS} is missing or outdated, and Docker 28 and later need it"
+            yield warning(runtime, text, f"{self._install} --registry {docker.HUB}")
         for note in self._plan.notes:
-            # The node itself is asked later, and `_check_bypasses` covers Docker.
-            if ":" in note and CONFIG not in note and runtime is not Runtime.DOCKER:
+            # The node itself is asked later, and `_check_bypasses` covers Docker's HTTPS proxy.
+            if ":" in note and CONFIG not in note and "--https-proxy" not in note:
                 text, _, remedy = note.partition("; ")
                 yield warning(runtime, text, remedy or by_default)
         is_podman = Runtime.PODMAN in runtime.sharing_files
@@ -254,6 +261,10 @@ class _RuntimeCheck:
             return self._check_dockerd(docker_info)
         if runtime is Runtime.BUILDKIT:
             return await _check_builders(self._mirror.url, self._environment)
+        if self._containerd and (other := containerd.other_config(self._files)):
+            text = f"it runs with {other}, and does not read {containerd.CONFIG}"
+            remedy = f'set config_path = "{(self._roots or [CERTS])[0]}" there, unless it has that'
+            return [warning(runtime, text, remedy)]
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
             started = await asyncio.to_thread(clients.listener_started, self._socket)
             if started is not None and started < self._files.resolve(file.path).stat().st_mtime:
@@ -271,8 +282,12 @@ class _RuntimeCheck:
         if proxied and not proxy_variables.is_node(info.get("HttpsProxy"), [url]):
             text = f"dockerd was started without the HTTPS proxy of {self._installed[proxied[0]]}"
             return [error(runtime, text, str(RESTARTS[runtime]))]
-        mirrors = table(info, "RegistryConfig").get("Mirrors")
-        if docker.HUB in self._installed and not docker.has_mirror(mirrors, url):
+        if docker.HUB in self._installed and not clients.has_docker_mirror(info, url):
+            if other := docker.other_config(self._files):
+                text = f"dockerd reads {other}, and not {docker.CONFIG}"
+                return [
+                    error(runtime, text, f"put {url} first into {docker.KEY} there, and reload it")
+                ]
             text = f"dockerd has not read {docker.CONFIG} since it was changed"
             return [error(runtime, text, str(ACTIVATIONS[runtime]))]
         proxy = docker.installed_proxy(self._files)
@@ -353,6 +368,24 @@ class _RuntimeCheck:
                 )
             )
         return await asyncio.gather(*checks)
+
+    async def _check_company_proxy(self) -> list[Finding]:
+        """If the runtime has a proxy, whether the node reaches Docker Hub: it may need that too."""
+        runtime = self._runtime
+        url = self._mirror.url
+        variables = proxy_variables.read(self._files, runtime)
+        if runtime is Runtime.DOCKER:
+            variables = docker.site_proxy(self._files, read_backup(self._files)[0], url)
+        proxy = variables.get(proxy_variables.HTTPS)
+        if not proxy or proxy_variables.is_node(proxy.value, [url]):
+            return []
+        if not self._is_mirrored(docker.HUB):
+            return []
+        found = await check_upstream(runtime, url, docker.HUB, NO_IMAGE, self._plan.upstreams)
+        if found.level is Level.OK:
+            return [found]
+        remedy = f"{proxy.path} gives {runtime} a proxy; if the node lacks it: {_SET_PROXY}"
+        return [warning(runtime, found.text, remedy)]  # nobody here may need Docker Hub
 
     def _is_proxied(self, registry: str) -> bool:
         """Whether the node is Docker's HTTPS proxy for it, and not its mirror."""
@@ -510,7 +543,7 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
         return f"the node needs a [[registry]] table in {CONFIG} with {', '.join(settings)}; {then}"
     return (
         f"check that this host reaches it (curl -v {default_registry_url(registry)}/v2/); "
-        "if it needs a proxy: eagle-node config set https-proxy URL"
+        f"if it needs a proxy: {_SET_PROXY}"
     )
 
 

@@ -16,23 +16,28 @@ import base64
 import json
 import os
 import shutil
+import signal
 import socket
 import struct
 import tempfile
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import Any
 
 from eagle_node.common.errors import EagleError
-from eagle_node.common.files import exists
+from eagle_node.common.files import exists, write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.runtimes import docker
-from eagle_node.runtimes.system_files import Runtime
+from eagle_node.runtimes.system_files import Change, HostFiles, Runtime
+from eagle_node.runtimes.toml_blocks import table
 
 _TIMEOUT_S = 60.0
 """For one pull: a runtime that cannot reach the registry gives up after its own time."""
+SETTLE_S = 10.0
+"""Time for a runtime to apply a reload, or to start CRI: systemctl does not wait for these."""
 _ANY_TOKEN = base64.urlsafe_b64encode(b'{"registrytoken": "mirror-check"}').decode()
 """A login for Docker's API. Without one, dockerd gives up at a private registry's challenge."""
 
@@ -132,6 +137,37 @@ async def docker_info(environment: Mapping[str, str]) -> dict[str, Any]:
 def has_containerd_store(info: Mapping[str, Any]) -> bool:
     """Whether the dockerd of `docker_info` uses the containerd image store."""
     return ["driver-type", "io.containerd.snapshotter.v1"] in (info.get("DriverStatus") or ())
+
+
+def has_docker_mirror(info: Mapping[str, Any], url: str) -> bool:
+    """Whether the dockerd of `docker_info` uses the mirror at ``url``."""
+    return docker.has_mirror(table(info, "RegistryConfig").get("Mirrors"), url)
+
+
+async def drop_docker_mirror(
+    files: HostFiles, change: Change, url: str, environment: Mapping[str, str]
+) -> bool:
+    """Reload dockerd with the mirrors that ``change`` leaves it. Returns whether ``url`` is gone.
+
+    A reload ignores a key that ``daemon.json`` lacks (moby, daemon/reload.go). So the file has an
+    empty list meanwhile, and then its present content again. Raises `MirrorError`.
+    """
+    path = files.resolve(change.path)
+    daemons = docker.running(files)
+    if not daemons or change.current is None:
+        return False
+    with suppress(OSError):  # also the timeout
+        write_atomically(path, docker.with_mirrors_key(change.after), template=path)
+        try:
+            for daemon in daemons:
+                os.kill(daemon.pid, signal.SIGHUP)
+            async with asyncio.timeout(SETTLE_S):
+                while has_docker_mirror(await docker_info(environment), url):  # noqa: ASYNC110
+                    await asyncio.sleep(0.1)
+            return True
+        finally:
+            write_atomically(path, change.current, template=path)
+    return False
 
 
 async def docker_images(socket: Path) -> list[str]:

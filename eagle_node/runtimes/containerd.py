@@ -50,7 +50,8 @@ _DEFAULT = "_default"
 """The directory that stands for all registries without one of their own."""
 _FROM_DEFAULT = b"# With a copy of _default/hosts.toml; `eagle-node mirror install` renews it.\n"
 _FOR_NERDCTL = "# A copy for nerdctl; `eagle-node mirror install` renews it."
-_CAPABILITIES = ["pull", "resolve"]
+FOR_DOCKER = "# For Docker, with its registry-mirrors; `eagle-node mirror install` renews it."
+CAPABILITIES = ["pull", "resolve"]
 """A mirror serves content and resolves tags."""
 _PLUGINS = {1: "cri", 2: "io.containerd.grpc.v1.cri", 3: "io.containerd.cri.v1.images"}
 """The plugin that pulls images for CRI, by the version of the file; 3 is containerd 2.x's."""
@@ -79,7 +80,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     selected = set(mirror.names([_DEFAULT]))
     contents = {}
     for name in sorted(_registries(files, roots) | selected):
-        path, source, content = _find_hosts(files, roots, name)
+        path, source, content = find_hosts(files, roots, name)
         registry = ALL_OTHER_REGISTRIES if name == _DEFAULT else name
         hosts = toml_blocks.parse(content, source)
         upstream = upstream_of(registry, hosts, source, node=mirror.url)
@@ -94,11 +95,11 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 plan.notes.append(_unsupported_note(upstream))
             if name == _DEFAULT and hosts.get("server") and not _has_our_host(files, path, backup):
                 plan.notes.append(_fallback_note(source))
-            content = _with_host(content, mirror.url, path)
+            content = with_host(content, mirror.url, path)
         contents[name] = content
         # Other roots are copied, also without the node.
         if is_mirrored or not source.startswith(f"{roots[0]}/"):
-            after = _as_new_file(content) if original(files, path) is None else content
+            after = as_new_file(content) if original(files, path) is None else content
             change = toml_blocks.change(files, path, runtime, after)
             plan.changes.append(replace(change, copy_of=source))
     if _DEFAULT in contents and files.has_program("nerdctl"):
@@ -110,7 +111,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return plan
 
 
-def _as_new_file(content: bytes, *first_lines: str) -> bytes:
+def as_new_file(content: bytes, *first_lines: str) -> bytes:
     """A copy of ``content``, all of which is ours."""
     marks = (toml_blocks.BEGIN, toml_blocks.END)
     lines = [line for line in content.decode().splitlines() if not line.startswith(marks)]
@@ -131,7 +132,7 @@ def _copies_for_nerdctl(
             continue
         source = f"{root}/{name}/hosts.toml"
         path = f"{root}/{directory_names(with_port)[0]}/hosts.toml"
-        copy = _as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)
+        copy = as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)
         yield replace(toml_blocks.change(files, path, Runtime.CONTAINERD, copy), copy_of=source)
 
 
@@ -150,6 +151,12 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     """The ``hosts.toml`` of each registry that containerd pulls from ``url``."""
     config = ContainerdConfig(files)
     return mirrored_below(files, url, *(config.roots or ([CERTS] if config.is_cri_off else [])))
+
+
+def other_config(files: HostFiles) -> str | None:
+    """The file that the running containerd reads in place of `CONFIG`, as in k0s and MicroK8s."""
+    paths = [each.value_of("--config", "-c") or CONFIG for each in files.daemons("containerd")]
+    return paths[0] if paths and CONFIG not in paths else None
 
 
 def confirm(files: HostFiles) -> None:
@@ -248,7 +255,8 @@ class ContainerdConfig:
             content = host.read(path) if with_ours else original(host, path)
             document = toml_blocks.parse(content, path)
             main = self.files[0].document if self.files else {}
-            self.files.append(ConfigFile(path, content, document, _plugin(document, main)))
+            plugin = self._plugin(document, main, is_new=content is None)
+            self.files.append(ConfigFile(path, content, document, plugin))
             for name in strings(document.get("imports")):
                 pattern = posixpath.normpath(posixpath.join(posixpath.dirname(path), name))
                 paths += [each for each in host.glob(pattern) if each not in paths]
@@ -272,27 +280,36 @@ class ContainerdConfig:
         The last one that has the key decides, also with an empty text. In containerd 1.x, which has
         no version 3, the last one that has the plugin's table does.
         """
-        dump = self._host.containerd_dump()
-        documents = [dump] if dump is not None else [file.document for file in self.files]
-        versions = [document.get("version") for document in documents]
-        is_2x = any(isinstance(version, int) and version >= 3 for version in versions)
+        is_2x = self._is_2x()
         with_table = [file for file in self.files if file.plugin in table(file.document, "plugins")]
         with_key = [file for file in with_table if is_2x and "config_path" in file.registry]
         return (with_key or with_table or self.files[:1])[-1]
 
+    def _is_2x(self) -> bool:
+        """Whether the host's containerd is of 2.0 or later. Without the program, the files tell."""
+        dump = self._host.containerd_dump()
+        documents = [dump] if dump is not None else [file.document for file in self.files]
+        versions = [document.get("version") for document in documents]
+        return any(isinstance(version, int) and version >= 3 for version in versions)
+
+    def _plugin(self, document: Document, main: Document, *, is_new: bool) -> str:
+        """The CRI plugin's name in a file: by its version, unless it has only another one's table.
+
+        Without a version a file is of version 1, also an empty one, and an imported one as the main
+        file. A new file is written as version 2, which containerd 1.x and 2.x both read.
+
+        In version 1, containerd 1.x reads only the short name. 2.x reads each name, but of two in
+        one file it takes one at random.
+        """
+        version = document.get("version", main.get("version", 2 if is_new else 1))
+        first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
+        plugins = table(document, "plugins")
+        existing = next((name for name in (first, *_PLUGINS.values()) if name in plugins), first)
+        return existing if existing == first or version != 1 or self._is_2x() else first
+
 
 def _roots(config_path: object) -> list[str]:
     return list(filter(None, config_path.split(":"))) if isinstance(config_path, str) else []
-
-
-def _plugin(document: Document, main: Document) -> str:
-    """The CRI plugin's name in a file: by its version, unless only another one's table is there."""
-    # Without a version a file is of version 1, and an imported one as the main file. A new file is
-    # written as version 2, which containerd 1.x and 2.x both read.
-    version = document.get("version", main.get("version", 1 if document else 2))
-    first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
-    existing = [name for name in (first, *_PLUGINS.values()) if name in table(document, "plugins")]
-    return existing[0] if existing and version != 1 else first
 
 
 def _check_old_tables(config: ContainerdConfig) -> None:
@@ -406,9 +423,15 @@ def _registry_of(directory: str) -> str:
 
 
 def _directories(files: HostFiles, root: str) -> list[str]:
-    """Those in ``root``, without the copies for nerdctl."""
-    found = files.directories(root)
-    return [each for each in found if not _is_for_nerdctl(files, f"{root}/{each}/hosts.toml")]
+    """Those in ``root``, without the ones that an install has made for nerdctl or Docker."""
+
+    def is_ours(directory: str) -> bool:
+        path = f"{directory}/hosts.toml"
+        if FOR_DOCKER.encode() in (files.read(path) or b""):
+            return not hosts_toml_from_certificates(files, directory)
+        return _is_for_nerdctl(files, path)
+
+    return [each for each in files.directories(root) if not is_ours(f"{root}/{each}")]
 
 
 def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
@@ -422,11 +445,11 @@ def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
     return found
 
 
-def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[str, str, bytes]:
+def find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[str, str, bytes]:
     """A registry's ``hosts.toml`` in the first root; the source and text of its present settings.
 
     Those come from the first directory that has any. A new directory hides ``_default``, so it gets
-    a copy of that.
+    a copy of that. Raises `MirrorError`.
     """
     names = directory_names(registry)
     directories = _directories(files, roots[0])
@@ -479,7 +502,7 @@ def _check_movable(document: Document, path: str, target: str) -> None:
 def _has_host(document: Document, url: str) -> bool:
     """Whether a ``hosts.toml`` names ``url`` as a host that images are pulled from."""
     return any(
-        "pull" in strings(table(document, "host", name).get("capabilities", _CAPABILITIES))
+        "pull" in strings(table(document, "host", name).get("capabilities", CAPABILITIES))
         for name in table(document, "host")
         if name.rstrip("/").removesuffix("/v2") == url
     )
@@ -493,22 +516,25 @@ def _has_our_host(files: HostFiles, path: str, backup: Backup) -> bool:
     return path not in backup or _has_host(toml_blocks.parse(current, path), backup[path].url)
 
 
-def _with_host(content: bytes, url: str, path: str) -> bytes:
-    """``content`` with ``url`` as its first host; unchanged if it has that host already."""
+def with_host(content: bytes, url: str, path: str, capabilities: list[str] = CAPABILITIES) -> bytes:
+    """``content`` with ``url`` as its first host; unchanged if it has that host already.
+
+    Raises `MirrorError`.
+    """
     document = toml_blocks.parse(content, path)
     lines = toml_blocks.split(content)
     if not isinstance(hosts := document.get("host", {}), dict):
         raise MirrorError(f"{path}: `host` is not a table, so containerd cannot read it; fix it")
     if _has_host(document, url):
         return content
-    body = [f'[host."{url}"]', f"  capabilities = {quoted(_CAPABILITIES)}"]
+    body = [f'[host."{url}"]', f"  capabilities = {quoted(capabilities)}"]
     # Before the first line that is a table's header, or after the keys when there is none.
     blocks = [
         block
         for number, _ in toml_blocks.headers(lines)
         for block in toml_blocks.blocks_before(lines, number, body)
     ]
-    expected = document | {"host": hosts | {url: {"capabilities": _CAPABILITIES}}}
+    expected = document | {"host": hosts | {url: {"capabilities": capabilities}}}
     changed = toml_blocks.merged(content, [*blocks, Block(len(lines), body)], expected)
     if changed is None or next(iter(toml_blocks.parse(changed, path)["host"])) != url:
         raise MirrorError(

@@ -1,35 +1,43 @@
 """Docker: ``registry-mirrors`` in ``daemon.json``, and the settings of the HTTPS proxy.
 
-dockerd asks these mirrors in their order, then Docker Hub; they serve docker.io only. Private
-registries reach the node only if it is dockerd's HTTPS proxy. That setting is for all hosts, and
-``no-proxy`` lists the exceptions: there is no list of the hosts that use the proxy.
+dockerd asks these mirrors in their order, then Docker Hub; they serve docker.io only. From
+Docker 28 on, builds and the containerd image store prefer a ``hosts.toml``, so that is written too.
+
+Private registries reach the node only if it is dockerd's HTTPS proxy. That setting is for all
+hosts, and ``no-proxy`` lists the exceptions: there is no list of the hosts that use the proxy.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 from msgspec import MsgspecError, convert, to_builtins
+from msgspec.structs import replace
+from yarl import URL
 
 from eagle_node.common.net import parse_address
 from eagle_node.config.values import HTTPS_PORT
 from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import containerd, proxy_variables, toml_blocks
-from eagle_node.runtimes.node_tables import is_own_node, upstream_of, with_mirrors
+from eagle_node.runtimes.node_tables import (
+    SKIPS_VERIFICATION,
+    is_own_node,
+    upstream_of,
+    with_mirrors,
+)
 from eagle_node.runtimes.proxy_variables import EXCEPTIONS, HTTP, HTTPS, Variable, is_node
 from eagle_node.runtimes.system_files import (
     BACKUP_DIRECTORY,
-    PROGRAM_PATH,
     BackedUpFile,
     Backup,
     Change,
+    Daemon,
     HostFiles,
     HttpsProxy,
     InstallPlan,
@@ -39,7 +47,7 @@ from eagle_node.runtimes.system_files import (
     RuntimeRegistry,
     sha256,
 )
-from eagle_node.runtimes.toml_blocks import strings
+from eagle_node.runtimes.toml_blocks import quoted, strings
 from eagle_node.security import trust_stores
 
 CONFIG = "/etc/docker/daemon.json"
@@ -52,6 +60,11 @@ OWN_FILES = (DROP_IN, PROXY_RECORD)
 """These files hold nothing but our settings."""
 KEY = "registry-mirrors"
 HUB = "docker.io"
+HUB_HOSTS = f"{CERTS}/{HUB}/hosts.toml"
+"""Docker 28 and later need it to use the node safely. The classic image store ignores it."""
+_FIRST_WITH_REFERRERS = (29, 1)
+"""Older releases ignore a whole ``hosts.toml`` that has this capability."""
+_ANYWAY = f"to change that, give it a CA file, or run: eagle-node mirror install --registry {HUB}"
 _PROXIES = "proxies"
 _DIRECT = (
     *("0.0.0.0/0", "::/0", "com", "io", "net", "org", "dev", "aws"),
@@ -67,11 +80,15 @@ when a private registry is in the same top-level domain.
 _FLAG_FILES = (
     "/etc/default/docker",
     "/etc/sysconfig/docker",
-    "/etc/systemd/system/docker.service",
-    "/etc/systemd/system/docker.service.d/*.conf",
-    "/lib/systemd/system/docker.service",
+    "/etc/conf.d/docker",
+    *(
+        f"{directory}/systemd/system/docker.service{drop_ins}"
+        for directory in ("/etc", "/run", "/usr/lib", "/lib")
+        for drop_ins in ("", ".d/*.conf")
+    ),
 )
 """Where distributions and people give dockerd its flags."""
+_ENVIRONMENT_FILE = re.compile(r"\s*EnvironmentFile\s*=\s*-?(/\S+)")
 
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
@@ -85,16 +102,18 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         note = f"docker gets a mirror for {HUB} only: nothing to do for {others}"
         return InstallPlan(notes=[f"{note}; to change that, add --https-proxy"])
     _check_flag(files, "--registry-mirror")
-    plan = InstallPlan()
     base = original(files, backup)
     document = _parse(base)
     if not isinstance(mirrors := document.get(KEY, []), list):
         raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
     if not has_mirror(mirrors, mirror.url):
         document[KEY] = [mirror.url, *mirrors]
-    theirs = [url.rstrip("/") for url in strings(mirrors) if not is_own_node(url, mirror.url)]
-    if adopted := [containerd.mirror_at(files, url, CONFIG, [CERTS]) for url in theirs]:
-        plan.upstreams.append(with_mirrors(RuntimeRegistry(name=HUB, source=CONFIG), adopted))
+    plan = _plan_hub(files, mirror.url, document)
+    if notes := [_unsupported_note(each) for each in plan.upstreams if each.unsupported]:
+        is_wanted = HUB in mirror.registries or CONFIG in backup or has_mirror(mirrors, mirror.url)
+        if proxy is None and not is_wanted:
+            return InstallPlan(notes=[f"{notes[0]}, so docker does not get the node; {_ANYWAY}"])
+        plan.notes.extend(notes)
     if proxy is not None:
         plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
         plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)
@@ -113,9 +132,74 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return plan
 
 
+def _plan_hub(files: HostFiles, url: str, document: Mapping[str, Any]) -> InstallPlan:
+    """The change of `HUB_HOSTS`, and the other mirrors of Docker Hub as the node is to ask them.
+
+    The file's hosts take the place of ``registry-mirrors``. So it gets these too, unless the site
+    has put hosts there.
+    """
+    theirs = [each.rstrip("/") for each in strings(document[KEY]) if not is_own_node(each, url)]
+    if not all(each.isprintable() for each in theirs):
+        raise MirrorError(f"{CONFIG}: {KEY} has an entry that is no URL; fix it")
+    mirrors = [_mirror_at(files, each, document) for each in dict.fromkeys(theirs)]
+    upstreams = [with_mirrors(RuntimeRegistry(name=HUB, source=CONFIG), mirrors)] if mirrors else []
+    path, source, content = containerd.find_hosts(files, [CERTS], HUB)
+    hosts = toml_blocks.parse(content, source)
+    if hosts.get("host") or hosts.get("server"):
+        upstreams.append(upstream_of(HUB, hosts, source, node=url))
+    capabilities = [*containerd.CAPABILITIES]
+    if (files.docker_release() or (0, 0)) >= _FIRST_WITH_REFERRERS:
+        capabilities.append("referrers")  # else a pull of an attested image needs Docker Hub
+    if "host" in hosts:
+        content = containerd.with_host(content, url, path, capabilities)
+    else:
+        servers = [RuntimeRegistry(name="", url=url), *mirrors]
+        content = toml_blocks.appended(content, [*_host_tables(servers, capabilities)])
+    if toml_blocks.original(files, path) is None:
+        content = containerd.as_new_file(content, containerd.FOR_DOCKER)
+    change = toml_blocks.change(files, path, Runtime.DOCKER, content)
+    return InstallPlan(changes=[replace(change, copy_of=source)], upstreams=upstreams)
+
+
+def _mirror_at(files: HostFiles, url: str, document: Mapping[str, Any]) -> RuntimeRegistry:
+    """One of ``registry-mirrors``. If it has a CA file, the node can verify it in any case."""
+    found = containerd.mirror_at(files, url, CONFIG, [CERTS])
+    is_insecure = any(_is_at(url, each) for each in strings(document.get("insecure-registries")))
+    if is_insecure and url.startswith("https:") and not found.ca_files:
+        return replace(found, unsupported=[*found.unsupported, SKIPS_VERIFICATION])
+    return found
+
+
+def _is_at(url: str, entry: str) -> bool:
+    """Whether an entry of ``insecure-registries``, a host or a network, names that of ``url``."""
+    with suppress(ValueError):
+        parts = URL(url)
+        if entry.rpartition("://")[2] == parts.raw_authority:
+            return True
+        return "/" in entry and ip_address(parts.host or "") in ip_network(entry, strict=False)
+    return False
+
+
+def _host_tables(servers: Sequence[RuntimeRegistry], capabilities: list[str]) -> Iterator[str]:
+    """The lines of a ``hosts.toml`` for these mirrors."""
+    for server in servers:
+        settings = {
+            "capabilities": capabilities,
+            "ca": server.ca_files,
+            "client": [server.client] if server.client else [],
+            "skip_verify": SKIPS_VERIFICATION in server.unsupported,
+        }
+        yield f"[host.{quoted(server.url)}]"
+        yield from (f"  {key} = {quoted(value)}" for key, value in settings.items() if value)
+
+
+def _unsupported_note(hub: RuntimeRegistry) -> str:
+    return f"for {HUB}, docker {' and '.join(hub.unsupported)} ({hub.source}), unlike the node"
+
+
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
     """Every file that could hold something of ours, whether it exists or not."""
-    return [CONFIG, *OWN_FILES]
+    return [CONFIG, HUB_HOSTS, *OWN_FILES]
 
 
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
@@ -123,7 +207,7 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
 
     Raises `MirrorError` if ``daemon.json`` cannot be read or parsed.
     """
-    found = {HUB: CONFIG} if has_mirror(_parse(files.read(CONFIG)).get(KEY), url) else {}
+    found = {HUB: CONFIG} if names_mirror(files.read(CONFIG), url) else {}
     variables = _variables(files, files.read(CONFIG))
     if HTTPS not in variables or not is_node(variables[HTTPS].value, [url]):
         return found
@@ -135,7 +219,7 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
 
 
 def mirrored_by_hand(files: HostFiles, url: str) -> dict[str, str]:
-    """The ``hosts.toml`` of each registry that names ``url``; `install` writes none.
+    """The ``hosts.toml`` of each registry that names ``url``; `install` writes only `HUB_HOSTS`.
 
     Only the containerd image store pulls by them. A file that cannot be read names nothing.
     """
@@ -145,6 +229,31 @@ def mirrored_by_hand(files: HostFiles, url: str) -> dict[str, str]:
             if containerd.names_mirror(files, path, url):
                 found[registry] = path
     return found
+
+
+def running(files: HostFiles) -> list[Daemon]:
+    """The processes of dockerd that read `CONFIG`."""
+    return [each for each in files.daemons("dockerd") if _config_of(each) == CONFIG]
+
+
+def other_config(files: HostFiles) -> str | None:
+    """The file that the running dockerd reads in place of `CONFIG`, as in a snap and on NixOS."""
+    paths = list(map(_config_of, files.daemons("dockerd")))
+    return paths[0] if paths and CONFIG not in paths else None
+
+
+def _config_of(dockerd: Daemon) -> str:
+    return dockerd.value_of("--config-file") or CONFIG
+
+
+def names_mirror(content: bytes | None, url: str) -> bool:
+    """Whether this ``daemon.json`` has the mirror at ``url``. Raises `MirrorError`."""
+    return has_mirror(_parse(content).get(KEY), url)
+
+
+def with_mirrors_key(content: bytes | None) -> bytes:
+    """``daemon.json`` with ``registry-mirrors``, also if it is empty. Raises `MirrorError`."""
+    return _rendered({KEY: [], **_parse(content)})
 
 
 def installed_proxy(files: HostFiles) -> HttpsProxy | None:
@@ -197,17 +306,6 @@ def is_containerd_store_enabled(files: HostFiles) -> bool | None:
     features = toml_blocks.table(_parse(files.read(CONFIG)), "features")
     value = features.get("containerd-snapshotter")
     return value if isinstance(value, bool) else None
-
-
-def release() -> int:
-    """The major version of this host's dockerd. Raises `MirrorError`."""
-    program = shutil.which("dockerd") or shutil.which("dockerd", path=":".join(PROGRAM_PATH))
-    with suppress(OSError, subprocess.SubprocessError):
-        command = [program or "dockerd", "--version"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
-        if version := re.search(r"version v?(\d+)\.", done.stdout):
-            return int(version[1])
-    raise MirrorError("`dockerd --version` prints no version; install Docker, or add it to PATH")
 
 
 def original(files: HostFiles, backup: Backup) -> bytes | None:
@@ -356,10 +454,16 @@ def _upstream(files: HostFiles, registry: str, url: str) -> RuntimeRegistry:
 
 def _check_flag(files: HostFiles, flag: str) -> None:
     """dockerd does not start when a setting is both a flag and in the file."""
-    for path in files.glob(*_FLAG_FILES):
-        lines = (files.read(path) or b"").decode(errors="replace").splitlines()
-        if any(flag in line for line in lines if not line.lstrip().startswith("#")):
-            raise MirrorError(
-                f"{path} gives dockerd {flag} as a flag, and dockerd does not start when "
-                f"{CONFIG} has it too; move the flag's value there and run this again"
-            )
+    conflict = f"{flag} as a flag, and dockerd does not start when {CONFIG} has it too"
+    paths = files.glob(*_FLAG_FILES)
+    for path in paths:  # grows by the files of variables
+        text = (files.read(path) or b"").decode(errors="replace")
+        lines = [line for line in text.splitlines() if not line.lstrip().startswith(("#", ";"))]
+        if any(flag in line for line in lines):
+            remedy = "move the flag's value there and run this again"
+            raise MirrorError(f"{path} gives dockerd {conflict}; {remedy}")
+        named = [found[1] for line in lines if (found := _ENVIRONMENT_FILE.match(line))]
+        paths += [each for each in files.glob(*named) if each not in paths]
+    if any(each.value_of(flag) is not None for each in running(files)):
+        remedy = "move the flag's value there, restart Docker, and run this again"
+        raise MirrorError(f"the running dockerd has {conflict}; {remedy}")

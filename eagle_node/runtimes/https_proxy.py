@@ -44,9 +44,9 @@ from eagle_node.security import local_ca
 from eagle_node.security.local_ca import LocalCa
 from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
-_FIRST_WITH_PROXIES = 23
+_FIRST_WITH_PROXIES = (23, 0)
 """Older releases of dockerd do not start with ``proxies`` in ``daemon.json``."""
-_FIRST_WITH_CONTAINERD_STORE = 29
+_FIRST_WITH_CONTAINERD_STORE = (29, 0)
 """From this release on, new installations use the containerd image store."""
 _TIMEOUT_S = 30.0
 
@@ -87,7 +87,10 @@ class Installation:
         earlier = docker.installed_proxy(files)
         known = earlier.registries if earlier else ()
         self._added = [name for name in registries if name not in known]
-        release = docker.release()
+        if (release := files.docker_release()) is None:
+            raise MirrorError(
+                "`dockerd --version` prints no version; install Docker, or add it to PATH"
+            )
         self.settings = HttpsProxy(
             registries=(*known, *self._added),
             data_dir=str(self._ca_path.parent),
@@ -288,7 +291,9 @@ def _risk(settings: HttpsProxy, site: Mapping[str, Variable]) -> str:
     )
 
 
-def _has_containerd_store(files: HostFiles, info: Mapping[str, Any], release: int) -> bool:
+def _has_containerd_store(
+    files: HostFiles, info: Mapping[str, Any], release: tuple[int, int]
+) -> bool:
     """Whether dockerd uses the containerd image store, now or after its next start.
 
     That store ignores ``certs.d`` when it asks for a token, so the system must trust the CA.

@@ -133,10 +133,10 @@ def install(
     plans = list(planned.values())
     upstreams = [each for plan in plans for each in plan.upstreams]
     plans.append(_plan_tables(files, planned, mirror.url, backup))
-    changes = [change for plan in plans for change in plan.changes]
-    paths = {change.path for change in changes}
+    # If containerd reads Docker's directory, both plan the file for Docker Hub. Docker's counts.
+    by_path = {change.path: change for plan in plans for change in plan.changes}
     outdated = uninstall(files, chosen, backup).needed
-    changes += [each for each in outdated if each.runtime and each.path not in paths]
+    changes = [*by_path.values(), *(x for x in outdated if x.runtime and x.path not in by_path)]
     notes = [note for plan in plans for note in plan.notes]
     if any(each.path == node_tables.TABLES for each in plans[-1].needed):
         notes += [note for each in chosen for note in _login_notes(files, each, planned[each])]
@@ -211,6 +211,8 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
     for runtime in chosen:
         recorded = [path for path, each in backup.items() if each.runtime in runtime.sharing_files]
         owners |= dict.fromkeys(_EDITORS[runtime].config_files(files, runtime) + recorded, runtime)
+    if Runtime.DOCKER not in chosen and docker.CONFIG in backup:
+        owners.pop(docker.HUB_HOSTS, None)  # containerd may read that directory too
     if {each.runtime for each in backup.values()} <= {None, *_sharing_files(chosen)}:
         # No other runtime is left that needs the node's tables.
         recorded = [path for path, each in backup.items() if each.runtime is None]

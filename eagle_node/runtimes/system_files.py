@@ -11,11 +11,13 @@ import errno
 import hashlib
 import os
 import posixpath
+import re
 import shutil
 import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import quote
@@ -184,6 +186,8 @@ class InstallPlan(Struct, frozen=True, kw_only=True):
     """Files to drop from the backup."""
     restarts: list[Runtime] = []
     """The runtimes for which a reload is not enough."""
+    reloaded: list[Runtime] = []
+    """The runtimes that the command has reloaded itself."""
 
     @property
     def needed(self) -> tuple[Change, ...]:
@@ -197,7 +201,7 @@ class InstallPlan(Struct, frozen=True, kw_only=True):
         return {
             who or "eagle-node": RESTARTS[who] if who in self.restarts else how
             for who, how in ACTIVATIONS.items()
-            if who in changed or who in self.restarts
+            if (who in changed and who not in self.reloaded) or who in self.restarts
         }
 
 
@@ -221,6 +225,21 @@ Backup = Mapping[str, BackedUpFile]
 def sha256(content: bytes) -> str:
     """The hash of ``content`` in hex, without a prefix."""
     return hashlib.sha256(content).hexdigest()
+
+
+class Daemon(Struct, frozen=True):
+    """A running process of a runtime."""
+
+    pid: int
+    arguments: Sequence[str]
+
+    def value_of(self, *flags: str) -> str | None:
+        """The value of the first of ``flags`` on its command line; None if it has none."""
+        for argument, following in pairwise([*self.arguments, ""]):
+            name, separator, value = argument.partition("=")
+            if name in flags:
+                return value if separator else following
+        return None
 
 
 class HostFiles:
@@ -303,6 +322,33 @@ class HostFiles:
         except (OSError, subprocess.SubprocessError, ValueError):
             return None
         return document if isinstance(document.get("version"), int) else None
+
+    def docker_release(self) -> tuple[int, int] | None:
+        """The major and minor version of dockerd. None: there is none, or it does not say."""
+        if not self.is_this_host:
+            return None
+        program = shutil.which("dockerd") or shutil.which("dockerd", path=":".join(PROGRAM_PATH))
+        with suppress(OSError, subprocess.SubprocessError):
+            command = [program or "dockerd", "--version"]
+            done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+            if version := re.search(r"version v?(\d+)\.(\d+)", done.stdout):
+                return int(version[1]), int(version[2])
+        return None
+
+    def daemons(self, program: str) -> list[Daemon]:
+        """Root's processes of ``program`` that have this ``/etc``, so none in a container.
+
+        Other users see none.
+        """
+        found = []
+        for process in Path("/proc").glob("[0-9]*") if self.is_this_host else ():
+            with suppress(OSError):  # it has ended, or may not be inspected
+                if (process / "comm").read_bytes().strip() != program.encode():
+                    continue
+                if process.stat().st_uid == 0 and (process / "root/etc").samefile("/etc"):
+                    arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+                    found.append(Daemon(int(process.name), arguments[1:-1]))
+        return found
 
     def root_joined(self, path: str) -> Path:
         """Where ``path`` is on this machine, before symbolic links are followed."""

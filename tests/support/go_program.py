@@ -30,6 +30,8 @@ class GoProgram:
     tags: str = ""
     stamp: str = ""
     """The Go variable that holds the reported version."""
+    release: str = ""
+    """The reported version, if that is not the module's."""
     module: str = ""
     """The module path, if Go cannot derive it from the package."""
 
@@ -37,7 +39,7 @@ class GoProgram:
     def path(self) -> Path:
         """The path of the built program."""
         name = self.package.rpartition("/")[2]
-        return _CACHE / f"{name}-{self.version}" / name
+        return _CACHE / f"{name}-{self.release or self.version}" / name
 
     def directory(self) -> Path:
         """The directory of the built program; `FileNotFoundError` says how to get it."""
@@ -57,7 +59,7 @@ class GoProgram:
         if self.path.exists():
             return self.path
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        flags = f"-s -w -X {self.stamp}={self.version}" if self.stamp else "-s -w"
+        flags = f"-s -w -X {self.stamp}={self.release or self.version}" if self.stamp else "-s -w"
         environment = {"GOTOOLCHAIN": "auto", **os.environ, "CGO_ENABLED": "0"}
         with tempfile.TemporaryDirectory() as place:
             get = ["get", f"{self.module or self.package}@{self.version}"]
@@ -91,6 +93,8 @@ DOCKERD = GoProgram(
     package="github.com/moby/moby/v2/cmd/dockerd",
     version="v2.0.0-beta.23",
     tags="exclude_graphdriver_btrfs no_libnftables",
+    stamp="github.com/moby/moby/v2/dockerversion.Version",
+    release="29.7.2",
 )
 """Docker 29, whose Go module has versions of its own."""
 NERDCTL = GoProgram(package="github.com/containerd/nerdctl/v2/cmd/nerdctl", version="v2.4.2")

@@ -120,11 +120,13 @@ class Host:
         return ""
 
     @asynccontextmanager
-    async def dockerd(self, env: Mapping[str, str]) -> AsyncIterator[tuple[Process, Dockerd]]:
+    async def dockerd(
+        self, env: Mapping[str, str], *flags: str, config: str = "/etc/docker/daemon.json"
+    ) -> AsyncIterator[tuple[Process, Dockerd]]:
         """Its dockerd."""
         client = Dockerd(self.short / "docker.sock")
         async with running(
-            client.command(Path("/etc/docker/daemon.json"), self.directory / "docker"),
+            [*client.command(Path(config), self.directory / "docker"), *flags],
             etc=self.etc,
             log=self.directory / "dockerd.log",
             namespace=self.namespace,

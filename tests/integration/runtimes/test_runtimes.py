@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import shutil
 import signal
 from collections.abc import AsyncIterator
@@ -12,10 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.common.values import digest_of
+from eagle_node.registry.responses import OCI_INDEX
+from eagle_node.runtimes.clients import docker_info
+from tests.integration.content.documents import OCI_CONFIG, artifact, entry, index
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support.certificates import issue
 from tests.support.go_program import CONTAINERDS, DOCKERD, containerd
-from tests.support.images import Image, files_image, push
+from tests.support.images import ARCHITECTURES, Image, files_image, push
 from tests.support.netns import network
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
@@ -265,12 +270,90 @@ async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[
         await assert_mirrored(images[0], node, hub)
         await node.kill()
         assert await docker.pull("library/app:1") == images[1].digest
-        await machine.mirror("uninstall", "--runtime", "docker")
+        output = await machine.mirror("uninstall", "--runtime", "docker")
+        assert "docker was reloaded" in output
+        assert "systemctl" not in output
+        assert not (await docker_info(machine.env))["RegistryConfig"]["Mirrors"]
         after = machine.tree()
         after.pop("docker/key.json", None)  # older releases of dockerd make it at their first start
         assert after == before
-        os.kill(process.pid, signal.SIGHUP)
         assert await docker.pull("library/app:2") == images[2].digest
+
+
+async def test_the_flags_of_a_running_dockerd_count(machine: Host) -> None:
+    """Its service may have them from any file."""
+    machine.write("docker/daemon.json", "{}")
+    machine.write("docker/other.json", "{}")
+    async with machine.dockerd({}, "--registry-mirror", "https://mirror.example"):
+        output = await machine.failing("install", "--runtime", "docker")
+        assert "the running dockerd has --registry-mirror as a flag" in output
+    async with machine.dockerd({}, config="/etc/docker/other.json"):
+        await machine.mirror("install", "--runtime", "docker")
+        output = await machine.failing("check", "--runtime", "docker")
+        assert "dockerd reads /etc/docker/other.json, and not /etc/docker/daemon.json" in output
+
+
+async def test_check_names_the_proxy_that_a_runtime_has_and_the_node_lacks(
+    here: Site[Registry], machine: Host
+) -> None:
+    """The host has no image of Docker Hub yet."""
+    node = await here.enter(eagle_node(here.directory / "a", "--registry=docker.io=http://[::1]:9"))
+    flags = ("--runtime", "podman", "--proxy", node.proxy_url)
+    await machine.mirror("install", *flags)
+    assert "cannot pull from docker.io" not in await machine.mirror("check", *flags)
+    machine.write("environment", "HTTPS_PROXY=http://proxy.example:3128\n")
+    output = await machine.mirror("check", *flags)
+    assert "cannot pull from docker.io" in output
+    assert "/etc/environment gives podman a proxy" in output
+
+
+def use_docker_29(
+    machine: Host, settings: dict[str, object], *, has_containerd_store: bool
+) -> None:
+    """It is built from its Go module."""
+    programs = f"{DOCKERD.directory()}:{containerd(max(CONTAINERDS))}"
+    machine.env["PATH"] = f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin"
+    features = {"containerd-snapshotter": has_containerd_store}
+    document = {"features": features, "userland-proxy": False, **settings}
+    machine.write("docker/daemon.json", json.dumps(document))
+
+
+async def push_attested(image: Image, registry: Registry, tag: str) -> str:
+    """Push an index with ``image`` and its attestation, as official images have; its digest."""
+    kind = "application/vnd.in-toto+json"
+    attestation = artifact(kind, OCI_CONFIG, (kind, b'{"_type": "Statement"}'))
+    await attestation.push(registry, REPOSITORY)
+    notes = {"vnd.docker.reference.type": "attestation-manifest"}
+    notes["vnd.docker.reference.digest"] = image.digest
+    host_platform = {"os": "linux", "architecture": ARCHITECTURES[platform.machine()]}
+    own = image.manifest.to_json() | {"platform": host_platform}
+    document = index(OCI_INDEX, own, entry(attestation, "unknown", annotations=notes))
+    await document.push(registry, REPOSITORY, tag)
+    return digest_of(document.body)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_containerd_store", [True, False])
+async def test_docker_29_needs_no_docker_hub_beside_the_node_or_its_other_mirror(
+    here: Site[Registry], machine: Host, images: list[Image], has_containerd_store: bool
+) -> None:
+    """Docker Hub cannot be reached from a test."""
+    settings: dict[str, object] = {"registry-mirrors": [here.registry.url]}
+    use_docker_29(machine, settings, has_containerd_store=has_containerd_store)
+    route = f"docker.io={here.registry.url}"
+    node = await here.enter(eagle_node(here.directory / "a", "--registry", route))
+    flags = ("--runtime", "docker", "--proxy", node.proxy_url)
+    await machine.mirror("install", *flags)
+    attested = await push_attested(images[0], here.registry, "attested")
+    async with machine.dockerd({}) as (_, docker):
+        assert "outdated" not in await machine.mirror("check", *flags)
+        assert await docker.pull(f"{REPOSITORY}:attested") == attested
+        assert (await traffic(node))["served_bytes"] >= images[0].size
+        await node.kill()
+        assert await docker.pull(f"{REPOSITORY}:1") == images[1].digest
+        await machine.mirror("uninstall", "--runtime", "docker")
+        mirrors = (await docker_info(machine.env))["RegistryConfig"]["Mirrors"]
+        assert mirrors == [f"{here.registry.url}/"]
 
 
 @pytest.mark.slow
@@ -278,11 +361,8 @@ async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[
 async def test_check_knows_whether_docker_reads_a_hosts_file(
     here: Site[Registry], machine: Host, images: list[Image], has_containerd_store: bool
 ) -> None:
-    """With Docker 29, built from its Go module. The file is that of docs/runtimes.md."""
-    programs = f"{DOCKERD.directory()}:{containerd(max(CONTAINERDS))}"
-    machine.env["PATH"] = f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin"
-    features = {"containerd-snapshotter": has_containerd_store}
-    machine.write("docker/daemon.json", json.dumps({"features": features, "userland-proxy": False}))
+    """The file is that of docs/runtimes.md."""
+    use_docker_29(machine, {}, has_containerd_store=has_containerd_store)
     node = await here.node("a")
     flags = ("--runtime", "docker", "--proxy", node.proxy_url)
     await machine.mirror("install", *flags)

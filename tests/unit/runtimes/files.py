@@ -14,6 +14,7 @@ from typing import Any
 from eagle_node.runtimes.mirrors import apply, install, uninstall
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
+    Daemon,
     HostFiles,
     InstallPlan,
     Mirror,
@@ -28,10 +29,17 @@ ALL = (Runtime.CONTAINERD, Runtime.DOCKER, Runtime.PODMAN)
 class MemoryFiles(HostFiles):
     """Files in a mapping; ``dump`` is the output of ``containerd config dump``."""
 
-    def __init__(self, contents: Mapping[str, bytes | str], dump: str = "") -> None:
+    def __init__(
+        self,
+        contents: Mapping[str, bytes | str],
+        dump: str = "",
+        *,
+        docker_release: tuple[int, int] | None = None,
+    ) -> None:
         super().__init__()
         self._contents = contents
         self._dump = dump
+        self._docker_release = docker_release
 
     def read(self, path: str) -> bytes | None:
         content = self._contents.get(path)
@@ -51,6 +59,12 @@ class MemoryFiles(HostFiles):
 
     def has_program(self, name: str) -> bool:
         return f"/usr/bin/{name}" in self._contents
+
+    def docker_release(self) -> tuple[int, int] | None:
+        return self._docker_release
+
+    def daemons(self, program: str) -> list[Daemon]:
+        return []
 
     def containerd_dump(self) -> Mapping[str, Any] | None:
         return tomllib.loads(self._dump) or None

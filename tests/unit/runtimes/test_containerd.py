@@ -59,6 +59,19 @@ def test_the_table_follows_the_version_of_the_file(version: str, plugin: str) ->
     assert parsed(plan, CONFIG)["plugins"] == {plugin: {"registry": {"config_path": CERTS}}}
 
 
+@pytest.mark.parametrize("text", ["", '#disabled_plugins = ["cri"]\n'])
+def test_a_file_without_settings_is_of_version_1(text: str) -> None:
+    plugins = parsed(planned({CONFIG: text}), CONFIG)["plugins"]
+    assert plugins == {"cri": {"registry": {"config_path": CERTS}}}
+
+
+@pytest.mark.parametrize(("dump", "names"), [("version = 2", {V2, "cri"}), ("version = 3", {V2})])
+def test_containerd_2_gets_no_second_name_of_the_plugin(dump: str, names: set[str]) -> None:
+    files = MemoryFiles({CONFIG: f'[plugins."{V2}".containerd]\n'}, dump)
+    plan = containerd.install(files, Mirror(), Runtime.CONTAINERD, {})
+    assert parsed(plan, CONFIG)["plugins"].keys() == names
+
+
 def test_an_empty_config_path_is_replaced_in_place() -> None:
     """`containerd config default` writes an empty one, with empty old tables beside it."""
     text = f'{REGISTRY}  config_path = ""  # none\n[plugins."{V2}".registry.mirrors]\n'

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from eagle_node.registry.endpoints import in_no_proxy
-from eagle_node.runtimes import docker
-from eagle_node.runtimes.docker import CONFIG, DROP_IN, KEY
-from eagle_node.runtimes.mirrors import apply, install
+from eagle_node.runtimes import containerd, docker
+from eagle_node.runtimes.check import check
+from eagle_node.runtimes.docker import CERTS, CONFIG, DROP_IN, HUB_HOSTS, KEY
+from eagle_node.runtimes.mirrors import apply, install, uninstall
 from eagle_node.runtimes.node_tables import TABLES
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
@@ -25,7 +28,16 @@ from eagle_node.runtimes.system_files import (
     Runtime,
     read_backup,
 )
-from tests.unit.runtimes.files import ALL, installed, plan_for, tree, uninstalled, write, written
+from tests.unit.runtimes.files import (
+    ALL,
+    MemoryFiles,
+    installed,
+    plan_for,
+    tree,
+    uninstalled,
+    write,
+    written,
+)
 
 OTHER = "https://mirror.example"
 planned = partial(plan_for, Runtime.DOCKER)
@@ -42,7 +54,67 @@ def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
 
 
 def test_a_manually_added_mirror_is_unchanged() -> None:
-    assert not planned({CONFIG: json.dumps({KEY: [OTHER, f"{DEFAULT_PROXY}/"]})}).needed
+    plan = planned({CONFIG: json.dumps({KEY: [OTHER, f"{DEFAULT_PROXY}/"]})})
+    assert list(written(plan)) == [HUB_HOSTS]
+
+
+def hub_hosts(plan: InstallPlan) -> dict[str, Any]:
+    return tomllib.loads(written(plan)[HUB_HOSTS])
+
+
+def test_the_hosts_file_keeps_the_other_mirrors_and_all_certificates() -> None:
+    """Docker ignores ``registry-mirrors`` and the files of certificates once it has that file."""
+    own, others = f"{CERTS}/docker.io/ca.crt", f"{CERTS}/mirror.example/ca.crt"
+    contents = {CONFIG: json.dumps({KEY: [OTHER, "http://b.example/"]}), own: "", others: ""}
+    hosts = hub_hosts(planned(contents))
+    assert list(hosts["host"]) == [DEFAULT_PROXY, OTHER, "http://b.example"]
+    assert (hosts["ca"], hosts["host"][OTHER]["ca"]) == ([own], [others])
+
+
+@pytest.mark.parametrize("path", [HUB_HOSTS, f"{CERTS}/_default/hosts.toml"])
+def test_the_sites_hosts_come_after_the_node_which_asks_them(path: str) -> None:
+    plan = planned({path: f'[host."{OTHER}"]\n'})
+    assert list(hub_hosts(plan)["host"]) == [DEFAULT_PROXY, OTHER]
+    assert [each.url for hub in plan.upstreams for each in hub.mirrors] == [OTHER]
+
+
+@pytest.mark.parametrize(
+    ("release", "is_known"), [(None, False), ((28, 5), False), ((29, 0), False), ((29, 1), True)]
+)
+def test_only_a_docker_that_knows_referrers_gets_that_capability(
+    release: tuple[int, int] | None, is_known: bool
+) -> None:
+    plan = install(MemoryFiles({}, docker_release=release), [Runtime.DOCKER], Mirror(), {})
+    capabilities = hub_hosts(plan)["host"][DEFAULT_PROXY]["capabilities"]
+    assert capabilities == ["pull", "resolve", "referrers"][: 2 + is_known]
+
+
+@pytest.mark.parametrize("config_path", [containerd.CERTS, CERTS, ""])
+def test_containerd_leaves_dockers_hosts_file_alone(tmp_path: Path, config_path: str) -> None:
+    table = '[plugins."io.containerd.grpc.v1.cri".registry]'
+    write(tmp_path, containerd.CONFIG, f'version = 2\n{table}\nconfig_path = "{config_path}"\n')
+    before = tree(tmp_path)
+    installed(tmp_path)
+    files = HostFiles(tmp_path)
+    backup, _ = read_backup(files)
+    assert not install(files, ALL, Mirror(), backup).needed
+    assert not install(files, [Runtime.CONTAINERD], Mirror(), backup).needed
+    assert HUB_HOSTS not in written(uninstall(files, [Runtime.CONTAINERD], backup))
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == before
+
+
+@pytest.mark.parametrize(
+    ("url", "entry"), [(OTHER, "mirror.example"), ("https://10.0.0.7:5000", "10.0.0.0/8")]
+)
+def test_a_mirror_that_docker_does_not_verify_keeps_the_node_out(url: str, entry: str) -> None:
+    contents = {CONFIG: json.dumps({KEY: [url], "insecure-registries": [entry]})}
+    plan = planned(contents)
+    assert not plan.needed
+    assert "does not verify the certificate" in plan.notes[0]
+    hosts = hub_hosts(planned(contents, "docker.io"))
+    assert hosts["host"][url]["skip_verify"]
+    assert "skip_verify" not in hosts
 
 
 def test_docker_mirrors_docker_hub_only() -> None:
@@ -65,6 +137,24 @@ def test_docker_mirrors_docker_hub_only() -> None:
 def test_a_file_that_would_stop_dockerd_is_refused(path: str, text: str, expected: str) -> None:
     with pytest.raises(MirrorError, match=f"^{path}.*{expected}"):
         planned({path: text})
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["/etc/conf.d/docker", "/usr/lib/systemd/system/docker.service.d/a.conf", "/srv/docker.env"],
+)
+def test_a_flag_is_found_wherever_the_service_gets_it(path: str) -> None:
+    drop_in = {"/run/systemd/system/docker.service.d/b.conf": "EnvironmentFile=-/srv/*.env\n"}
+    with pytest.raises(MirrorError, match=f"^{path} gives dockerd --registry-mirror"):
+        planned({path: "OPTS=--registry-mirror=x\n", **drop_in})
+
+
+async def test_check_asks_for_the_hosts_file_that_an_earlier_release_has_not_written(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, CONFIG, json.dumps({KEY: [DEFAULT_PROXY]}))
+    findings = await check(HostFiles(tmp_path), [Runtime.DOCKER], Mirror(), {})
+    assert any(each.text.startswith(f"{HUB_HOSTS} is missing") for each in findings)
 
 
 def test_a_flag_in_a_comment_is_ignored() -> None:
