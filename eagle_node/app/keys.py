@@ -9,9 +9,10 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from eagle_node.app.identity import advertised_host
 from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
-from eagle_node.common.net import Address
+from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import rendezvous
 from eagle_node.config.config import Config
@@ -62,7 +63,7 @@ class KeyService:
         """Serve a host that wants to join."""
         await answer_join(connection, self._identity, self._admit)
 
-    def _admit(self, token: JoinToken, now: float) -> Welcome:
+    def _admit(self, token: JoinToken, now: float, source: str) -> Welcome:
         token.check(self._file.keys, now)
         if self._rotation.is_running(monotonic()):
             raise UsageError("the cluster key is being rotated; get a new token in a minute")
@@ -75,9 +76,20 @@ class KeyService:
             seeders = tuple(map(str, own.seeders()))
             return replace(welcome, seeder=seeders, tracker=tuple(own.trackers()))
         members = own.cluster.members()
-        chosen = dict.fromkeys([own.node_id, *rendezvous(name, members)])
-        addresses = [str(members[node].address) for node in chosen if node in members]
-        return replace(welcome, join=tuple(addresses[:_MAX_JOIN_ADDRESSES]))
+        others = [members[x].address for x in rendezvous(name, members) if x != own.node_id]
+        addresses = [Address(self._host_with(source), own.ports["peer"]), *others]
+        return replace(welcome, join=tuple(map(str, addresses[:_MAX_JOIN_ADDRESSES])))
+
+    def _host_with(self, new_host: str) -> str:
+        """The IP address that this node will advertise once ``new_host`` is a member.
+
+        While it is alone it has that of its default route, which may lead to another network.
+        """
+        own = self._own
+        if not new_host or is_loopback(new_host):
+            return own.host
+        others = {new_host, *own.other_hosts()} - {own.host}
+        return advertised_host(self._config, others, own.host)
 
     async def _list_holders(self, _: web.Request) -> web.Response:
         """The members, also those that were gone within the last day, and the trackers' nodes."""

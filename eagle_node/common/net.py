@@ -299,10 +299,21 @@ def bound_address(listener: socket.socket) -> Address:
     return Address(*listener.getsockname()[:2])
 
 
+_IPV6_ADDR_PREFERENCES = 72
+_PREFER_SRC_PUBLIC = 0x2
+"""RFC 5014; numbers of ``linux/in6.h``."""
+
+
 def route_source(target: Address) -> str:
-    """The local IP that packets to ``target`` would carry; nothing is sent."""
+    """The local IP on the route to ``target``; nothing is sent.
+
+    It is no temporary IPv6 address (RFC 8981) if there is another, since those change daily.
+    """
     family, _, _, _, where = socket.getaddrinfo(target.host, target.port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        if family == socket.AF_INET6:
+            with suppress(OSError):  # gVisor lacks the option
+                probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
         probe.connect(where)
         return str(probe.getsockname()[0])
 
@@ -349,6 +360,8 @@ _IFF_RUNNING = 0x40
 """netdevice(7); numbers of ``linux/sockios.h`` and ``linux/if.h``."""
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 """RTMGRP_LINK, and _IFADDR and _ROUTE of IPv4 and of IPv6 (``linux/rtnetlink.h``)."""
+_LOCAL_BRIDGES = ("docker", "br-", "cni", "podman", "nerdctl", "virbr", "lxcbr", "lxdbr")
+"""How the names of these interfaces begin."""
 _INTERNET = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -425,7 +438,15 @@ def is_link_down(interface: str) -> bool:
 
 
 def interface_addresses() -> Iterator[str]:
-    """Addresses of the interfaces that are up, loopback left out: IPv4, then global IPv6 ones."""
+    """Addresses of the interfaces that are up, loopback left out: IPv4, then global IPv6 ones.
+
+    Those of container and VM bridges come last, because every host may have the same there.
+    """
+    found = sorted(_addresses_by_interface(), key=lambda each: each[0].startswith(_LOCAL_BRIDGES))
+    return (address for _, address in found)
+
+
+def _addresses_by_interface() -> Iterator[tuple[str, str]]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             try:
@@ -434,12 +455,12 @@ def interface_addresses() -> Iterator[str]:
             except OSError:  # has none, or is gone by now
                 continue
             if flags & _IFF_UP and not flags & _IFF_LOOPBACK:
-                yield socket.inet_ntoa(address)
+                yield name, socket.inet_ntoa(address)
     with suppress(OSError):  # a kernel without IPv6
         lines = Path("/proc/self/net/if_inet6").read_text(encoding="ascii").splitlines()
-        for digits, _, _, scope, *_ in map(str.split, lines):
+        for digits, _, _, scope, _, name in map(str.split, lines):
             if scope == "00":  # global
-                yield str(ipaddress.IPv6Address(bytes.fromhex(digits)))
+                yield name, str(ipaddress.IPv6Address(bytes.fromhex(digits)))
 
 
 _RECEIVE_BUFFER_S = 0.05

@@ -215,11 +215,14 @@ def _unverified_context() -> ssl.SSLContext:
 
 
 async def answer_join(
-    connection: socket.socket, identity: NodeIdentity, admit: Callable[[JoinToken, float], Welcome]
+    connection: socket.socket,
+    identity: NodeIdentity,
+    admit: Callable[[JoinToken, float, str], Welcome],
 ) -> None:
     """Serve and close a connection whose preface has been read.
 
-    ``admit`` gets the token and the Unix time. It refuses by raising `UsageError`.
+    ``admit`` gets the token, the Unix time and the new host's IP address. It refuses by raising
+    `UsageError`.
     """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
@@ -236,7 +239,8 @@ async def answer_join(
                     return
                 reply: Welcome | Refusal
                 try:
-                    reply = admit(JoinToken.parse(line.decode().strip()), time.time())
+                    token = JoinToken.parse(line.decode().strip())
+                    reply = admit(token, time.time(), source.host if source else "")
                     log.info("host at %s has shown a join token: it gets the cluster key", source)
                 except UsageError as error:
                     reply = Refusal(str(error))

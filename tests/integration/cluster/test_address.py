@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 
 from eagle_node.app.identity import advertised_host
+from eagle_node.config.config import Config
 from eagle_node.config.load import load
-from tests.support import MIB, http
+from eagle_node.config.values import PEER_PORT
+from eagle_node.security.cluster_key import load_key_file
+from eagle_node.security.join import JoinToken
+from tests.support import MIB, http, write
 from tests.support.dns import dns_server
 from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
 from tests.support.netns import network
-from tests.support.node import DEFAULT_PORT, cluster_key, eagle_node, problems
+from tests.support.node import DEFAULT_PORT, EAGLE_NODE, cluster_key, eagle_node, problems
+from tests.support.process import run
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
+from tests.support.waiting import until_value
 
 SECOND_INTERFACE = (
     "link add outside type bridge",
@@ -45,6 +52,41 @@ async def test_a_node_advertises_an_address_that_others_reach() -> None:
         assert advertised() == host.address
         await host.ip("link set eth0 down")
         assert advertised() == "127.0.0.1"
+
+
+async def test_a_node_advertises_no_container_bridge_and_no_temporary_address() -> None:
+    async with network(["host"]) as net:
+        host = net["host"]
+        await host.ip("address flush dev eth0", "address add fd00::1/64 dev eth0 nodad mngtmpaddr")
+        await host.ip("link add docker0 type bridge", "address add 172.17.0.1/16 dev docker0")
+        await host.ip("link set docker0 up")
+        with entered(host.namespace):
+            assert advertised_host(Config()) == "fd00::1"
+        settings = ["net.ipv6.conf.eth0.accept_dad=0", "net.ipv6.conf.eth0.use_tempaddr=2"]
+        await run(["sysctl", *settings], namespace=host.namespace)
+        await host.ip("address change fd00::1/64 dev eth0 nodad mngtmpaddr")
+        listing = ["ip", "-6", "address", "show", "temporary", "-tentative"]
+        await until_value(lambda: run(listing, namespace=host.namespace), lambda done: done.stdout)
+        with entered(host.namespace):
+            assert advertised_host(Config(), {"fd00::2"}) == "fd00::1"
+
+
+async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network(
+    tmp_path: Path,
+) -> None:
+    """Its default route leads elsewhere, as with Vagrant or with a public interface."""
+    async with network(["first", "new"]) as net:
+        first, new = net.hosts
+        await first.ip(*SECOND_INTERFACE)
+        flags = ("--role=auto", DEFAULT_PORT, *cluster_key(tmp_path / "key"))
+        async with eagle_node(tmp_path / "first", *flags, on=first, advertise=False) as node:
+            assert (await node.status())["node"]["address"] == "10.99.0.1"
+            token = JoinToken.issue(load_key_file(tmp_path / "key"), int(time.time()) + 600)
+            config = write(tmp_path / "new" / "config.toml", 'data-dir = "data"\n')
+            words = ["join", first.address, token.text, "--config", str(config)]
+            await run([*EAGLE_NODE, *words], namespace=new.namespace)
+        [target] = load({}, file=str(config), environment={}).join
+        assert str(target) == f"{first.address}:{PEER_PORT}"
 
 
 @pytest.mark.slow

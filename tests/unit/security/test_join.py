@@ -61,11 +61,11 @@ async def test_a_member_that_closes_the_connection_before_its_reply_is_asked_aga
     loop = asyncio.get_running_loop()
     welcome = Welcome(keys=b"keys", cluster="eagle")
 
-    def stop(_token: JoinToken, _now: float) -> Welcome:
+    def stop(_token: JoinToken, _now: float, _source: str) -> Welcome:
         raise ConnectionAbortedError
 
     async def serve(listener: socket.socket) -> None:
-        for admit in (stop, lambda _token, _now: welcome):
+        for admit in (stop, lambda *_: welcome):
             connection, _ = await loop.sock_accept(listener)
             await loop.sock_recv(connection, 1)  # the preface
             await answer_join(connection, NodeIdentity(KEY), admit)
