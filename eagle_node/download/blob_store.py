@@ -11,14 +11,18 @@ from contextlib import suppress
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.window import Reading
+from eagle_node.common import clock
 from eagle_node.common.errors import DigestMismatch, EagleError, Finding, Unavailable, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
+from eagle_node.registry.waiting import MIN_WAIT_S, PING_AFTER_S
 from eagle_node.storage.interface import BlobNotFound, Storage
 from eagle_node.upstream.interface import ByteSource, stream_of
 
 log = logging.getLogger(__name__)
+Lookup = asyncio.Task[ByteSource | None]
+"""It gives the blob in the store; None if it is not there, or the store cannot be reached."""
 
 
 class BlobStore:
@@ -43,6 +47,8 @@ class BlobStore:
         self._metrics = metrics
         self._tasks = TaskSet()
         self._turn = asyncio.Semaphore(1)
+        self._is_silent = False
+        """Whether a lookup was late, and none has been answered since."""
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
@@ -50,11 +56,15 @@ class BlobStore:
         cache.space.on_drop.append(self._failed.discard)
 
     async def aclose(self) -> None:
-        """Stop uploading; what was not uploaded whole is not in the store."""
+        """Stop lookups and uploads; what was not uploaded whole is not in the store."""
         await self._tasks.cancel()
 
     def problems(self) -> Iterator[Finding]:
-        """A warning from a failed upload until the next successful one."""
+        """A warning from a late lookup or a failed upload, until the next one succeeds."""
+        if self._is_silent:
+            text = f"the store has not answered within {PING_AFTER_S:g} s"
+            remedy = "check --blob-store and this host's route to it; blobs come from the registry"
+            yield warning("blob-store", text, remedy)
         if self._upload_error:
             remedy = (
                 "check --blob-store, its credentials and its free space; "
@@ -62,19 +72,32 @@ class BlobStore:
             )
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
 
-    async def find(self, digest: Digest, origins: Sequence[Origin]) -> ByteSource | None:
-        """The blob in the store; None when it is not there or the store cannot be reached.
+    async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
+        """Look for a blob that came from one of ``origins``, whose permission opens it.
 
-        None as well when it did not come from one of ``origins``, whose permission opens it.
+        The store gets as much time as a registry before its ping, and less once it is silent. A
+        lookup that is not done by then goes on.
         """
+        lookup = self._tasks.spawn(self._find(digest, origins), name="blob-store-lookup")
+        with suppress(TimeoutError):
+            async with clock.timeout(MIN_WAIT_S if self._is_silent else PING_AFTER_S):
+                await asyncio.wait([lookup])
+        if not lookup.done():
+            self._is_silent = True
+        return lookup
+
+    async def _find(self, digest: Digest, origins: Sequence[Origin]) -> ByteSource | None:
         try:
             info = await self._storage.stat(object_name(digest))
-            if not await self._came_from(digest, origins):
-                return None
+            is_permitted = await self._came_from(digest, origins)
         except BlobNotFound:
+            self._is_silent = False
             return None
         except EagleError as error:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
+            return None
+        self._is_silent = False
+        if not is_permitted:
             return None
         return lambda wanted: stream_of(info.size, self._read(digest, wanted.start, wanted.stop))
 

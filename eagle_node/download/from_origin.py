@@ -403,22 +403,38 @@ class OriginSource:
             span("origin fetch", "internal", request.blob.attributes),
             self._scheduler.active(download),
         ):
-            if await self._from_blob_store(download):
-                note({"eagle.source": "storage"})
-                return
-            note({"eagle.source": "registry"})
-            source = self._upstreams.source(request.blob, request.credentials)
-            fetch = self._fetch_from(request.blob.registry, download, source)
-            is_new = download.file is None or not download.file.pieces.here()
-            if (
-                request.is_whole
-                and download.requested.done()
-                and is_new
-                and self._scheduler.must_wait(download, self._known_size(download.digest))
-            ):
-                await self._wait_for_turn(download, fetch)
-            log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
-            await fetch.run()
+            if self._blob_store is None:
+                await self._from_registry(download)
+            else:
+                await self._from_store_or_registry(download, self._blob_store)
+
+    async def _from_store_or_registry(self, download: Download, store: BlobStore) -> None:
+        """The store is first, unless its answer is late. Then it is used if the registry fails."""
+        lookup = await store.look_up(download.digest, download.request.origins)
+        is_late = not lookup.done()
+        if not is_late and await self._from_blob_store(download, store, lookup.result()):
+            return
+        try:
+            await self._from_registry(download)
+        except Unavailable:
+            if not (is_late and await self._from_blob_store(download, store, await lookup)):
+                raise
+
+    async def _from_registry(self, download: Download) -> None:
+        request = download.request
+        note({"eagle.source": "registry"})
+        source = self._upstreams.source(request.blob, request.credentials)
+        fetch = self._fetch_from(request.blob.registry, download, source)
+        is_new = download.file is None or not download.file.pieces.here()
+        if (
+            request.is_whole
+            and download.requested.done()
+            and is_new
+            and self._scheduler.must_wait(download, self._known_size(download.digest))
+        ):
+            await self._wait_for_turn(download, fetch)
+        log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
+        await fetch.run()
 
     def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
         parallelism = self._parallelism.get(server) or Parallelism()
@@ -454,12 +470,12 @@ class OriginSource:
         file.source = "registry"
         return file
 
-    async def _from_blob_store(self, download: Download) -> bool:
+    async def _from_blob_store(
+        self, download: Download, store: BlobStore, stored: ByteSource | None
+    ) -> bool:
         """False if the blob is missing there, or the store fails."""
         request = download.request
-        if (store := self._blob_store) is None:
-            return False
-        if (stored := await store.find(download.digest, request.origins)) is None:
+        if stored is None:
             return False
         permission = await self._authorizations.check(request.blob, request.credentials)
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
@@ -470,4 +486,5 @@ class OriginSource:
                 "%s: the blob store failed; falling back to the registry: %s", request.blob, error
             )
             return False
+        note({"eagle.source": "storage"})
         return True

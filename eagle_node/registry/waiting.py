@@ -42,7 +42,7 @@ _DOWN_TIMEOUTS = 2
 _MAX_TIMEOUTS = 40
 """A registry that answers pings gets this many ``--registry-timeout``. A cache in front of it may
 fetch a large blob before it answers."""
-_MIN_WAIT_S = 0.5
+MIN_WAIT_S = 0.5
 """Even a silent registry gets this time. It may be back, or answer a seeder."""
 _TICK_S = 0.25
 """Waits are counted in steps of this length, so a stall of this process costs at most one."""
@@ -123,10 +123,10 @@ class Waiter:
         limit_s = min(limit_s, self._transport.timeout_s)
         task = asyncio.create_task(fresh, name="fresh answer")
         try:
-            await asyncio.wait([task], timeout=_MIN_WAIT_S)
+            await asyncio.wait([task], timeout=MIN_WAIT_S)
             if task.done() or await stale() is None:
                 return await task
-            wait = _Wait(self._health, registry, _MIN_WAIT_S)
+            wait = _Wait(self._health, registry, MIN_WAIT_S)
             while wait.total_s < limit_s and not self._health.is_silent(registry):
                 if await self._tick(wait, request, [task]):
                     break

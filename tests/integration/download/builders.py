@@ -504,6 +504,7 @@ class LocalNode:
             store = BlobStore(
                 storage, self.cache, self.metrics, upload=traffic.upload, download=traffic.download
             )
+            self.blob_store = store
             self._stack.push_async_callback(store.aclose)
             self.cache.on_commit.append(store.upload)
         return self._options.origin_source(

@@ -35,12 +35,15 @@ class Store(ObstoreStorage):
         self.memory = MemoryStore()
         super().__init__(self.memory)
         self.down = False
+        self.answers = asyncio.Event()
+        self.answers.set()
         self.break_at: int | None = None
         self.uploads = 0
         self.upload_done = asyncio.Event()
         self.deleted = asyncio.Event()
 
     async def stat(self, name: str) -> ObjectInfo:
+        await self.answers.wait()
         if self.down:
             raise Unavailable("the store is down")
         return await super().stat(name)
@@ -134,6 +137,29 @@ async def test_a_store_that_is_down_costs_nothing_but_a_warning(
     store.down = True
     assert await node.read(BLOB) == DATA
     assert "the store is down" in caplog.text
+
+
+async def test_a_store_that_hangs_is_passed_over_and_reported_until_it_answers(
+    node: LocalNode, store: Store
+) -> None:
+    store.answers.clear()
+    assert await node.read(BLOB) == DATA
+    assert "has not answered" in next(node.blob_store.problems()).text
+    store.answers.set()
+    await until(lambda: not list(node.blob_store.problems()))
+
+
+async def test_a_late_store_serves_a_blob_that_the_registry_does_not(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put()
+    store.answers.clear()
+    source = node.origins.sources[BLOB]
+    source.refusals = dict.fromkeys(range(99), Unavailable("the registry is down"))
+    reading = asyncio.create_task(node.read(BLOB))
+    await source.until(opened=1)
+    store.answers.set()
+    assert await reading == DATA
 
 
 async def test_the_registry_continues_a_failed_download_from_the_store(
