@@ -43,6 +43,7 @@ _DONE = {"pin": "pinned", "unpin": "unpinned", "evict": "evicted"}
 _MAX_PARALLEL_NODES = 16
 _MAX_LISTED = 3
 """Reasons that an error message lists, and nodes per reason."""
+_CANNOT_BE_ASKED = "only nodes with elected roles ask each other; run this on each of these hosts"
 
 
 def labels(members: Iterable[schema.MemberStatus]) -> Mapping[str, str]:
@@ -257,10 +258,11 @@ class ApiClient:
         self, ask: Callable[[ApiClient], Awaitable[D]]
     ) -> tuple[Mapping[str, D], Mapping[str, str]]:
         """Ask all live nodes. Returns answers and errors by node name; 404 is ignored."""
-        members = [each for each in (await self.members()).members if each.state == "alive"]
+        known = (await self.members()).members
+        members = [each for each in known if each.state == "alive"]
         names = labels(members)
         answers: dict[str, D] = {}
-        failed: dict[str, str] = {}
+        failed = {each.id: _CANNOT_BE_ASKED for each in non_members(await self.cluster(), known)}
 
         async def ask_one(node: str) -> None:
             try:

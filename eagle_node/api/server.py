@@ -97,7 +97,7 @@ def build_api(
     handlers: dict[str, Handler] = {
         "healthz": _healthz,
         "readyz": partial(_readyz, node, policy),
-        "metrics": partial(_metrics, metrics),
+        "metrics": partial(_metrics, node, metrics),
         "openapi": openapi,
         "members": members,
         "events": partial(_stream_events, events),
@@ -125,7 +125,7 @@ def build_metrics_api(node: Any, metrics: Metrics) -> web.Application:
     app = json_app(authorize, _MAX_BODY_BYTES)
     app.router.add_get("/healthz", _healthz)
     app.router.add_get("/readyz", partial(_readyz, node, AccessPolicy(anonymous=Access.HEALTH)))
-    app.router.add_get("/metrics", partial(_metrics, metrics))
+    app.router.add_get("/metrics", partial(_metrics, node, metrics))
     return app
 
 
@@ -189,9 +189,10 @@ async def _readyz(node: Any, policy: AccessPolicy, request: web.Request) -> web.
     return _problem(request, 503, "; ".join(reasons), **msgspec.to_builtins(readiness))
 
 
-async def _metrics(metrics: Metrics, request: web.Request) -> web.Response:
+async def _metrics(node: Any, metrics: Metrics, request: web.Request) -> web.Response:
     """Several lines of a header count as one list (RFC 9110 section 5.3)."""
     form = choose_format(", ".join(request.headers.getall(hdrs.ACCEPT, ())))
+    metrics.set_problems(each.subject for each in await node.problems())
     body = metrics.exposition(form)
     headers = {hdrs.CONTENT_TYPE: form.value, hdrs.VARY: "Accept, Accept-Encoding"}
     if accepts_gzip(", ".join(request.headers.getall(hdrs.ACCEPT_ENCODING, ()))):

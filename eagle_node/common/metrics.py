@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import product
 from typing import Literal, cast, get_args
@@ -38,6 +38,8 @@ _FAILURE_CAUSES = (
 _REQUEST_KINDS = ("blob", "manifest", "file", "hub", "forward", "intercepted", "other")
 _STATUSES = ("200", "206", "401", "403", "404", "429", "499", "500", "502")
 """Rarer kinds and statuses appear with their first request."""
+_NAMED_SUBJECTS = ("image", "registry", "HTTPS proxy")
+"""A name follows these in a problem's subject. It may be private, and metrics are for everybody."""
 _REJECTIONS = ("garbage", "version", "cluster", "key", "clear", "sealed", "forged", "malformed")
 
 
@@ -134,6 +136,9 @@ class Metrics:
         "Registry requests relayed through the responsible seeder",
         outcome=("answered", "stale", "refused", "silent", "unreachable", "failed"),
     )
+    problems = _gauge(
+        "eagle_problems", "Problems that status shows, by their subject without names", "subject"
+    )
     link_bytes_per_second = _gauge(
         "eagle_link_bytes_per_second", "Measured bandwidth of this node's link, bytes/s"
     )
@@ -194,6 +199,12 @@ class Metrics:
         """Count ``count`` body bytes sent to a client."""
         self.served_at = monotonic()
         self.served_bytes.labels(source).inc(count)
+
+    def set_problems(self, subjects: Iterable[str]) -> None:
+        """Replace the counts of problems, given the subject of each."""
+        self.problems.clear()
+        for subject in subjects:
+            self.problems.labels(next(filter(subject.startswith, _NAMED_SUBJECTS), subject)).inc()
 
     def exposition(self, form: Format = Format.TEXT) -> bytes:
         """Every instrument's value, as Prometheus text or OpenMetrics."""

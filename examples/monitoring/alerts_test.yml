@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, instance: a, source: peers}
             exp_annotations:
               summary: a has discarded content with a wrong digest from peers
-              description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob and the sender."
+              description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
 
   - name: bytes that a seeder fetches for one client are not saved
     interval: 1m
@@ -44,6 +44,22 @@ tests:
       - eval_time: 2h
         alertname: EagleSavesLittle
 
+  - name: a full disk is noticed; a mistyped image is no alert
+    interval: 1m
+    input_series:
+      - series: eagle_problems{instance="a", subject="disk"}
+        values: 1x20
+      - series: eagle_problems{instance="a", subject="image"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: EagleNodeProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, subject: disk}
+            exp_annotations:
+              summary: "a has a problem: disk"
+              description: eagle-node status on that host names the cause and the way out.
+
   - name: the death of a node is noticed
     interval: 1m
     input_series:
@@ -56,7 +72,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: A node was declared dead within the last 15 minutes
-              description: eagle-node tui, page 2, lists dead nodes first.
+              description: eagle-node tui, page 3, lists dead nodes first.
       - eval_time: 30m
         alertname: EagleMembersDead
 

@@ -10,10 +10,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.routes import BlobQuery
-from eagle_node.api.schema import Readiness, Status
+from eagle_node.api.schema import ClusterSummary, NodeProblem, Readiness, Status
 from eagle_node.api.server import MAX_RESPONSE_BYTES, ApiError, read_token
 from eagle_node.common.errors import BadDigest, Denied, Unavailable, UsageError
 from eagle_node.common.tracing import request_id
@@ -47,6 +48,7 @@ async def test_a_node_that_is_not_ready_says_why(node: FakeNode, client: ApiClie
 @pytest.mark.parametrize("media_type", ["text/plain", "application/openmetrics-text"])
 async def test_metrics_are_negotiated(node: FakeNode, media_type: str, encoding: str) -> None:
     node.metrics.served("peers", 7)
+    node.found_problems.append(NodeProblem(level="warning", subject="disk", text="", remedy=""))
     is_open = media_type != "text/plain"
     accept = f"{media_type};version=1.0.0,text/plain;q=0.5" if is_open else "*/*"
     headers = {"Accept": accept, "Accept-Encoding": encoding}
@@ -56,7 +58,21 @@ async def test_metrics_are_negotiated(node: FakeNode, media_type: str, encoding:
     assert answer.headers["Vary"] == "Accept, Accept-Encoding"
     body = gzip.decompress(answer.body) if encoding == "gzip" else answer.body
     assert b'eagle_served_bytes_total{source="peers"} 7.0' in body
+    assert b'eagle_problems{subject="disk"} 1.0' in body
     assert body.endswith(b"# EOF\n") == is_open
+
+
+async def test_a_question_to_all_nodes_names_those_that_only_the_tracker_lists() -> None:
+    """They have static roles, as the hosts of a large site."""
+
+    class Server(FakeNode):
+        async def cluster(self) -> ClusterSummary:
+            own = (await super().cluster()).nodes[0]
+            return ClusterSummary(nodes=(own, replace(own, id="f" * 32)))
+
+    async with Server(members=1, transfers=0, at=0) as server, ApiClient(server.url) as client:
+        _, missing = await client.images_everywhere()
+    assert missing.startswith(f"{'f' * 32}: only nodes with elected roles")
 
 
 @pytest.mark.parametrize(

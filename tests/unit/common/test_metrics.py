@@ -18,7 +18,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.common.errors import DigestMismatch, EagleError, Malformed
-from eagle_node.common.metrics import Format, Metrics, accepts_gzip, choose_format, failure_cause
+from eagle_node.common.metrics import (
+    Format,
+    Metrics,
+    accepts_gzip,
+    by_label,
+    choose_format,
+    failure_cause,
+)
 from tests.support import ROOT
 
 MONITORING = ROOT / "examples" / "monitoring"
@@ -91,6 +98,14 @@ def test_alerts_and_panels_name_metrics_and_labels_that_exist() -> None:
     assert len(dict(used)) > 20
     for name, selector in used:
         assert set(re.findall(r"([a-z_]+)\s*[=!]", selector)) <= known[name] | {"instance", "job"}
+
+
+def test_problems_are_counted_without_names_and_only_while_they_last() -> None:
+    metrics = Metrics()
+    metrics.set_problems(["disk", "image r.test/secret:1", "image r.test/b:1", "cluster key"])
+    assert by_label(metrics.problems) == {"disk": 1, "image": 2, "cluster key": 1}
+    metrics.set_problems([])
+    assert by_label(metrics.problems) == {}
 
 
 def test_every_counter_has_samples_before_its_first_event() -> None:

@@ -10,13 +10,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: "Runtimes on this host pull straight from the registry. On the host: systemctl status eagle-node, eagle-node doctor."
+      - alert: EagleNodeProblem
+        expr: eagle_problems{subject!~"image|registry|cluster key"} > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has a problem: {{ $labels.subject }}"
+          description: "eagle-node status on that host names the cause and the way out."
       - alert: EagleWrongContent
         expr: increase(eagle_digest_mismatches_total[15m]) > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has discarded content with a wrong digest from {{ $labels.source }}"
-          description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob and the sender."
+          description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
       - alert: EagleWrongPieces
         expr: increase(eagle_piece_hash_failures_total[15m]) > 0
         labels:
@@ -38,7 +46,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of requests with an error of its own"
+          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of requests with a server error, its own or a registry's"
           description: "Its log and eagle-node status say why."
       - alert: EagleStaleAnswers
         expr: sum(rate(eagle_stale_responses_total[10m])) > 0
@@ -62,7 +70,7 @@ groups:
           severity: warning
         annotations:
           summary: "A node was declared dead within the last 15 minutes"
-          description: "eagle-node tui, page 2, lists dead nodes first."
+          description: "eagle-node tui, page 3, lists dead nodes first."
       - alert: EagleNodeSlow
         expr: eagle_gossip_health_score > 2
         for: 15m
