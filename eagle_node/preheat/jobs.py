@@ -73,6 +73,8 @@ _POLL_S = 1.0
 """The targets' reports are polled at this interval."""
 _NEEDS_KEY = f"it takes jobs of other nodes only with a cluster key; {GET_A_KEY}"
 _IS_PRIVATE = f"it takes jobs for private content only with a cluster key; {GET_A_KEY}"
+_SHORT_ID = 8
+"""Digits of the shortest id that commands print."""
 MAX_HISTORY = 200
 """Jobs that are kept."""
 MAX_HISTORY_TARGETS = 50_000
@@ -88,7 +90,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     seeders: bool = False
     zone: str | None = None
     node: str | None = None
-    """Id or IP address."""
+    """IP address, id, or as much of the id as ``status`` prints."""
     percent: int = 100
 
     def of(self, nodes: Sequence[NodeInfo], *, group: str, key: str) -> list[NodeInfo]:
@@ -102,10 +104,15 @@ class Selection(Struct, frozen=True, kw_only=True):
             if node.group == group
             and (node.seeder or not self.seeders)
             and self.zone in (None, node.zone)
-            and self.node in (None, node.node_id, node.host)
+            and self._names(node)
         }
         count = -(-len(found) * self.percent // 100)
         return [found[node_id] for node_id in sorted(rendezvous(key, found)[:count])]
+
+    def _names(self, node: NodeInfo) -> bool:
+        if self.node is None or self.node in (node.node_id, node.host):
+            return True
+        return len(self.node) >= _SHORT_ID and node.node_id.startswith(self.node)
 
 
 def parse_selection(text: str) -> Selection:

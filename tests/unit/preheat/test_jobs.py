@@ -41,6 +41,12 @@ def test_each_selection_matches_its_nodes_in_the_same_group() -> None:
     assert chosen("node=10.0.0.3") == chosen(f"node={3:032x}") == [3]
 
 
+def test_a_node_is_selected_by_the_short_id_that_status_prints() -> None:
+    one = replace(NODES[0], node_id=NodeId("c0ffee12" * 4))
+    for text, selected in (("c0ffee12c0ff", [one]), ("c0f", [])):
+        assert parse_selection(f"node={text}").of([one, *NODES], group="", key="") == selected
+
+
 def test_a_percentage_is_rounded_up_and_depends_on_the_image() -> None:
     assert len(chosen("50%")) == 5
     assert len(chosen("1%")) == 1
