@@ -49,6 +49,7 @@ from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
 from eagle_node.proxy.tls_intercept import InterceptPolicy
 from eagle_node.registry.endpoints import RegistryEndpoint, in_no_proxy, same_origin
+from eagle_node.registry.health import remedy_for
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes import ports, proxy_variables
 from eagle_node.runtimes.check import check
@@ -240,6 +241,8 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
             return [error(subject, f"{endpoint.base.host}: {reason}", remedy)]
         case aiohttp.ClientError() | TimeoutError():
             text, _, remedy = reason.partition("; ")
+            if text.startswith("the proxy "):
+                remedy = remedy_for(str(failure))
             remedy = remedy or (
                 f"check DNS, routes and firewalls from here (curl -v {endpoint.url('/v2/')}); "
                 f"if it has another URL: --registry {endpoint.name}=URL"

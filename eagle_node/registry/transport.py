@@ -670,7 +670,7 @@ def translated(
 def _reason(error: Exception) -> str:
     match error:
         case aiohttp.ClientHttpProxyError(status=407) | ProxyRefusal(status=407):
-            return "the proxy requires a user and a password: write them into its URL"
+            return "the proxy requires a user and a password: write the right ones into its URL"
         case aiohttp.ClientHttpProxyError() | ProxyRefusal():
             reason = first_line(error.message)
             return f"the proxy does not connect: it answers {error.status} {reason}"

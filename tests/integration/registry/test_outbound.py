@@ -57,6 +57,11 @@ async def test_proxy_errors_name_its_address_without_the_password(servers: Serve
         with pytest.raises(Unavailable, match=f"proxy http://{address}: .*{reason}") as caught:
             await read(await servers.client(registry))
         assert "secret-1234" not in str(caught.value)
+        if address == proxy.address:
+            [found] = await check_registries(
+                Config(registry=(registry,), only_configured_registries=True)
+            )
+            assert found.remedy == "correct --https-proxy or --no-proxy"
 
 
 async def test_a_registry_behind_a_local_proxy_cannot_name_loopback(servers: Servers) -> None:
