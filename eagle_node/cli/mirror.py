@@ -39,7 +39,7 @@ from eagle_node.runtimes import (
     system_files,
 )
 from eagle_node.runtimes.check import check, check_node
-from eagle_node.runtimes.clients import SETTLE_S, docker_info, drop_docker_mirror, has_docker_mirror
+from eagle_node.runtimes.clients import SETTLE_S, docker_info, docker_mirrors, reload_docker
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
@@ -504,13 +504,11 @@ def _unload_docker_mirror(uninstall: _Operation) -> None:
     """Take the mirror from the running dockerd: no reload can do that after the ``uninstall``."""
     plan = uninstall.plan
     change = next((each for each in plan.needed if each.path == docker.CONFIG), None)
-    if change is None or docker.CONFIG not in uninstall.backup:
+    if change is None:
         return
-    url = uninstall.backup[docker.CONFIG].url
-    is_loaded = has_docker_mirror(asyncio.run(docker_info(os.environ)), url)
-    if not is_loaded or docker.names_mirror(change.after, url):
+    if docker_mirrors(asyncio.run(docker_info(os.environ))) <= docker.mirrors_in(change.after):
         return
-    if asyncio.run(drop_docker_mirror(uninstall.files, change, url, os.environ)):
+    if asyncio.run(reload_docker(uninstall.files, change, os.environ)):
         plan.reloaded.append(Runtime.DOCKER)
         plan.notes.append("docker was reloaded without the mirror; its containers keep running")
     else:

@@ -282,7 +282,7 @@ class _RuntimeCheck:
         if proxied and not proxy_variables.is_node(info.get("HttpsProxy"), [url]):
             text = f"dockerd was started without the HTTPS proxy of {self._installed[proxied[0]]}"
             return [error(runtime, text, str(RESTARTS[runtime]))]
-        if docker.HUB in self._installed and not clients.has_docker_mirror(info, url):
+        if docker.HUB in self._installed and url not in clients.docker_mirrors(info):
             if other := docker.other_config(self._files):
                 text = f"dockerd reads {other}, and not {docker.CONFIG}"
                 return [

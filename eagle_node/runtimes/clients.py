@@ -139,20 +139,19 @@ def has_containerd_store(info: Mapping[str, Any]) -> bool:
     return ["driver-type", "io.containerd.snapshotter.v1"] in (info.get("DriverStatus") or ())
 
 
-def has_docker_mirror(info: Mapping[str, Any], url: str) -> bool:
-    """Whether the dockerd of `docker_info` uses the mirror at ``url``."""
-    return docker.has_mirror(table(info, "RegistryConfig").get("Mirrors"), url)
+def docker_mirrors(info: Mapping[str, Any]) -> set[str]:
+    """The URLs of the mirrors that the dockerd of `docker_info` has loaded."""
+    return docker.urls_of(table(info, "RegistryConfig").get("Mirrors"))
 
 
-async def drop_docker_mirror(
-    files: HostFiles, change: Change, url: str, environment: Mapping[str, str]
-) -> bool:
-    """Reload dockerd with the mirrors that ``change`` leaves it. Returns whether ``url`` is gone.
+async def reload_docker(files: HostFiles, change: Change, environment: Mapping[str, str]) -> bool:
+    """Reload dockerd with the mirrors that ``change`` leaves it. Returns whether it has no other.
 
     A reload ignores a key that ``daemon.json`` lacks (moby, daemon/reload.go). So the file has an
     empty list meanwhile, and then its present content again. Raises `MirrorError`.
     """
     path = files.resolve(change.path)
+    left = docker.mirrors_in(change.after)
     daemons = docker.running(files)
     if not daemons or change.current is None:
         return False
@@ -162,7 +161,7 @@ async def drop_docker_mirror(
             for daemon in daemons:
                 os.kill(daemon.pid, signal.SIGHUP)
             async with asyncio.timeout(SETTLE_S):
-                while has_docker_mirror(await docker_info(environment), url):  # noqa: ASYNC110
+                while docker_mirrors(await docker_info(environment)) - left:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
             return True
         finally:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -21,12 +22,11 @@ from msgspec import MsgspecError, convert, to_builtins
 from msgspec.structs import replace
 from yarl import URL
 
-from eagle_node.common.net import parse_address
-from eagle_node.config.values import HTTPS_PORT
+from eagle_node.common.net import is_host_local, parse_address
+from eagle_node.config.values import HTTPS_PORT, default_registry_url
 from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import containerd, proxy_variables, toml_blocks
 from eagle_node.runtimes.node_tables import (
-    SKIPS_VERIFICATION,
     is_own_node,
     upstream_of,
     with_mirrors,
@@ -47,7 +47,7 @@ from eagle_node.runtimes.system_files import (
     RuntimeRegistry,
     sha256,
 )
-from eagle_node.runtimes.toml_blocks import quoted, strings
+from eagle_node.runtimes.toml_blocks import Block, quoted, strings
 from eagle_node.security import trust_stores
 
 CONFIG = "/etc/docker/daemon.json"
@@ -64,7 +64,8 @@ HUB_HOSTS = f"{CERTS}/{HUB}/hosts.toml"
 """Docker 28 and later need it to use the node safely. The classic image store ignores it."""
 _FIRST_WITH_REFERRERS = (29, 1)
 """Older releases ignore a whole ``hosts.toml`` that has this capability."""
-_ANYWAY = f"to change that, give it a CA file, or run: eagle-node mirror install --registry {HUB}"
+_ANYWAY = f"to change that, run: eagle-node mirror install --runtime docker --registry {HUB}"
+_HUB_URL = default_registry_url(HUB)
 _PROXIES = "proxies"
 _DIRECT = (
     *("0.0.0.0/0", "::/0", "com", "io", "net", "org", "dev", "aws"),
@@ -97,7 +98,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     The HTTPS proxy of an earlier install is kept.
     """
     proxy = mirror.https_proxy or installed_proxy(files)
-    if proxy is None and HUB not in mirror.names([HUB]) and CONFIG not in backup:
+    if proxy is None and HUB not in mirror.names([HUB]) and not is_installed(backup):
         others = ", ".join(mirror.registries)
         note = f"docker gets a mirror for {HUB} only: nothing to do for {others}"
         return InstallPlan(notes=[f"{note}; to change that, add --https-proxy"])
@@ -106,14 +107,12 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     document = _parse(base)
     if not isinstance(mirrors := document.get(KEY, []), list):
         raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
-    if not has_mirror(mirrors, mirror.url):
+    if mirror.url not in urls_of(mirrors):
         document[KEY] = [mirror.url, *mirrors]
     plan = _plan_hub(files, mirror.url, document)
-    if notes := [_unsupported_note(each) for each in plan.upstreams if each.unsupported]:
-        is_wanted = HUB in mirror.registries or CONFIG in backup or has_mirror(mirrors, mirror.url)
-        if proxy is None and not is_wanted:
-            return InstallPlan(notes=[f"{notes[0]}, so docker does not get the node; {_ANYWAY}"])
-        plan.notes.extend(notes)
+    is_wanted = HUB in mirror.registries or is_installed(backup) or mirror.url in urls_of(mirrors)
+    if plan.notes and proxy is None and not is_wanted:
+        return InstallPlan(notes=[f"docker does not get the node: {plan.notes[0]}; {_ANYWAY}"])
     if proxy is not None:
         plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
         plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)
@@ -132,69 +131,87 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return plan
 
 
+def is_installed(backup: Backup) -> bool:
+    """Whether an install has given Docker the node. ``daemon.json`` may have named it already."""
+    return any(each.runtime is Runtime.DOCKER for each in backup.values())
+
+
 def _plan_hub(files: HostFiles, url: str, document: Mapping[str, Any]) -> InstallPlan:
     """The change of `HUB_HOSTS`, and the other mirrors of Docker Hub as the node is to ask them.
 
-    The file's hosts take the place of ``registry-mirrors``. So it gets these too, unless the site
-    has put hosts there.
+    The file's hosts take the place of ``registry-mirrors`` and ``insecure-registries``. So it gets
+    these too, unless the site has put hosts there. The notes name what the node cannot do.
     """
     theirs = [each.rstrip("/") for each in strings(document[KEY]) if not is_own_node(each, url)]
     if not all(each.isprintable() for each in theirs):
         raise MirrorError(f"{CONFIG}: {KEY} has an entry that is no URL; fix it")
-    mirrors = [_mirror_at(files, each, document) for each in dict.fromkeys(theirs)]
+    mirrors = [containerd.mirror_at(files, each, CONFIG, [CERTS]) for each in dict.fromkeys(theirs)]
+    entries = strings(document.get("insecure-registries"))
+    unverified = [each for each in (*theirs, _HUB_URL) if _is_unverified(each, entries)]
     upstreams = [with_mirrors(RuntimeRegistry(name=HUB, source=CONFIG), mirrors)] if mirrors else []
     path, source, content = containerd.find_hosts(files, [CERTS], HUB)
     hosts = toml_blocks.parse(content, source)
     if hosts.get("host") or hosts.get("server"):
         upstreams.append(upstream_of(HUB, hosts, source, node=url))
-    capabilities = [*containerd.CAPABILITIES]
-    if (files.docker_release() or (0, 0)) >= _FIRST_WITH_REFERRERS:
-        capabilities.append("referrers")  # else a pull of an attested image needs Docker Hub
+    capabilities = _capabilities(files)
     if "host" in hosts:
         content = containerd.with_host(content, url, path, capabilities)
     else:
         servers = [RuntimeRegistry(name="", url=url), *mirrors]
-        content = toml_blocks.appended(content, [*_host_tables(servers, capabilities)])
+        content = toml_blocks.appended(content, [*_host_tables(servers, capabilities, unverified)])
+        if _HUB_URL in unverified and not hosts.keys() & {"server", "skip_verify"}:
+            content = toml_blocks.inserted(content, Block(0, ["skip_verify = true"]))
     if toml_blocks.original(files, path) is None:
         content = containerd.as_new_file(content, containerd.FOR_DOCKER)
-    change = toml_blocks.change(files, path, Runtime.DOCKER, content)
-    return InstallPlan(changes=[replace(change, copy_of=source)], upstreams=upstreams)
+    change = replace(toml_blocks.change(files, path, Runtime.DOCKER, content), copy_of=source)
+    with_ca = [each.url for each in mirrors if each.ca_files]
+    differences = [f"does not verify {each}" for each in unverified if each not in with_ca]
+    differences += [text for each in upstreams for text in each.unsupported]
+    notes = [f"for {HUB}, docker {text}, unlike the node" for text in differences]
+    return InstallPlan(changes=[change], upstreams=upstreams, notes=notes)
 
 
-def _mirror_at(files: HostFiles, url: str, document: Mapping[str, Any]) -> RuntimeRegistry:
-    """One of ``registry-mirrors``. If it has a CA file, the node can verify it in any case."""
-    found = containerd.mirror_at(files, url, CONFIG, [CERTS])
-    is_insecure = any(_is_at(url, each) for each in strings(document.get("insecure-registries")))
-    if is_insecure and url.startswith("https:") and not found.ca_files:
-        return replace(found, unsupported=[*found.unsupported, SKIPS_VERIFICATION])
-    return found
+def _capabilities(files: HostFiles) -> list[str]:
+    """Without ``referrers``, a pull of an attested image fails while Docker Hub is down."""
+    has_referrers = (files.docker_release() or (0, 0)) >= _FIRST_WITH_REFERRERS
+    return [*containerd.CAPABILITIES, "referrers"] if has_referrers else containerd.CAPABILITIES
 
 
-def _is_at(url: str, entry: str) -> bool:
-    """Whether an entry of ``insecure-registries``, a host or a network, names that of ``url``."""
-    with suppress(ValueError):
+def _is_unverified(url: str, insecure_registries: Sequence[str]) -> bool:
+    """Whether dockerd takes any certificate of the server at ``url``.
+
+    Each entry is a host or a network, and loopback always counts (dockerd(8)).
+    """
+    with suppress(ValueError, OSError):
         parts = URL(url)
-        if entry.rpartition("://")[2] == parts.raw_authority:
+        if parts.scheme != "https":
+            return False
+        names = [entry.rpartition("://")[2] for entry in insecure_registries]
+        if parts.raw_authority in names or is_host_local(parts.raw_authority):
             return True
-        return "/" in entry and ip_address(parts.host or "") in ip_network(entry, strict=False)
+        networks = [ip_network(name, strict=False) for name in names if "/" in name.rstrip("/")]
+        found = socket.getaddrinfo(parts.host, None) if networks else []
+        return any(ip_address(where[0]) in each for *_, where in found for each in networks)
     return False
 
 
-def _host_tables(servers: Sequence[RuntimeRegistry], capabilities: list[str]) -> Iterator[str]:
-    """The lines of a ``hosts.toml`` for these mirrors."""
+def _host_tables(
+    servers: Sequence[RuntimeRegistry], capabilities: list[str], unverified: Collection[str]
+) -> Iterator[str]:
+    """The lines of a ``hosts.toml``. dockerd also tries the ``unverified`` URLs by plain HTTP."""
+    tables: dict[str, dict[str, object]] = {}
     for server in servers:
-        settings = {
-            "capabilities": capabilities,
+        tables[server.url] = {
             "ca": server.ca_files,
             "client": [server.client] if server.client else [],
-            "skip_verify": SKIPS_VERIFICATION in server.unsupported,
+            "skip_verify": server.url in unverified,
         }
-        yield f"[host.{quoted(server.url)}]"
+        if server.url in unverified:
+            tables.setdefault(server.url.replace("https:", "http:", 1), {})
+    for url, settings in tables.items():
+        yield f"[host.{quoted(url)}]"
+        yield f"  capabilities = {quoted(capabilities)}"
         yield from (f"  {key} = {quoted(value)}" for key, value in settings.items() if value)
-
-
-def _unsupported_note(hub: RuntimeRegistry) -> str:
-    return f"for {HUB}, docker {' and '.join(hub.unsupported)} ({hub.source}), unlike the node"
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
@@ -207,7 +224,7 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
 
     Raises `MirrorError` if ``daemon.json`` cannot be read or parsed.
     """
-    found = {HUB: CONFIG} if names_mirror(files.read(CONFIG), url) else {}
+    found = {HUB: CONFIG} if url in mirrors_in(files.read(CONFIG)) else {}
     variables = _variables(files, files.read(CONFIG))
     if HTTPS not in variables or not is_node(variables[HTTPS].value, [url]):
         return found
@@ -246,9 +263,9 @@ def _config_of(dockerd: Daemon) -> str:
     return dockerd.value_of("--config-file") or CONFIG
 
 
-def names_mirror(content: bytes | None, url: str) -> bool:
-    """Whether this ``daemon.json`` has the mirror at ``url``. Raises `MirrorError`."""
-    return has_mirror(_parse(content).get(KEY), url)
+def mirrors_in(content: bytes | None) -> set[str]:
+    """The URLs of the mirrors in this ``daemon.json``. Raises `MirrorError`."""
+    return urls_of(_parse(content).get(KEY))
 
 
 def with_mirrors_key(content: bytes | None) -> bytes:
@@ -320,9 +337,9 @@ def original(files: HostFiles, backup: Backup) -> bytes | None:
     return stripped(current, backed_up)
 
 
-def has_mirror(mirrors: object, url: str) -> bool:
-    """Whether ``mirrors``, any JSON value, is a list with ``url``; its last slashes are ignored."""
-    return isinstance(mirrors, list) and url in [str(each).rstrip("/") for each in mirrors]
+def urls_of(mirrors: object) -> set[str]:
+    """The items of a list of mirrors, without their last slashes; none of any other JSON value."""
+    return {str(each).rstrip("/") for each in mirrors} if isinstance(mirrors, list) else set()
 
 
 def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | None:
@@ -333,6 +350,8 @@ def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | N
     if current is None or backed_up is None:
         return current
     if backed_up.after == sha256(current):
+        return backed_up.before
+    if current == with_mirrors_key(backed_up.before):  # an uninstall was killed during its reload
         return backed_up.before
     document = _parse(current)
     before = _parse(backed_up.before)
@@ -455,15 +474,26 @@ def _upstream(files: HostFiles, registry: str, url: str) -> RuntimeRegistry:
 def _check_flag(files: HostFiles, flag: str) -> None:
     """dockerd does not start when a setting is both a flag and in the file."""
     conflict = f"{flag} as a flag, and dockerd does not start when {CONFIG} has it too"
-    paths = files.glob(*_FLAG_FILES)
-    for path in paths:  # grows by the files of variables
-        text = (files.read(path) or b"").decode(errors="replace")
-        lines = [line for line in text.splitlines() if not line.lstrip().startswith(("#", ";"))]
-        if any(flag in line for line in lines):
+    for path, line in _service_lines(files):
+        if flag in line:
             remedy = "move the flag's value there and run this again"
             raise MirrorError(f"{path} gives dockerd {conflict}; {remedy}")
-        named = [found[1] for line in lines if (found := _ENVIRONMENT_FILE.match(line))]
-        paths += [each for each in files.glob(*named) if each not in paths]
     if any(each.value_of(flag) is not None for each in running(files)):
         remedy = "move the flag's value there, restart Docker, and run this again"
         raise MirrorError(f"the running dockerd has {conflict}; {remedy}")
+
+
+def _service_lines(files: HostFiles) -> Iterator[tuple[str, str]]:
+    """Each line that may give dockerd a flag, after the path of its file."""
+    for path in files.glob(*_FLAG_FILES):
+        for line in _without_comments(files.read(path)):
+            yield path, line
+            if found := _ENVIRONMENT_FILE.match(line):
+                with suppress(MirrorError):  # it may hold passwords, so that only root reads it
+                    for named in files.glob(found[1]):
+                        yield from ((named, each) for each in _without_comments(files.read(named)))
+
+
+def _without_comments(content: bytes | None) -> list[str]:
+    lines = (content or b"").decode(errors="replace").splitlines()
+    return [line for line in lines if not line.lstrip().startswith(("#", ";"))]

@@ -82,7 +82,7 @@ class RuntimeView(Struct, frozen=True, kw_only=True):
 
     runtime: Runtime
     files: tuple[str, ...]
-    """The configuration files that exist."""
+    """The configuration files that exist, and can be read."""
     registries: Mapping[str, str]
     """The configuration file of each mirrored registry."""
 
@@ -117,8 +117,12 @@ def show(files: HostFiles, runtime: Runtime, mirror: Mirror) -> RuntimeView:
     """Read which registries are mirrored. Raises `MirrorError`."""
     found = _EDITORS[runtime].mirrored(files, mirror.url, runtime)
     paths = dict.fromkeys([*_EDITORS[runtime].config_files(files, runtime), *found.values()])
-    existing = tuple(path for path in paths if files.read(path) is not None)
-    return RuntimeView(runtime=runtime, files=existing, registries=found)
+    existing = []
+    for path in paths:
+        with suppress(MirrorError):  # Docker's certs.d may be closed to other users
+            if files.read(path) is not None:
+                existing.append(path)
+    return RuntimeView(runtime=runtime, files=tuple(existing), registries=found)
 
 
 def install(
@@ -211,7 +215,7 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
     for runtime in chosen:
         recorded = [path for path, each in backup.items() if each.runtime in runtime.sharing_files]
         owners |= dict.fromkeys(_EDITORS[runtime].config_files(files, runtime) + recorded, runtime)
-    if Runtime.DOCKER not in chosen and docker.CONFIG in backup:
+    if Runtime.DOCKER not in chosen and docker.is_installed(backup):
         owners.pop(docker.HUB_HOSTS, None)  # containerd may read that directory too
     if {each.runtime for each in backup.values()} <= {None, *_sharing_files(chosen)}:
         # No other runtime is left that needs the node's tables.

@@ -38,8 +38,6 @@ CONFIG = "/etc/eagle-node/config.toml"
 """The configuration of the node that is a service of this host."""
 TABLES = "/etc/eagle-node/conf.d/20-runtimes.toml"
 """Its drop-in for the runtimes' settings. Release 0.2.0 has put them into `CONFIG`."""
-SKIPS_VERIFICATION = "does not verify the certificate"
-"""One of `RuntimeRegistry.unsupported`."""
 _HUB = ("docker.io", "registry-1.docker.io", "index.docker.io")
 """Aliases of Docker Hub."""
 
@@ -141,7 +139,7 @@ def _server(name: str, url: SplitResult, settings: Document, source: str) -> Run
     in_directory = partial(posixpath.join, posixpath.dirname(source))
     pairs = [(in_directory(pair[0]), in_directory(pair[-1])) for pair in client_files(settings)]
     checks = {
-        SKIPS_VERIFICATION: settings.get("skip_verify") and url.scheme == "https",
+        "does not verify the certificate": settings.get("skip_verify") and url.scheme == "https",
         "sends custom headers": settings.get("header"),
         "uses a path without /v2": not has_v2,
         "has several client certificates": len(pairs) > 1,

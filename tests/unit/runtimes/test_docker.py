@@ -105,16 +105,51 @@ def test_containerd_leaves_dockers_hosts_file_alone(tmp_path: Path, config_path:
 
 
 @pytest.mark.parametrize(
-    ("url", "entry"), [(OTHER, "mirror.example"), ("https://10.0.0.7:5000", "10.0.0.0/8")]
+    ("url", "entry"),
+    [
+        (OTHER, "mirror.example"),
+        ("https://10.0.0.7:5000", "10.0.0.0/8"),
+        ("https://localhost:5000", "other.example"),
+    ],
 )
 def test_a_mirror_that_docker_does_not_verify_keeps_the_node_out(url: str, entry: str) -> None:
     contents = {CONFIG: json.dumps({KEY: [url], "insecure-registries": [entry]})}
     plan = planned(contents)
     assert not plan.needed
-    assert "does not verify the certificate" in plan.notes[0]
+    assert f"does not verify {url}" in plan.notes[0]
     hosts = hub_hosts(planned(contents, "docker.io"))
     assert hosts["host"][url]["skip_verify"]
+    assert list(hosts["host"]) == [DEFAULT_PROXY, url, url.replace("https", "http")]
     assert "skip_verify" not in hosts
+
+
+def test_docker_hub_stays_insecure_only_where_the_site_has_chosen_that() -> None:
+    contents = {CONFIG: json.dumps({"insecure-registries": ["registry-1.docker.io"]})}
+    assert not planned(contents).needed
+    assert hub_hosts(planned(contents, "docker.io"))["skip_verify"]
+
+
+def test_the_hosts_file_stays_beside_a_mirror_that_was_added_by_hand(tmp_path: Path) -> None:
+    write(tmp_path, CONFIG, json.dumps({KEY: [DEFAULT_PROXY]}))
+    installed(tmp_path)
+    files = HostFiles(tmp_path)
+    backup, _ = read_backup(files)
+    for runtime in (Runtime.CONTAINERD, Runtime.DOCKER):
+        plan = install(files, [runtime], Mirror(registries=("ghcr.io",)), backup)
+        assert HUB_HOSTS not in written(plan)
+
+
+@pytest.mark.parametrize("text", [None, '{"debug":true}'])
+def test_an_uninstall_that_was_killed_during_its_reload_is_completed(
+    tmp_path: Path, text: str | None
+) -> None:
+    if text:
+        write(tmp_path, CONFIG, text)
+    before = tree(tmp_path)
+    installed(tmp_path)
+    write(tmp_path, CONFIG, docker.with_mirrors_key((text or "").encode()).decode())
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == before
 
 
 def test_docker_mirrors_docker_hub_only() -> None:
