@@ -17,7 +17,7 @@ from msgspec import Struct
 from eagle_node.cluster.fitness import FitnessHistory, Impairment
 from eagle_node.common import clock, ticks
 from eagle_node.common.errors import Finding, warning
-from eagle_node.common.net import Address, is_loopback
+from eagle_node.common.net import Address, is_loopback, is_of_this_host
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.download.own_node import OwnNode
 from eagle_node.peer.health import PeerHealth
@@ -185,7 +185,8 @@ class NetworkMonitor:
     def _need(self, nodes: Collection[Address], now: float, *, within_s: float) -> None:
         """Check these paths no later than ``within_s`` after their last check."""
         for node in nodes:
-            if is_loopback(node.host) or self._own.is_self(node):
+            is_here = node.port == self._own.ports["peer"] and is_of_this_host(node.host)
+            if is_loopback(node.host) or is_here or self._own.is_self(node):
                 continue
             if node in self._known or len(self._known) < _MAX_PATHS:
                 path = self._known.setdefault(node, _Path(now))

@@ -350,9 +350,14 @@ class Cluster:
         """The IP addresses of the members on other hosts or, without any, of the join targets.
 
         An address that this host has too says nothing: hosts behind NAT may all have the same.
+        A single other member counts also with the address at which it was joined. It is about to
+        move there, and the two nodes would swap their networks if each followed the other.
         """
-        found = {each.address.host for each in self.members().values()}
-        found -= {self._host, *interface_addresses()}
+        own = {self._host, *interface_addresses()}
+        found = {each.address.host for each in self.members().values()} - own
+        if len(found) == 1:
+            joined = self._discovery.addresses() - self._membership.join_failures.keys()
+            found.update(sorted({each.host for each in joined} - own)[:1])
         return found or self._discovery.hosts()
 
     def answers_gossip(self, address: Address) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -87,6 +88,21 @@ async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network
             await run([*EAGLE_NODE, *words], namespace=new.namespace)
         [target] = load({}, file=str(config), environment={}).join
         assert str(target) == f"{first.address}:{PEER_PORT}"
+
+
+@pytest.mark.slow
+async def test_a_second_node_stays_on_the_network_by_which_it_has_joined(tmp_path: Path) -> None:
+    """The first one never moves here, which stands for the seconds until it does."""
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, hosts=["a", "b"]) as here:
+        a, b, _ = here.net.hosts
+        await a.ip("address add 10.88.0.1/24 dev eth0")
+        await b.ip("address add 10.88.0.2/24 dev eth0")
+        first = await here.node("a", "--advertise=10.88.0.1", advertise=False)
+        second = await here.node("b", "--join", a.address, advertise=False)
+        await until_converged_at({"10.88.0.1": first, b.address: second})
+        await b.ip("address add 10.66.0.2/24 dev eth0")  # it looks at its addresses at once
+        await asyncio.sleep(3)
+        assert (await second.status())["node"]["address"] == b.address
 
 
 @pytest.mark.slow
