@@ -16,13 +16,14 @@ from eagle_node.common.errors import DigestMismatch, EagleError, Finding, Unavai
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex, short_digest
+from eagle_node.registry.responses import RequestedRange
 from eagle_node.registry.waiting import MIN_WAIT_S, PING_AFTER_S
 from eagle_node.storage.interface import BlobNotFound, Storage
 from eagle_node.upstream.interface import ByteSource, stream_of
 
 log = logging.getLogger(__name__)
-Lookup = asyncio.Task[ByteSource | None]
-"""It gives the blob in the store; None if it is not there, or the store cannot be reached."""
+Lookup = asyncio.Task[int | None]
+"""It gives the blob's size in the store; None if it is missing, or the store cannot be reached."""
 
 
 class BlobStore:
@@ -48,7 +49,7 @@ class BlobStore:
         self._tasks = TaskSet()
         self._turn = asyncio.Semaphore(1)
         self._is_silent = False
-        """Whether a lookup was late, and none has been answered since."""
+        """Whether an answer was late, and no lookup has been answered since."""
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
@@ -60,7 +61,7 @@ class BlobStore:
         await self._tasks.cancel()
 
     def problems(self) -> Iterator[Finding]:
-        """A warning from a late lookup or a failed upload, until the next one succeeds."""
+        """A warning from a late answer or a failed upload, until the next one succeeds."""
         if self._is_silent:
             text = f"the store has not answered within {PING_AFTER_S:g} s"
             remedy = "check --blob-store and this host's route to it; blobs come from the registry"
@@ -86,7 +87,7 @@ class BlobStore:
             self._is_silent = True
         return lookup
 
-    async def _find(self, digest: Digest, origins: Sequence[Origin]) -> ByteSource | None:
+    async def _find(self, digest: Digest, origins: Sequence[Origin]) -> int | None:
         try:
             info = await self._storage.stat(object_name(digest))
             is_permitted = await self._came_from(digest, origins)
@@ -97,15 +98,29 @@ class BlobStore:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
         self._is_silent = False
-        if not is_permitted:
-            return None
-        return lambda wanted: stream_of(info.size, self._read(digest, wanted.start, wanted.stop))
+        return info.size if is_permitted else None
 
-    async def _read(self, digest: Digest, start: int, stop: int | None) -> AsyncIterator[bytes]:
-        async for chunk in self._storage.download(object_name(digest), start=start, stop=stop):
+    def source(self, digest: Digest, size: int, *, is_last_resort: bool) -> ByteSource:
+        """A blob that a lookup found. Unless it ``is_last_resort``, a late chunk ends a read."""
+        chunk_s = None if is_last_resort else PING_AFTER_S
+        return lambda wanted: stream_of(size, self._read(digest, wanted, chunk_s))
+
+    async def _read(
+        self, digest: Digest, wanted: RequestedRange, chunk_s: float | None
+    ) -> AsyncIterator[bytes]:
+        chunks = self._storage.download(object_name(digest), start=wanted.start, stop=wanted.stop)
+        while (chunk := await self._next(chunks, chunk_s)) is not None:
             await self._download_limit.take(len(chunk))
             self._metrics.blob_store_bytes.inc(len(chunk))
             yield chunk
+
+    async def _next(self, chunks: AsyncIterator[bytes], timeout_s: float | None) -> bytes | None:
+        try:
+            async with clock.timeout(timeout_s):
+                return await anext(chunks, None)
+        except TimeoutError:
+            self._is_silent = True
+            raise Unavailable("the blob store's next bytes are late") from None
 
     def delete_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
         """Delete a blob whose download from the store has ended with a wrong digest."""

@@ -13,7 +13,7 @@ from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.common import clock
-from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
@@ -360,6 +360,8 @@ def _claim_arrived(writer: Writer, limit: int, count: int) -> int:
 
 
 _MAX_ORIGINS = 256
+_STORE_RETRIES = 1
+"""With more, other nodes would leave a seeder before it has left a blob store that hangs."""
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often. Clients give up after 30 s or more without a byte."""
 _FIRST_SEGMENT_S = 3.0
@@ -409,22 +411,23 @@ class OriginSource:
                 await self._from_store_or_registry(download, self._blob_store)
 
     async def _from_store_or_registry(self, download: Download, store: BlobStore) -> None:
-        """The store is first, unless its answer is late. Then it is used if the registry fails."""
+        """The store is first while it answers at once. If the registry fails, it gets more time."""
         lookup = await store.look_up(download.digest, download.request.origins)
-        is_late = not lookup.done()
-        if not is_late and await self._from_blob_store(download, store, lookup.result()):
+        size = lookup.result() if lookup.done() else None
+        if await self._from_blob_store(download, store, size, is_last_resort=False):
             return
         try:
             await self._from_registry(download)
-        except Unavailable:
-            if not (is_late and await self._from_blob_store(download, store, await lookup)):
+        except EagleError as error:
+            size = await lookup if is_outage(error) else None
+            if not await self._from_blob_store(download, store, size, is_last_resort=True):
                 raise
 
     async def _from_registry(self, download: Download) -> None:
         request = download.request
         note({"eagle.source": "registry"})
         source = self._upstreams.source(request.blob, request.credentials)
-        fetch = self._fetch_from(request.blob.registry, download, source)
+        fetch = self._fetch_from(request.blob.registry, download, source, self._retries)
         is_new = download.file is None or not download.file.pieces.here()
         if (
             request.is_whole
@@ -436,10 +439,12 @@ class OriginSource:
         log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
         await fetch.run()
 
-    def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
+    def _fetch_from(
+        self, server: str, download: Download, source: ByteSource, retries: int
+    ) -> OriginFetch:
         parallelism = self._parallelism.get(server) or Parallelism()
         self._parallelism[server] = parallelism
-        return OriginFetch(download, source, self._scheduler, parallelism, self._retries)
+        return OriginFetch(download, source, self._scheduler, parallelism, retries)
 
     async def _wait_for_turn(self, download: Download, fetch: OriginFetch) -> None:
         """Queue behind other downloads, if a HEAD request tells the readers the size."""
@@ -471,20 +476,21 @@ class OriginSource:
         return file
 
     async def _from_blob_store(
-        self, download: Download, store: BlobStore, stored: ByteSource | None
+        self, download: Download, store: BlobStore, size: int | None, *, is_last_resort: bool
     ) -> bool:
-        """False if the blob is missing there, or the store fails."""
+        """False if the store has named no ``size``, or fails."""
         request = download.request
-        if stored is None:
+        if size is None:
             return False
         permission = await self._authorizations.check(request.blob, request.credentials)
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
+        source = store.source(download.digest, size, is_last_resort=is_last_resort)
+        retries = self._retries if is_last_resort else min(self._retries, _STORE_RETRIES)
         try:
-            await self._fetch_from("", download, stored).run(permission.age_s)
+            await self._fetch_from("", download, source, retries).run(permission.age_s)
         except (BlobNotFound, Unavailable) as error:
-            log.warning(
-                "%s: the blob store failed; falling back to the registry: %s", request.blob, error
-            )
+            then = "" if is_last_resort else "; falling back to the registry"
+            log.warning("%s: the blob store failed%s: %s", request.blob, then, error)
             return False
         note({"eagle.source": "storage"})
         return True

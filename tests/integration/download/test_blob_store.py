@@ -37,6 +37,8 @@ class Store(ObstoreStorage):
         self.down = False
         self.answers = asyncio.Event()
         self.answers.set()
+        self.sends = asyncio.Event()
+        self.sends.set()
         self.break_at: int | None = None
         self.uploads = 0
         self.upload_done = asyncio.Event()
@@ -51,6 +53,7 @@ class Store(ObstoreStorage):
     async def download(
         self, name: str, *, start: int = 0, stop: int | None = None
     ) -> AsyncIterator[bytes]:
+        await self.sends.wait()
         count = start
         async for chunk in super().download(name, start=start, stop=stop):
             if self.break_at is not None and count + len(chunk) > self.break_at:
@@ -149,17 +152,29 @@ async def test_a_store_that_hangs_is_passed_over_and_reported_until_it_answers(
     await until(lambda: not list(node.blob_store.problems()))
 
 
+@pytest.mark.parametrize("error", [Unavailable("down"), Denied("limit", status=429, code="DENIED")])
+@pytest.mark.parametrize("step", ["answers", "sends"])
 async def test_a_late_store_serves_a_blob_that_the_registry_does_not(
+    node: LocalNode, store: Store, error: Exception, step: str
+) -> None:
+    await store.put()
+    goes_on: asyncio.Event = getattr(store, step)
+    goes_on.clear()
+    source = node.origins.sources[BLOB]
+    source.refusals = dict.fromkeys(range(99), error)
+    reading = asyncio.create_task(node.read(BLOB))
+    await source.until(opened=1)
+    goes_on.set()
+    assert await reading == DATA
+
+
+async def test_the_registry_sends_a_blob_whose_bytes_the_store_holds_back(
     node: LocalNode, store: Store
 ) -> None:
     await store.put()
-    store.answers.clear()
-    source = node.origins.sources[BLOB]
-    source.refusals = dict.fromkeys(range(99), Unavailable("the registry is down"))
-    reading = asyncio.create_task(node.read(BLOB))
-    await source.until(opened=1)
-    store.answers.set()
-    assert await reading == DATA
+    store.sends.clear()
+    assert await node.read(BLOB) == DATA
+    assert "has not answered" in next(node.blob_store.problems()).text
 
 
 async def test_the_registry_continues_a_failed_download_from_the_store(
