@@ -8,7 +8,9 @@ import fnmatch
 import logging
 import os
 import re
+import signal
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -228,10 +230,10 @@ class DockerCredentials:
         self._version: object = None
         self._config = DockerConfig()
         self._is_missing = False
-        self._helper_results = ExpiringDict[str, RegistryLogin | None](
+        self._helper_results = ExpiringDict[str, RegistryLogin | Unavailable | None](
             _MAX_HELPER_RESULTS, HELPER_TTL_S, clock=clock
         )
-        """Each registry's login from its helper."""
+        """Each registry's login from its helper, or the timeout of that."""
         self._in_flight = SingleFlight[str, RegistryLogin | None]("credential helper")
 
     def check_config(self) -> None:
@@ -251,6 +253,8 @@ class DockerCredentials:
             except KeyError:
                 login = await self._in_flight.run(registry, lambda: self._run(helper, registry))
                 self._helper_results[registry] = login
+        if isinstance(login, Unavailable):
+            raise Unavailable(str(login))
         return login or config.login(registry)
 
     async def renew(self, registry: str) -> RegistryLogin | None:
@@ -299,9 +303,16 @@ class DockerCredentials:
     async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"
         server = _HUB_SERVER if registry == DOCKER_HUB else registry
+        has_own_session = not os.isatty(0)  # at a terminal, it may ask for a passphrase
+        kill = os.killpg if has_own_session else os.kill  # a child would keep the pipe open
         try:
             process = await asyncio.create_subprocess_exec(
-                program, "get", stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+                program,
+                "get",
+                stdin=PIPE,
+                stdout=PIPE,
+                stderr=DEVNULL,
+                start_new_session=has_own_session,
             )
         except OSError as error:
             raise Unavailable(f"cannot run {program}: {error.strerror}") from error
@@ -309,12 +320,15 @@ class DockerCredentials:
             async with clock.timeout(self._helper_timeout_s):
                 output, _ = await process.communicate(server.encode())
         except TimeoutError:
-            raise Unavailable(
-                f"{program} gave no answer for {registry} within {self._helper_timeout_s:g} s"
-            ) from None
+            timeout_s = self._helper_timeout_s
+            late = Unavailable(f"{program} gave no answer for {registry} within {timeout_s:g} s")
+            # Otherwise each request of a pull would wait so long, also for a cached image.
+            self._helper_results.set(registry, late, ttl_s=timeout_s)
+            raise late from None
         finally:
             if process.returncode is None:
-                process.kill()
+                with suppress(ProcessLookupError):
+                    kill(process.pid, signal.SIGKILL)
                 await process.wait()
         if process.returncode != 0:
             if b"credentials not found" in output:  # docker-credential-helpers, error.go

@@ -233,6 +233,7 @@ _REMEDIES = {
     "does not speak TLS": "give the node its http:// URL (--registry NAME=URL)",
     "does not resolve": "correct the registry's name, or add it to this host's DNS",
     "cannot be looked up": "repair this host's DNS (/etc/resolv.conf)",
+    "docker-credential-": "repair that credential helper, or take it out of --docker-config",
     ": the proxy ": "correct --https-proxy or --no-proxy",
     ": cannot connect": "check that the registry runs, and this host's route and firewall to it",
     ": no data for": "check that the registry runs, and this host's route and firewall to it",

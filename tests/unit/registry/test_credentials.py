@@ -237,6 +237,20 @@ async def test_a_helper_that_fails_is_named_and_its_output_is_not_shown(
     assert "secret" not in str(caught.value)
 
 
+async def test_a_helper_that_hangs_in_a_child_is_waited_for_once(
+    config: Path, helper: Install
+) -> None:
+    hangs_once = "[ -e $0.ran ] || { touch $0.ran; sleep 3600; }"
+    helper(hangs_once + """; echo '{"Username": "u", "Secret": "s"}'""")
+    now = 0.0
+    credentials = DockerCredentials(config, helper_timeout_s=1.0, clock=lambda: now)
+    for _ in range(2):
+        with pytest.raises(Unavailable, match="no answer"):
+            await credentials.get("a.test")
+    now += 1.0
+    assert await credentials.get("a.test") == basic("u", "s")
+
+
 async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helper: Install) -> None:
     """One process per minute and registry, unless the file changes."""
     helper("""echo >> $0.runs; printf '{"Username": "user", "Secret": "%s"}' $(wc -l < $0.runs)""")
