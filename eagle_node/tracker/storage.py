@@ -47,6 +47,7 @@ _WRITE_WAIT_S = 0.5
 """... or after this long."""
 _LOOK_UP_S = 0.8
 """A node waits a second for its first plan."""
+_NO_ANSWER = f"the database gives no answer within {_LOOK_UP_S:g} s"
 _RETRY_S = 1.0
 _PAUSE_PER_NODE_S = 0.05 / 100_000
 """The pause between transactions grows with the site, so that each has more updates."""
@@ -72,9 +73,14 @@ class _LookUps:
         self._engine = engine
         self._waiting: dict[asyncio.Future[list[str]], LookUp] = {}
         self._has_waiting = asyncio.Event()
+        self._is_querying = False
+        self.is_overdue = False
+        """Whether a look-up has timed out during the running query. Others would wait in vain."""
 
     async def find(self, blob: int, location: int) -> list[str]:
         """`tables.find_holders` for one blob. Raises `Unavailable`, also after `_LOOK_UP_S`."""
+        if self.is_overdue:
+            raise Unavailable(_NO_ANSWER)
         found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
         self._waiting[found] = (blob, location)
         self._has_waiting.set()
@@ -82,7 +88,8 @@ class _LookUps:
             async with clock.timeout(_LOOK_UP_S):
                 return await found
         except TimeoutError:
-            raise Unavailable(f"the database gives no answer within {_LOOK_UP_S:g} s") from None
+            self.is_overdue = self._is_querying
+            raise Unavailable(_NO_ANSWER) from None
         finally:
             self._waiting.pop(found, None)
 
@@ -91,6 +98,7 @@ class _LookUps:
             self._has_waiting.clear()
             batch = self._waiting
             self._waiting = {}
+            self._is_querying = True
             try:
                 answers = await self._engine.look_up(list(batch.values()))
             except Unavailable as error:
@@ -100,6 +108,8 @@ class _LookUps:
                 for found, holdings in zip(batch, answers, strict=True):
                     if not found.done():
                         found.set_result(holdings)
+            self._is_querying = False
+            self.is_overdue = False
 
 
 class HolderStorage:
@@ -145,7 +155,7 @@ class HolderStorage:
         """Store an announcement; whether the node must send a full one.
 
         When the queue is full, it is not stored, and the node is asked later. The call waits for
-        the write only while the queue is short.
+        the write only while the queue is short, and the database answers.
         """
         self._follow_engine()
         is_short = self.queued < _SHORT_QUEUE
@@ -164,7 +174,7 @@ class HolderStorage:
             node.checksum = update.checksum
             has_changed = True
             is_current = True
-        if has_changed and is_short:
+        if has_changed and is_short and not (self.write_failure or self._look_ups.is_overdue):
             await self.flush(_WRITE_WAIT_S)
         return not is_current
 

@@ -236,6 +236,22 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: s
                 assert await holders(table, blob(message)) == {1: None}
 
 
+async def test_only_the_first_look_up_waits_for_a_query_that_hangs(
+    server: Postgres, url: str
+) -> None:
+    async with link(server.port) as way:
+        url = url.replace(f":{server.port}/", f":{way.port}/")
+        async with HolderStorage(PostgresEngine(url)) as table:
+            await look_up(table)
+            await way.set(Fault.SILENT)
+            with pytest.raises(Unavailable, match="no answer within"):
+                await table.holders(BLOB, node(2))
+            with pytest.raises(Unavailable, match="no answer within"):
+                table.holders(BLOB, node(2)).send(None)  # it raises before its first wait
+            await way.set(Fault.NONE)
+            assert await look_up(table) == []
+
+
 async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderStorage) -> None:
     """The own rack comes first, also a node that has moved there."""
     nodes = [node(n, zone=f"z{n % 3}", rack=f"r{n % 60}") for n in range(300)]
