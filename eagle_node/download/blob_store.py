@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 
@@ -24,6 +25,12 @@ from eagle_node.upstream.interface import ByteSource, stream_of
 log = logging.getLogger(__name__)
 Lookup = asyncio.Task[int | None]
 """It gives the blob's size in the store; None if it is missing, or the store cannot be reached."""
+_CHUNK_S = 2 * PING_AFTER_S
+"""The first chunk needs two requests. Other nodes leave a seeder that sends nothing for 9 s."""
+
+
+class StoreIsLate(EagleError):
+    """The store sends nothing. Unlike `Unavailable`, this is not retried."""
 
 
 class BlobStore:
@@ -48,6 +55,8 @@ class BlobStore:
         self._metrics = metrics
         self._tasks = TaskSet()
         self._turn = asyncio.Semaphore(1)
+        self._chunk_at = -math.inf
+        """When any read has last got a chunk."""
         self._is_silent = False
         """Whether an answer was late, and no lookup has been answered since."""
         self._upload_error = ""
@@ -63,7 +72,7 @@ class BlobStore:
     def problems(self) -> Iterator[Finding]:
         """A warning from a late answer or a failed upload, until the next one succeeds."""
         if self._is_silent:
-            text = f"the store has not answered within {PING_AFTER_S:g} s"
+            text = "the blob store has not answered in time"
             remedy = "check --blob-store and this host's route to it; blobs come from the registry"
             yield warning("blob-store", text, remedy)
         if self._upload_error:
@@ -101,8 +110,8 @@ class BlobStore:
         return info.size if is_permitted else None
 
     def source(self, digest: Digest, size: int, *, is_last_resort: bool) -> ByteSource:
-        """A blob that a lookup found. Unless it ``is_last_resort``, a late chunk ends a read."""
-        chunk_s = None if is_last_resort else PING_AFTER_S
+        """A blob that a lookup found. Unless it ``is_last_resort``, it raises `StoreIsLate`."""
+        chunk_s = None if is_last_resort else _CHUNK_S
         return lambda wanted: stream_of(size, self._read(digest, wanted, chunk_s))
 
     async def _read(
@@ -115,12 +124,18 @@ class BlobStore:
             yield chunk
 
     async def _next(self, chunks: AsyncIterator[bytes], timeout_s: float | None) -> bytes | None:
+        """The time does not run out while other reads get chunks, because these share the link."""
         try:
-            async with clock.timeout(timeout_s):
-                return await anext(chunks, None)
+            async with clock.timeout(timeout_s, unless=self._is_sending):
+                chunk = await anext(chunks, None)
         except TimeoutError:
             self._is_silent = True
-            raise Unavailable("the blob store's next bytes are late") from None
+            raise StoreIsLate(f"it has sent nothing for {_CHUNK_S:g} s") from None
+        self._chunk_at = clock.now()
+        return chunk
+
+    def _is_sending(self) -> bool:
+        return clock.now() - self._chunk_at < _CHUNK_S
 
     def delete_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
         """Delete a blob whose download from the store has ended with a wrong digest."""

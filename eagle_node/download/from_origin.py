@@ -18,7 +18,7 @@ from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
 from eagle_node.common.values import BoundedDict, Digest
-from eagle_node.download.blob_store import BlobStore
+from eagle_node.download.blob_store import BlobStore, StoreIsLate
 from eagle_node.download.download import WINDOW_POLL_S, Download
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.parallelism import MIN_SIZE, Parallelism
@@ -360,8 +360,6 @@ def _claim_arrived(writer: Writer, limit: int, count: int) -> int:
 
 
 _MAX_ORIGINS = 256
-_STORE_RETRIES = 1
-"""With more, other nodes would leave a seeder before it has left a blob store that hangs."""
 _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often. Clients give up after 30 s or more without a byte."""
 _FIRST_SEGMENT_S = 3.0
@@ -427,7 +425,7 @@ class OriginSource:
         request = download.request
         note({"eagle.source": "registry"})
         source = self._upstreams.source(request.blob, request.credentials)
-        fetch = self._fetch_from(request.blob.registry, download, source, self._retries)
+        fetch = self._fetch_from(request.blob.registry, download, source)
         is_new = download.file is None or not download.file.pieces.here()
         if (
             request.is_whole
@@ -439,12 +437,10 @@ class OriginSource:
         log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
         await fetch.run()
 
-    def _fetch_from(
-        self, server: str, download: Download, source: ByteSource, retries: int
-    ) -> OriginFetch:
+    def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
         parallelism = self._parallelism.get(server) or Parallelism()
         self._parallelism[server] = parallelism
-        return OriginFetch(download, source, self._scheduler, parallelism, retries)
+        return OriginFetch(download, source, self._scheduler, parallelism, self._retries)
 
     async def _wait_for_turn(self, download: Download, fetch: OriginFetch) -> None:
         """Queue behind other downloads, if a HEAD request tells the readers the size."""
@@ -485,10 +481,9 @@ class OriginSource:
         permission = await self._authorizations.check(request.blob, request.credentials)
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
         source = store.source(download.digest, size, is_last_resort=is_last_resort)
-        retries = self._retries if is_last_resort else min(self._retries, _STORE_RETRIES)
         try:
-            await self._fetch_from("", download, source, retries).run(permission.age_s)
-        except (BlobNotFound, Unavailable) as error:
+            await self._fetch_from("", download, source).run(permission.age_s)
+        except (BlobNotFound, StoreIsLate, Unavailable) as error:
             then = "" if is_last_resort else "; falling back to the registry"
             log.warning("%s: the blob store failed%s: %s", request.blob, then, error)
             return False

@@ -177,6 +177,34 @@ async def test_the_registry_sends_a_blob_whose_bytes_the_store_holds_back(
     assert "has not answered" in next(node.blob_store.problems()).text
 
 
+async def test_a_read_that_shares_a_slow_link_with_others_stays_with_the_store(
+    nodes: Nodes,
+) -> None:
+    """Its first chunk comes after 5 s, in which another read progresses."""
+
+    class Shared(Store):
+        async def download(
+            self, name: str, *, start: int = 0, stop: int | None = None
+        ) -> AsyncIterator[bytes]:
+            for _ in range(5):
+                await asyncio.sleep(1)
+                if name != OBJECT:
+                    yield b"x"
+            if name == OBJECT:
+                yield DATA[start:stop]
+
+    store = Shared()
+    await store.put()
+    node = await nodes.start(storage=store)
+    node.origins.add(DATA)
+    other = blob_of(b"xxxxx")
+    node.origins.add(b"xxxxx")
+    await store.memory.put_async(object_name(other.digest), b"xxxxx")
+    await store.memory.put_async(origin_name(other.digest, ORIGIN), b"")
+    assert [*await asyncio.gather(node.read(BLOB), node.read(other))] == [DATA, b"xxxxx"]
+    assert node.origins.fetched == []
+
+
 async def test_the_registry_continues_a_failed_download_from_the_store(
     node: LocalNode, store: Store
 ) -> None:
