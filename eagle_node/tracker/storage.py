@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AsyncExitStack
@@ -73,9 +74,12 @@ class _LookUps:
         self._engine = engine
         self._waiting: dict[asyncio.Future[list[str]], LookUp] = {}
         self._has_waiting = asyncio.Event()
-        self._is_querying = False
-        self.is_overdue = False
-        """Whether a look-up has timed out during the running query. Others would wait in vain."""
+        self._query_began_at = math.inf
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the running query has taken more time than a look-up has."""
+        return clock.now() - self._query_began_at > _LOOK_UP_S
 
     async def find(self, blob: int, location: int) -> list[str]:
         """`tables.find_holders` for one blob. Raises `Unavailable`, also after `_LOOK_UP_S`."""
@@ -88,7 +92,6 @@ class _LookUps:
             async with clock.timeout(_LOOK_UP_S):
                 return await found
         except TimeoutError:
-            self.is_overdue = self._is_querying
             raise Unavailable(_NO_ANSWER) from None
         finally:
             self._waiting.pop(found, None)
@@ -98,7 +101,7 @@ class _LookUps:
             self._has_waiting.clear()
             batch = self._waiting
             self._waiting = {}
-            self._is_querying = True
+            self._query_began_at = clock.now()
             try:
                 answers = await self._engine.look_up(list(batch.values()))
             except Unavailable as error:
@@ -108,8 +111,7 @@ class _LookUps:
                 for found, holdings in zip(batch, answers, strict=True):
                     if not found.done():
                         found.set_result(holdings)
-            self._is_querying = False
-            self.is_overdue = False
+            self._query_began_at = math.inf
 
 
 class HolderStorage:

@@ -84,6 +84,7 @@ async def look_up(
         except Unavailable as error:
             if "no answer within" not in str(error):
                 raise
+        await asyncio.sleep(0.05)
 
 
 async def holders(table: HolderStorage, digest: Digest = BLOB) -> dict[int, bytes | None]:
@@ -246,6 +247,7 @@ async def test_only_the_first_look_up_waits_for_a_query_that_hangs(
             await way.set(Fault.SILENT)
             with pytest.raises(Unavailable, match="no answer within"):
                 await table.holders(BLOB, node(2))
+            await asyncio.sleep(0.3)  # the query began a moment after the look-up
             with pytest.raises(Unavailable, match="no answer within"):
                 table.holders(BLOB, node(2)).send(None)  # it raises before its first wait
             await way.set(Fault.NONE)
