@@ -504,7 +504,7 @@ def _unload_docker_mirror(uninstall: _Operation) -> None:
     """Take the mirror from the running dockerd: no reload can do that after the ``uninstall``."""
     plan = uninstall.plan
     change = next((each for each in plan.needed if each.path == docker.CONFIG), None)
-    if change is None:
+    if change is None or docker.other_config(uninstall.files):
         return
     if docker_mirrors(asyncio.run(docker_info(os.environ))) <= docker.mirrors_in(change.after):
         return

@@ -198,16 +198,20 @@ def _is_unverified(url: str, insecure_registries: Sequence[str]) -> bool:
 def _host_tables(
     servers: Sequence[RuntimeRegistry], capabilities: list[str], unverified: Collection[str]
 ) -> Iterator[str]:
-    """The lines of a ``hosts.toml``. dockerd also tries the ``unverified`` URLs by plain HTTP."""
+    """The lines of a ``hosts.toml``.
+
+    dockerd tries an ``unverified`` URL by TLS, and then by plain HTTP. In this file that is written
+    as ``http://`` with ``skip_verify`` (containerd, core/remotes/docker/config/hosts.go).
+    """
     tables: dict[str, dict[str, object]] = {}
     for server in servers:
-        tables[server.url] = {
+        url = server.url.replace("https:", "http:", 1) if server.url in unverified else server.url
+        settings: dict[str, object] = {
             "ca": server.ca_files,
             "client": [server.client] if server.client else [],
             "skip_verify": server.url in unverified,
         }
-        if server.url in unverified:
-            tables.setdefault(server.url.replace("https:", "http:", 1), {})
+        tables.setdefault(url, settings)
     for url, settings in tables.items():
         yield f"[host.{quoted(url)}]"
         yield f"  capabilities = {quoted(capabilities)}"

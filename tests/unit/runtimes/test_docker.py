@@ -118,8 +118,8 @@ def test_a_mirror_that_docker_does_not_verify_keeps_the_node_out(url: str, entry
     assert not plan.needed
     assert f"does not verify {url}" in plan.notes[0]
     hosts = hub_hosts(planned(contents, "docker.io"))
-    assert hosts["host"][url]["skip_verify"]
-    assert list(hosts["host"]) == [DEFAULT_PROXY, url, url.replace("https", "http")]
+    assert list(hosts["host"]) == [DEFAULT_PROXY, tls_or_plain := url.replace("https", "http")]
+    assert hosts["host"][tls_or_plain]["skip_verify"]
     assert "skip_verify" not in hosts
 
 
