@@ -510,7 +510,10 @@ def _unload_docker_mirror(uninstall: _Operation) -> None:
         return
     if asyncio.run(reload_docker(uninstall.files, change, os.environ)):
         plan.reloaded.append(Runtime.DOCKER)
-        plan.notes.append("docker was reloaded without the mirror; its containers keep running")
+        plan.notes.append(
+            "docker was reloaded without the mirror, and its containers keep running; its builds "
+            "may ask the node for some more minutes"
+        )
     else:
         plan.restarts.append(Runtime.DOCKER)
         plan.notes.append("docker could not be reloaded, and keeps the mirror until a restart")

@@ -222,6 +222,9 @@ class _RuntimeCheck:
         if is_podman and registries_conf.binds_apptainer(self._files, self._mirror.url):
             text = "apptainer cannot pull without the node: it takes only the first mirror"
             yield warning(runtime, text, self._install)
+        if is_podman and registries_conf.hides_signatures(self._files, self._mirror.url):
+            text = "it finds no signatures through the node, so pulls that need one fail"
+            yield error(runtime, text, self._install)
         own = Path.home() / ".config/containers/registries.conf"
         if runtime is Runtime.PODMAN and self._files.is_this_host and exists(own):
             text = f"this user's podman reads {own} instead of /etc/containers"

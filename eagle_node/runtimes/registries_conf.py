@@ -19,7 +19,7 @@ from posixpath import basename, dirname
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.runtimes import containerd, toml_blocks
+from eagle_node.runtimes import containerd, signatures, toml_blocks
 from eagle_node.runtimes.node_tables import is_own_node, mirror_url, upstream_of, with_mirrors
 from eagle_node.runtimes.system_files import (
     Backup,
@@ -99,17 +99,20 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             )
     tables = _effective_tables(after)
     others = _tables_of_other_users(files)
+    signed = signatures.Signatures(files)
+    at_node = {}
     ours = []
     plan = InstallPlan()
     spares_apptainer = _has_apptainer(files)
     if spares_apptainer:
         plan.notes.append(_APPTAINER_NOTE)
     for name in registries:
-        if why := _why_no_mirror(name, tables, others, mirror.url):
-            plan.notes.append(f"pulls from {name} do not use the node: {why}")
-            continue
         table = tables.get(name)
         location = table.served_location(mirror.url) if table else name
+        why = _why_no_mirror(name, tables, others, mirror.url)
+        if why := why or signed.why_no_mirror(name, location):
+            plan.notes.append(f"pulls from {name} do not use the node: {why}")
+            continue
         substitute = table.substitute(mirror.url) if table else {}
         added = [substitute | _node_mirror(mirror.url, location)]  # keeps its pull-from-mirror
         if spares_apptainer and "/" not in name:  # apptainer looks for the host alone
@@ -125,6 +128,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             ours += _mirror_lines(added)
         elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
+        at_node[location] = _location_at_node(mirror.url, location)
         host = location.partition("/")[0]
         is_insecure = bool(substitute.get("insecure"))
         plan.upstreams.append(_upstream(files, host, mirror.url, is_insecure=is_insecure))
@@ -132,17 +136,25 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             _adopt_mirrors(files, table, mirror.url, plan)
     if ours:
         after[OURS] = toml_blocks.appended(after.get(OURS), ours)
+    plan.changes.append(signed.change(at_node, runtime))
     for path in sorted(path for path in after if path.startswith(_SYSTEM)):
         plan.changes.append(toml_blocks.change(files, path, runtime, after[path]))
-    # A table with a longer prefix overrides a mirrored registry.
-    for prefix in sorted(tables.keys() - {*registries, *mirrored(files, mirror.url, runtime)}):
-        if any(prefix.startswith(f"{name}/") for name in registries):
-            plan.notes.append(
-                f"pulls from {prefix} do not use the node: {tables[prefix].path} has a table for "
-                f"it; to change that, run: eagle-node mirror install --runtime {runtime} "
-                f"--registry {prefix}"
-            )
+    unmirrored = tables.keys() - {*registries, *mirrored(files, mirror.url, runtime)}
+    plan.notes.extend(_override_notes([tables[x] for x in sorted(unmirrored)], registries, runtime))
     return plan
+
+
+def _override_notes(
+    tables: Sequence[_RegistryTable], registries: Sequence[str], runtime: Runtime
+) -> Iterator[str]:
+    """A table with a longer prefix overrides a mirrored registry."""
+    for table in tables:
+        if any(table.prefix.startswith(f"{name}/") for name in registries):
+            yield (
+                f"pulls from {table.prefix} do not use the node: {table.path} has a table for it; "
+                f"to change that, run: eagle-node mirror install --runtime {runtime} "
+                f"--registry {table.prefix}"
+            )
 
 
 def _why_no_mirror(
@@ -179,6 +191,18 @@ def _matches(prefix: str, name: str) -> bool:
     return f"{name}/".startswith(f"{prefix}/")
 
 
+def hides_signatures(files: HostFiles, url: str) -> bool:
+    """Whether clients miss signatures through the node at ``url``. Raises `MirrorError`."""
+    signed = signatures.Signatures(files)
+    places = locations(files, url)
+    names = mirrored(files, url, Runtime.PODMAN)
+    if any(signed.why_no_mirror(name, places[name]) for name in names):
+        return True
+    at_node = {places[name]: _location_at_node(url, places[name]) for name in names}
+    change = signed.change(at_node, Runtime.PODMAN)
+    return change.after not in (None, change.current)
+
+
 def binds_apptainer(files: HostFiles, url: str) -> bool:
     """Whether apptainer is installed, and the node at ``url`` is the first mirror of a registry."""
     return _has_apptainer(files) and any(
@@ -193,8 +217,9 @@ def _has_apptainer(files: HostFiles) -> bool:
 
 
 def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
-    """The system's ``registries.conf`` and its drop-ins, as far as they exist."""
-    return files.glob(*(f"{_SYSTEM}/{each}" for each in (_MAIN, _SHARED, _ROOTFUL)))
+    """The system's ``registries.conf``, its drop-ins and ours for signatures, if they exist."""
+    tables = (f"{_SYSTEM}/{each}" for each in (_MAIN, _SHARED, _ROOTFUL))
+    return files.glob(*tables, signatures.OURS)
 
 
 def _in_order(files: HostFiles) -> list[str]:

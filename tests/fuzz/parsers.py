@@ -327,6 +327,16 @@ _FILES: Mapping[str, Parser] = {
     "daemon.json": _configuration(
         Runtime.DOCKER, docker.CONFIG, '{"registry-mirrors":["https://a.test"],"debug":true}'
     ),
+    "registries.d": _configuration(
+        Runtime.PODMAN,
+        "/etc/containers/registries.d/a.yaml",
+        '{"docker": {"docker.io/a": {"use-sigstore-attachments": true, "lookaside": ""}}}',
+    ),
+    "policy.json": _configuration(
+        Runtime.PODMAN,
+        "/etc/containers/policy.json",
+        '{"default": [], "transports": {"docker": {"docker.io/a": [{"type": "signedBy"}]}}}',
+    ),
     "registries.conf": _configuration(
         Runtime.PODMAN,
         "/etc/containers/registries.conf",

@@ -16,7 +16,7 @@ import pytest
 from eagle_node.common.values import digest_of
 from eagle_node.registry.responses import OCI_INDEX
 from eagle_node.runtimes.clients import docker_info
-from tests.integration.content.documents import OCI_CONFIG, artifact, entry, index
+from tests.integration.content.documents import OCI_CONFIG, SIGNATURE, artifact, entry, index
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support.certificates import issue
 from tests.support.go_program import CONTAINERDS, DOCKERD, containerd
@@ -232,6 +232,36 @@ async def test_the_library_of_crio_reads_the_drop_in_for_well_known_registries(
     await machine.mirror("install", "--runtime", "crio", "--proxy", node.proxy_url)
     assert await machine.skopeo_digest(f"ghcr.io/{REPOSITORY}:0") == images[0].digest
     assert (await traffic(node))["served_bytes"] > 0
+
+
+async def test_skopeo_gets_the_same_signatures_with_the_mirror(
+    here: Site[Registry], machine: Host, images: list[Image]
+) -> None:
+    """A sigstore attachment comes through the node. A lookaside store keeps the node out."""
+
+    async def signatures() -> int:
+        target = machine.directory / "copy"
+        await machine.run("skopeo", "copy", f"docker://{APP}:0", f"dir:{target}")
+        return len(list(target.glob("signature-*")))
+
+    digest = images[0].digest
+    payload = ("application/vnd.dev.cosign.simplesigning.v1+json", b'{"critical": {}}')
+    attachment = artifact(SIGNATURE, OCI_CONFIG, payload)
+    await attachment.push(here.registry, REPOSITORY, f"{digest.replace(':', '-')}.sig")
+    node = await here.node("a")
+    flags = ("--runtime", "podman", "--proxy", node.proxy_url, "--registry", NAME)
+    await machine.mirror("install", *flags)
+    settings = machine.write(
+        "containers/registries.d/site.yaml",
+        f"docker:\n  {APP}:\n    use-sigstore-attachments: true",
+    )
+    assert "it finds no signatures through the node" in await machine.failing("check", *flags)
+    assert await signatures() == 0
+    await machine.mirror("install", *flags)
+    assert await signatures() == 1
+    settings.write_text(f"docker:\n  {APP}:\n    lookaside: https://signatures.example")
+    assert "are in a lookaside store" in await machine.mirror("install", *flags)
+    assert "does not pull through the node" in await machine.mirror("show", *flags[:4])
 
 
 async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[Image]) -> None:
