@@ -578,7 +578,7 @@ class CheckImageHandler:
         """The local port of each tag."""
 
     def handle(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
-        """The response, or None if the request is not for the check image."""
+        """The response, or None if the request is not for the check image. Raises `Denied`."""
         if request.method not in READ_METHODS:
             return None
         match route:
@@ -587,6 +587,9 @@ class CheckImageHandler:
                 tags = [tag for tag, used in self._pulled.items() if used == port]
                 return web.json_response({"name": REPOSITORY, "tags": tags})
             case ImageReference(repository, reference) if is_check_repository(repository.name):
+                if reference.endswith(".sig"):  # podman may ask, and fails at a registry's 401
+                    why = "the check image has no signature"
+                    raise Denied(why, status=404, code="MANIFEST_UNKNOWN")
                 digest = self._add(reference) if is_check_tag(reference) else Digest(reference)
                 return self._respond(request, digest, MANIFEST_TYPE)
             case BlobRef() as blob if is_check_repository(blob.repository.name):
